@@ -4,6 +4,9 @@ The sender hashes the files, offers them, streams chunks and repeats lost ones. 
 checks and syncs every file, and stages the result. They are processes of their own, so that raft and the applier do not
 wait for files.
 
+The checksum of a file shows only that it has arrived as it was sent. So the receiver also reads every block. If one is
+damaged, the sender reads its own checkpoint, and tells its member if the damage is there.
+
 Invariants:
 - At most `WINDOW_CHUNKS` chunks are unacknowledged. A chunk is sent again only when a probe has shown that it is lost,
   never because it is late. The sender gives up after `PROGRESS_TIMEOUT_MS` without progress.
@@ -12,8 +15,9 @@ Invariants:
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
+from itertools import islice
 from typing import Final, cast
 
 import google_crc32c
@@ -27,8 +31,10 @@ from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import Index, MemberId, Millis, Term
+from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile
 from storage.engine.engine import Engine
+from storage.scrub import scrub_slices
 from storage.snapshot_dirs import PARTIAL_SUFFIX, STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
 
 CHUNK_BYTES: Final = 256 * 1024
@@ -45,6 +51,9 @@ EARLY_CHUNKS_MAX: Final = 32
 CHUNK_BYTES_MAX: Final = 1 << 20
 """Limit of the data in one chunk: four times the sender's `CHUNK_BYTES`."""
 REPORT_INTERVAL_MS: Final = 10_000
+SLICES_PER_TURN: Final = 20
+OLD_SENDER_READING_MS: Final = PROGRESS_TIMEOUT_MS // 2
+"""A sender of release 0.3 begins anew if the reading takes too long. The member's first scrub then reads the rest."""
 
 
 class _ProgressReport:
@@ -55,6 +64,12 @@ class _ProgressReport:
         self._other = other
         self._reported_at: Millis | None = None
 
+    def reading(self, now: Millis) -> list[Effect]:
+        if self._reported_at is not None and now - self._reported_at < REPORT_INTERVAL_MS:
+            return []
+        self._reported_at = now
+        return [Log("info", "snapshot_being_read", {"peer": f"{self._other:x}"})]
+
     def at(self, chunk_number: int, files: Sequence[tuple[str, int, int]], now: Millis) -> list[Effect]:
         if self._reported_at is None:
             self._reported_at = now
@@ -64,6 +79,11 @@ class _ProgressReport:
         sizes = [size for _, size, _ in files]
         percent = 100 * chunk_number // sum(map(_chunks_of, sizes))
         return [Log("info", self._event, {"peer": f"{self._other:x}", "percent": percent, "bytes": sum(sizes)})]
+
+
+def _read_more(slices: Generator[None, None, None]) -> bool:
+    """Read the slices of one turn; return whether there are more."""
+    return len(list(islice(slices, SLICES_PER_TURN))) == SLICES_PER_TURN
 
 
 def _chunks_of(file_bytes: int) -> int:
@@ -99,6 +119,8 @@ class SnapshotSender:
         self._probes = 0
         self._sent_before_probe: dict[int, int] = {}
         """The number of chunks that were sent before each unanswered probe."""
+        self._reading: Generator[None, None, None] | None = None
+        """The search for the damage that the receiver has reported."""
         self._ended = False
         self._report = _ProgressReport("snapshot_being_sent", self._to)
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
@@ -112,12 +134,14 @@ class SnapshotSender:
             with closing(self._open_engine(snapshot_path(self._snapshot))) as engine:
                 self._to_hash = engine.files()
         except (DiskFailed, Corruption) as error:
-            return self._end(delivered=False, reason=str(error))
+            return self._end_unreadable(error)
         self._progress_at = now
         self.deadline = now
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
+        if self._reading is not None and not isinstance(message, lifecycle.StopActor):
+            return []
         return self._handlers.of(message)(message, now)
 
     def _on_progress(self, message: peer.SnapshotProgress, now: Millis) -> list[Effect]:
@@ -125,6 +149,9 @@ class SnapshotSender:
             return []
         if message.state == "staged":
             return self._end(delivered=True, reason="staged")
+        if message.state == "refused" and message.next_chunk == self._chunk_count and not self._ended:
+            self._reading, self.deadline = scrub_slices(self._open_engine, snapshot_path(self._snapshot)), now
+            return []
         if message.state == "refused":
             return self._end(delivered=False, reason="refused")
         received = min(message.next_chunk, self._chunk_count)
@@ -137,8 +164,10 @@ class SnapshotSender:
         self.deadline = Millis(now + PROBE_MS)
         return [*self._report.at(received, self._files, now), *self._stream_or_end()]
 
-    def _on_probe_reply(self, reply: peer.ProbeSnapshotReply, _now: Millis) -> list[Effect]:
+    def _on_probe_reply(self, reply: peer.ProbeSnapshotReply, now: Millis) -> list[Effect]:
         """Go back to the first missing chunk. That is the very first one if the receiver was started again."""
+        if reply.transfer == self._transfer and reply.next_chunk == self._chunk_count:
+            self._progress_at = now  # the receiver reads the blocks
         if reply.transfer != self._transfer or reply.next_chunk >= self._sent_before_probe.pop(reply.number, 0):
             return []
         self._sent_before_probe.clear()  # the other probes would report the same loss
@@ -149,6 +178,11 @@ class SnapshotSender:
         """Hash the next file, or send the offer; once that is accepted, with a probe."""
         if self._ended or self.deadline is None or now < self.deadline:
             return []
+        if self._reading is not None:
+            try:
+                return [] if _read_more(self._reading) else self._end(delivered=False, reason="damaged at the receiver")
+            except (DiskFailed, Corruption) as error:
+                return self._end_unreadable(error)
         if self._to_hash:
             try:
                 self._hash_one()
@@ -226,6 +260,12 @@ class SnapshotSender:
         )
         return SendPeer(self._to, codec.encode(chunk), bulk=True, actor="snapshot_receiver")
 
+    def _end_unreadable(self, error: DiskFailed | Corruption) -> list[Effect]:
+        ended = self._end(delivered=False, reason=str(error))
+        if isinstance(error, Corruption):
+            return [Send("raft", raft_applier.CheckpointDamaged(reason=str(error))), *ended]
+        return ended
+
     def _end(self, *, delivered: bool, reason: str) -> list[Effect]:
         if self._ended:
             return []
@@ -240,7 +280,10 @@ class SnapshotReceiver:
 
     name = "snapshot_receiver"
 
-    def __init__(self, identity: NodeIdentity, disk: Disk, arguments: dict[str, object]) -> None:
+    def __init__(
+        self, identity: NodeIdentity, disk: Disk, open_engine: Callable[[str], Engine], arguments: dict[str, object]
+    ) -> None:
+        self._open_engine = open_engine
         self.metrics = ActorMetrics()
         self.deadline: Millis | None = None
         self._disk = disk
@@ -259,6 +302,9 @@ class SnapshotReceiver:
         self._crc = 0
         self._open_file: DiskFile | None = None
         self._early_chunks: dict[int, peer.SnapshotChunk] = {}
+        self._reading: Generator[None, None, None] | None = None
+        """Set when all files have arrived."""
+        self._arrived_at = Millis(0)
         self._staged = False
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
         self._handlers.add(lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
@@ -309,8 +355,8 @@ class SnapshotReceiver:
     def _on_chunk(self, message: peer.SnapshotChunk, now: Millis) -> list[Effect]:
         if message.transfer != self._transfer or not self._files:
             return []
-        if self._staged:
-            return [self._progress("staged")]
+        if self._reading is not None:
+            return [self._progress("staged" if self._staged else "receiving")]
         self.deadline = Millis(now + SENDER_TIMEOUT_MS)
         ahead = message.chunk_number - self._next_chunk
         if 0 <= ahead < EARLY_CHUNKS_MAX and len(message.data) <= CHUNK_BYTES_MAX:
@@ -319,19 +365,20 @@ class SnapshotReceiver:
             while (chunk := self._early_chunks.pop(self._next_chunk, None)) is not None:
                 self._write(chunk)
                 self._next_chunk += 1
-            if self._file_number == len(self._files):
-                return self._finish(now)
         except (PeerFault, DiskFailed) as error:
             return self._fail(str(error))
+        if self._file_number == len(self._files):
+            self._reading, self._arrived_at = scrub_slices(self._open_engine, partial_path(self._snapshot)), now
+            return [self._progress("receiving"), *self._read(self._reading, now)]
         return [self._progress("receiving"), *self._report.at(self._next_chunk, self._files, now)]
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Fail if the sender is silent; end `LINGER_MS` after the snapshot is staged."""
+        """Read on, or fail if the sender is silent; end `LINGER_MS` after the snapshot is staged."""
         if self.deadline is None or now < self.deadline:
             return []
         if self._staged:
             return [Halt("done")]
-        return self._fail("the sender is silent")
+        return self._fail("the sender is silent") if self._reading is None else self._read(self._reading, now)
 
     def end_turn(self, now: Millis) -> list[Effect]:
         """Do nothing: `handle` and `wake` have returned all effects."""
@@ -369,8 +416,23 @@ class SnapshotReceiver:
         self._file_offset = 0
         self._crc = 0
 
+    def _read(self, slices: Generator[None, None, None], now: Millis) -> list[Effect]:
+        """Read the next blocks of the received store, and stage it after the last."""
+        self.deadline = now
+        is_late = now - self._arrived_at > OLD_SENDER_READING_MS
+        try:
+            if _read_more(slices) and not (is_late and cluster_version_of(self._configuration).number < V0_4):
+                return self._report.reading(now)
+            slices.close()
+            return self._finish(now)
+        except (Corruption, DiskFailed) as error:
+            return self._fail(f"the store from member {self._sender:x} cannot be used: {error}")
+
     def _finish(self, now: Millis) -> list[Effect]:
         partial = partial_path(self._snapshot)
+        # Opening has created files, which are not synced.
+        for name in sorted(set(self._disk.list(partial)) - {name for name, _, _ in self._files}):
+            self._disk.remove(f"{partial}/{name}")
         self._disk.sync_dir(partial)
         self._disk.rename(partial, stage_path(self._snapshot))
         self._disk.sync_dir(STAGE_DIR)

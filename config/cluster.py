@@ -108,6 +108,9 @@ class StorageConfig(BaseModel):
     hash_check_interval_ms: int = Field(
         60_000, ge=0, description="interval at which members compare the hashes of a part of their stores; 0: never"
     )
+    scrub_interval_ms: int = Field(
+        86_400_000, ge=0, description="interval at which a member reads its whole store to find damage; 0: never"
+    )
     wal_segment_bytes: int = Field(64 << 20, ge=4096, description="size of one preallocated log file")
     block_cache_bytes: int = Field(32 << 20, ge=1 << 20, description="RocksDB block cache; grows with the files")
     memtable_bytes: int = Field(32 << 20, ge=1 << 16, description="RocksDB write buffer")

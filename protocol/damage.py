@@ -9,7 +9,7 @@ from protocol.timeline import TimelineId
 
 
 class Damage(StrEnum):
-    """Why a member cannot go on with its data. After any of these but `STORE` it needs a new identity."""
+    """Why a member cannot go on with its data. After any but `STORE` and `DIFFERS` it needs a new identity."""
 
     STORE = "store"
     """The store is unreadable, or older than the log. The log is whole."""
@@ -20,7 +20,7 @@ class Damage(StrEnum):
     OUTDATED = "outdated"
     """The leader knows of promises that the log does not have."""
     DIFFERS = "differs"
-    """The store's hash is not that of the majority."""
+    """The store's hash is not that of the other witnesses, or its tables contradict each other."""
     REMOVED = "removed"
     """The cluster has gone on without this identity, and lets the machine return."""
 
@@ -43,6 +43,17 @@ class Damaged(StartRefused):
         super().__init__(reason)
         self.damage = damage
         self.unshared_after = unshared_after
+
+
+class StoreDamage(NamedTuple):
+    """What is wrong with a member's store."""
+
+    cause: Damage
+    reason: str
+    is_usable: bool
+    """Only some reads fail, and entries are applied. Otherwise the store is closed."""
+    may_repair: bool
+    """Repairs are on, and their limit is not reached."""
 
 
 class RepairStory(NamedTuple):

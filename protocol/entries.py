@@ -25,7 +25,7 @@ from pydantic_core import CoreSchema, core_schema
 
 from protocol.errors import Corruption
 from protocol.packer import unpack_fields
-from protocol.types import Index, LeaseId, MemberId, Term
+from protocol.types import NO_MEMBER, Index, LeaseId, MemberId, Term
 
 Named = TypeVar("Named", bound=tuple[Any, ...])
 
@@ -34,7 +34,8 @@ UPKEEP_FORMAT_VERSION: Final = 1
 UPKEEP_ITEMS_MAX: Final = 500
 """Limit for the leases in one entry. The next entry has the rest."""
 
-HASH_CHECK_FORMAT_VERSION: Final = 1
+HASH_CHECK_FORMAT_VERSION: Final = 2
+"""Format 2 has complete checks, and the origins of stores. What needs neither is still written in format 1."""
 INCONSISTENT_STORE: Final = -1
 """Value of `crc` if the member's own tables contradict each other."""
 
@@ -197,27 +198,32 @@ class MemberHash(NamedTuple):
     number: Index
     member: MemberId
     crc: int
+    origin: MemberId = NO_MEMBER
+    """The member of whose store this member's is an unverified copy, or itself. Unknown before cluster version 0.4."""
+    is_complete: bool = False
+    """The check covers the whole history."""
 
 
-def encode_hash_check(revisions: int) -> bytes:
-    """Return the body of a `HASH_CHECK` command."""
-    packed: bytes = msgpack.packb((HASH_CHECK_FORMAT_VERSION, revisions))
+def encode_hash_check(revisions: int | None) -> bytes:
+    """Return the body of a `HASH_CHECK` command for the next `revisions`, or with None for the whole history."""
+    packed: bytes = msgpack.packb((HASH_CHECK_FORMAT_VERSION,) if revisions is None else (1, revisions))
     return packed
 
 
-def decode_hash_check(data: bytes) -> int:
-    """Return the number of revisions to check.
+def decode_hash_check(data: bytes) -> int | None:
+    """Return the number of revisions to check; None for all.
 
     Raises:
         Corruption: `data` has no known version; the node must halt, because a member that skips it would differ.
     """
-    (revisions,) = _fields(data, 1)
-    return revisions
+    fields = _fields(data, (int,), ())
+    return fields[0] if fields else None
 
 
 def encode_member_hash(member_hash: MemberHash) -> bytes:
     """Return the body of a `MEMBER_HASH` command."""
-    packed: bytes = msgpack.packb((HASH_CHECK_FORMAT_VERSION, *member_hash))
+    has_origin = member_hash.origin != NO_MEMBER
+    packed: bytes = msgpack.packb((HASH_CHECK_FORMAT_VERSION, *member_hash) if has_origin else (1, *member_hash[:3]))
     return packed
 
 
@@ -227,12 +233,13 @@ def decode_member_hash(data: bytes) -> MemberHash:
     Raises:
         Corruption: as `decode_hash_check`.
     """
-    number, member, crc = _fields(data, 3)
-    return MemberHash(Index(number), MemberId(member), crc)
+    return MemberHash(*_fields(data, (int, int, int), (int, int, int, int, bool)))
 
 
-def _fields(data: bytes, count: int) -> list[int]:
-    version, *fields = unpack_fields(data, (int,) * (1 + count), "hash check")
-    if version != HASH_CHECK_FORMAT_VERSION:
-        raise Corruption(f"hash check of format {version}, this build knows {HASH_CHECK_FORMAT_VERSION}")
+def _fields(data: bytes, of_first: tuple[type, ...], of_second: tuple[type, ...]) -> list[Any]:
+    """Return the fields after the format's number, which have the types of the first or of the second format."""
+    is_second = data[1:2] == bytes((HASH_CHECK_FORMAT_VERSION,))
+    version, *fields = unpack_fields(data, (int, *(of_second if is_second else of_first)), "hash check")
+    if version != 1 and not is_second:
+        raise Corruption(f"hash check of format {version}, this build knows up to {HASH_CHECK_FORMAT_VERSION}")
     return fields

@@ -48,8 +48,9 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         ),
     },
     V0_4: {
-        "message": "TimelineReport TimelineChosen",
+        "message": "TimelineReport TimelineChosen UnverifiedHeartbeatReply",
         "change": "ALLOW_REPAIR",
+        "format": "hash-check/2 store-origin/1",
     },
 }
 """The names of what each version has added, by category. The first also has those of all versions before it."""

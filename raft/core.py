@@ -88,6 +88,7 @@ class Raft(MemberState):
         self._on(peer.Heartbeat, self.follower.on_heartbeat)
         self._on(peer.AppendEntriesReply, self.replication.on_append_entries_reply)
         self._on(peer.HeartbeatReply, self.replication.on_heartbeat_reply)
+        self._on(peer.UnverifiedHeartbeatReply, self.replication.on_heartbeat_reply)
         self._on(peer.ForwardProposal, self.proposals.on_forward_proposal)
         self._on(peer.ForwardProposalReply, self.proposals.on_forward_proposal_reply)
         self._on(peer.ProbeProposal, self.proposals.on_probe_proposal)

@@ -64,6 +64,9 @@ class Elections:
         """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
         self.is_barred = False
         """As `abstains`, because its history may not be the cluster's."""
+        self._has_longer_log = False
+        """Since it last heard a leader, this member has met a candidate with a shorter log. If that one needs its vote,
+        this member must lead for a moment even without a store, or nobody would."""
         self._skipped_one = False
         self._contends_until = Millis(0)
         """After the leader is gone: until then this member grants pre-votes only to better candidates than itself."""
@@ -144,7 +147,8 @@ class Elections:
                 self.on_request_vote(candidate, request)
 
     def _is_unfit(self) -> bool:
-        return self._state.disk_stuck or self._state.lacks_store or self.abstains or self.is_barred
+        lacks_store = self._state.lacks_store and not self._has_longer_log
+        return self._state.disk_stuck or lacks_store or self.abstains or self.is_barred
 
     def _lose_leader(self, *, is_gone: bool = False) -> None:
         state = self._state
@@ -188,6 +192,7 @@ class Elections:
         state = self._state
         # Set before the role changes: `_reset_timeout` then uses the usual timeout, not the shorter one after a start.
         self.last_leader_message_at = state.now
+        self._has_longer_log = False
         if term > state.term:
             self.become_follower(term, leader, Cause.HIGHER_TERM_SEEN)
         elif state.role is not Role.FOLLOWER or state.leader != leader:
@@ -239,6 +244,7 @@ class Elections:
         voters = " ".join(f"{voter:x}" for voter, granted in sorted(self.votes.items()) if granted)
         self.votes = {}
         self.attempts = EARLY_ELECTIONS_MAX
+        self._has_longer_log = False
         state.log_event("leader_elected", {"term": state.term, "votes": voters})
         state.start_leading()
         sync_followers(state)
@@ -307,6 +313,7 @@ class Elections:
         if message.term > state.term and not message.pre_vote:
             self.become_follower(message.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
         log_is_up_to_date = message.last >= state.log.last
+        self._has_longer_log = self._has_longer_log or not log_is_up_to_date
         if message.pre_vote:
             granted = log_is_up_to_date and message.term > state.term and not self._comes_before(sender, message.last)
             if granted and state.now < self._contends_until:

@@ -9,9 +9,16 @@ from typing import Final
 
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
 from protocol.errors import EntriesLost, PeerFault
-from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
+from protocol.messages.peer import (
+    AppendEntries,
+    AppendEntriesReply,
+    Heartbeat,
+    HeartbeatReply,
+    PeerMessage,
+    UnverifiedHeartbeatReply,
+)
 from protocol.types import Index, MemberId, Term
-from protocol.versions import Version
+from protocol.versions import V0_4, Version
 from raft.configuration import Configuration
 from raft.election import Elections
 from raft.proposals import ProposalQueue
@@ -176,11 +183,12 @@ class Follower:
             raise EntriesLost(f"it has acknowledged entry {message.commit}, and its log has an older one in its place")
         state.commit_to(message.commit)
         if not state.disk_stuck:
-            reply = HeartbeatReply.make(
+            is_unverified = state.is_unverified and state.version >= V0_4
+            reply = (UnverifiedHeartbeatReply if is_unverified else HeartbeatReply).make(
                 term=state.term,
                 round=message.round,
                 serving_clients=state.serving_clients,
                 newest_version=state.newest_version,
-                lacks_store=state.lacks_store,
+                lacks_store=state.wants_store,
             )
             state.send(sender, reply)

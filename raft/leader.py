@@ -9,7 +9,14 @@ from collections.abc import Callable
 
 from protocol.entries import LogPosition
 from protocol.errors import InvariantViolation, PeerFault
-from protocol.messages.peer import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage
+from protocol.messages.peer import (
+    AppendEntries,
+    AppendEntriesReply,
+    Heartbeat,
+    HeartbeatReply,
+    PeerMessage,
+    UnverifiedHeartbeatReply,
+)
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from raft import check_quorum, lazy_followers
 from raft.election import Elections
@@ -312,6 +319,7 @@ class Replication:
             self.observe_round_trip(sender, state.now - timed[1])
             progress.timed_round = None
         progress.lacks_store = message.lacks_store
+        progress.is_unverified = progress.needs_snapshot or type(message) is UnverifiedHeartbeatReply
         if message.serving_clients:
             progress.serving_clients_until = Millis(state.now + state.config.election_timeout_ms)
         if message.round > progress.round_acked:

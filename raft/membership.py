@@ -57,11 +57,13 @@ def learners_to_promote(state: MemberState) -> list[MemberId]:
 
 
 def has_caught_up(state: MemberState, learner: MemberId) -> bool:
-    """Whether `learner` has few enough missing entries to vote."""
+    """Whether `learner` has few enough missing entries to vote, and a store that is whole and verified."""
     leading = state.leading
     if leading is None or learner not in leading.progress:
         return False
     progress = leading.progress[learner]
+    if progress.is_unverified:
+        return False
     behind = state.log.last.index - progress.matched
     return progress.state is ProgressState.REPLICATE and behind <= PROMOTION_LAG_ENTRIES_MAX
 

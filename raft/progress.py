@@ -62,6 +62,8 @@ class Progress:
         """Until this time the follower's clients would notice delayed entries."""
         self.lacks_store = False
         """The follower needs a snapshot although it takes entries."""
+        self.is_unverified = False
+        """The follower's store is, or will be, a copy that no hash check has covered yet."""
         self.backlog: Log | None = None
         """Committed entries after the follower's snapshot, which the owner provides when the log has cut them."""
         self.round_acked = 0

@@ -56,7 +56,11 @@ def _cut_index(state: MemberState, last: Index) -> Index:
 
 def cut(state: MemberState, durable: Index) -> LogMark | None:
     """Cut the log as far as the store's `durable` index allows; return the new mark, or None without a cut."""
-    index = _cut_index(state, Index(min(durable, state.applied, state.log.durable)))
+    return cut_at(state, _cut_index(state, Index(min(durable, state.applied, state.log.durable))))
+
+
+def cut_at(state: MemberState, index: Index) -> LogMark | None:
+    """Cut the log up to an entry that the store has durably applied; return the new mark, or None without a cut."""
     term = state.log.term_at(index)
     if index <= state.log.mark.index or term is None:
         return None
@@ -93,9 +97,14 @@ def install(raft: Raft, stage: str, position: LogPosition, configuration: bytes)
 
 
 def replaces_only_store(state: MemberState, position: LogPosition) -> bool:
-    """Take a staged snapshot in place of a lost store, if the durable log continues it; return whether it does."""
-    if not (state.lacks_store and state.log.holds(position) and position.index <= state.log.durable):
+    """Take a staged snapshot in place of a lost or damaged store, if the durable log continues it; return whether so.
+
+    The snapshot must not be older than that store, which clients have seen.
+    """
+    is_continued = state.log.holds(position) and state.applying <= position.index <= state.log.durable
+    if not (state.wants_store and is_continued and state.leading is None):
         return False
+    state.lacks_store = True
     state.commit_to(position.index)
     state.applying = state.applied = position.index
     return True

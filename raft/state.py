@@ -122,8 +122,12 @@ class MemberState:
         self.term = max(state.term, self.log.last.term)
         self.voted_for = state.voted_for if self.term == state.term else NO_MEMBER
         self.lacks_store = recovered.applied < recovered.mark.index
-        """The store is gone, and the log cannot rebuild it. The member votes and acknowledges, but until it has got a
-        snapshot it applies nothing and does not lead."""
+        """The store is gone, or about to be replaced. The member votes and acknowledges, but applies nothing, and leads
+        only if no other member can be elected."""
+        self.wants_store = self.lacks_store
+        """The member asks for a snapshot although it has the log, because its store is gone or damaged."""
+        self.is_unverified = False
+        """The store is a copy that no hash check has covered yet, so the member must not be promoted."""
         applied = max(recovered.applied, recovered.mark.index)
         self.commit = Index(max(state.commit, applied))
         assert self.commit <= self.log.last.index, f"commit {self.commit} is not in the log, it ends at {self.log.last}"

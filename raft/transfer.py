@@ -44,18 +44,25 @@ class LeadershipTransfer:
         """Start a transfer to the most up-to-date follower; False if there is none."""
         return self._state.leading is not None and self.start(self._most_up_to_date_follower())
 
+    def start_to_whole(self) -> bool:
+        """As `start_to_best`, but only to a follower that does not ask for a new store."""
+        leading = self._state.leading
+        if leading is None:
+            return False
+        target = self._most_up_to_date_follower()
+        return target != NO_MEMBER and not leading.progress[target].lacks_store and self.start(target)
+
     def _most_up_to_date_follower(self) -> MemberId:
-        """Return the active voter with the longest matching log; NO_MEMBER if no follower is active."""
+        """Return the active voter with the longest matching log, if possible one with a whole store; or NO_MEMBER."""
         state = self._state
         leading = state.leading
         assert leading is not None, "only a leader knows the followers' logs"
         since = Millis(state.now - state.config.election_timeout_ms)
-        best = NO_MEMBER
+        best, best_rank = NO_MEMBER, (-1, -1)
         for member, progress in sorted(leading.progress.items()):
-            if not state.configuration.is_voter(member) or not progress.replied_since(since):
-                continue
-            if best == NO_MEMBER or progress.matched > leading.progress[best].matched:
-                best = member
+            rank = (int(not progress.lacks_store), int(progress.matched))
+            if state.configuration.is_voter(member) and progress.replied_since(since) and rank > best_rank:
+                best, best_rank = member, rank
         return best
 
     def send_timeout_now_when_caught_up(self) -> None:

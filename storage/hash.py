@@ -12,7 +12,7 @@ hashes them while it walks them (`CompactedChanges`).
 
 A periodic `HashCheck` covers a part of the history. A log entry names the part, with the revision and the compacted
 revision at that entry. The same versions count as in HashKV, and for the newest version of a key the row for current
-reads is compared too.
+reads is compared too. A complete check, which verifies a copied store, covers the whole history at once.
 
 Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied or
 physically compacted since, or on which rows are stubs; successive checks cover the whole history, then start again.
@@ -217,15 +217,23 @@ class HashCheck(NamedTuple):
     last: int
     revision: int
     compacted: int
+    is_complete: bool = False
 
 
-def next_hash_check(engine: Engine, number: Index, span: int, revision: int, compacted: int) -> tuple[HashCheck, bytes]:
-    """Return the check after the last one, and the value to store as `LAST_HASH_CHECK_KEY`."""
+def next_hash_check(
+    engine: Engine, number: Index, span: int, revision: int, compacted: int, *, starts_again: bool = True
+) -> tuple[HashCheck, bytes]:
+    """Return the check after the last one, and the value to store as `LAST_HASH_CHECK_KEY`.
+
+    Without `starts_again`, as in cluster version 0.3, checks go back to the first revision only if nobody has written.
+    """
     stored = engine.get(LAST_HASH_CHECK_KEY)
     checked = 0 if stored is None else int(_U64.unpack(stored)[0])
     first = checked + 1 if checked < revision else 1
     last = min(first + max(1, span) - 1, revision)
-    return HashCheck(number, first, last, revision, compacted), _U64.pack(last)
+    return HashCheck(number, first, last, revision, compacted), _U64.pack(
+        0 if starts_again and last == revision else last
+    )
 
 
 def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None, int]:

@@ -16,6 +16,7 @@ SNAPSHOT_DIR: Final = "snapshots"
 STAGE_DIR: Final = "stage"
 EXPORT_PREFIX: Final = "export-"
 """Begins the name of a checkpoint that a client saves."""
+SCRUB_PREFIX: Final = "scrub-"
 PARTIAL_SUFFIX: Final = ".partial"
 NAME_CHARACTERS_MAX: Final = 200
 

@@ -19,7 +19,6 @@ import typer
 from actd.ctl.output import json_field, progress
 from actd.ctl.transfer import FORMAT
 from actors.supervisor.data_dir import IDENTITY_FILE, LOCK_FILE
-from actors.supervisor.kept_data import MARK_FILE, read_mark, unshared_folders
 from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind, time_of
 from protocol.errors import ActdError, Corruption, StartRefused
@@ -28,6 +27,7 @@ from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
+from storage.kept_data import MARK_FILE, read_mark, unshared_folders
 from storage.mvcc import records
 from storage.mvcc.stamps import stamp_of
 from storage.mvcc.store import MvccStore

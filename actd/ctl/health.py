@@ -16,7 +16,7 @@ from actd.ctl.failure import Exit
 from actd.ctl.output import Json, note, print_json, print_line, print_table, progress
 from actd.doctor import ROOT_ONLY_KINDS, Doctor, Finding, MemberReading, Reading
 from actd.doctor.backup import backup_state
-from actd.doctor.findings import tolerance_text
+from actd.doctor.findings import scrub_text, tolerance_text
 from actd.units import size_text
 from protocol.release import describe
 
@@ -160,6 +160,8 @@ def doctor(
             print_line()
         if not findings:
             print_line(f"Nothing is wrong. {tolerance_text(readings[-1])}")
+        if scrubs := scrub_text(readings[-1]):
+            print_line(scrubs)
         for gap in gaps:
             print_line(f"Not checked: {gap}.")
     if bundle is not None:

@@ -87,12 +87,12 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         *_timelines(now),
         *(finding for finding in _passing(now) if finding.title in earlier),
     ]
-    found += _lost_disks(now)
+    found += [*_lost_disks(now), *_damage(now)]
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
-        found += [*_slow_disk(member, old), *_unshared(member)]
+        found += [*_slow_disk(member, old), *_unshared(member), *_scrub(member, now.time)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
     return sorted(found, key=lambda finding: finding.severity != "bad")
@@ -348,11 +348,73 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         remedy = "See what fills it, delete keys if the history is small, free the space, and clear the alarm:"
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "etcdctl alarm disarm")
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
-    if "CORRUPT" in reading.alarms:
+    disputes = [each.labels("actd_store_dispute_info") for each in reading.answering]
+    if "CORRUPT" in reading.alarms and any(disputes):
+        yield _dispute(reading, max(disputes, key=len))
+    elif "CORRUPT" in reading.alarms:
         evidence = "The alarm CORRUPT is active, usually because of a faulty disk."
         remedy = "A single member of actd repairs itself. If the alarm stays, replace the member that it names:"
         steps = ("etcdctl alarm list", "etcdctl member remove ID", "etcdctl alarm disarm")
         yield Finding("corrupt", "bad", "The data of a member differs", evidence, remedy, steps)
+
+
+def _dispute(reading: Reading, hashes: list[dict[str, str]]) -> Finding:
+    names = {each.id: each.name for each in reading.members}
+    sides: dict[str, list[str]] = {}
+    for each in hashes:
+        name, source = (names.get(each[label], each[label]) for label in ("member", "origin"))
+        sides.setdefault(each["hash"], []).append(name if name == source else f"{name} (a copy of {source})")
+    evidence = " against ".join(sorted(" and ".join(sorted(side)) for side in sides.values()))
+    evidence += ". A copy is no second witness, so it is unknown who is right. No write is served."
+    remedy = (
+        "Compare the keys of both sides with a backup, or with what you know. Let a member of the right side lead. "
+        "Then stop each of the others in turn, move its store away, and start it:"
+    )
+    steps = (
+        "etcdctl --endpoints MEMBER get '' --prefix --consistency=s",
+        "etcdctl move-leader ID",
+        "mv DATA_DIR/store DATA_DIR/store.wrong",
+        "etcdctl alarm disarm",
+    )
+    return Finding("corrupt", "bad", "The members disagree about their data", evidence, remedy, steps)
+
+
+def _damage(reading: Reading) -> Iterator[Finding]:
+    damaged = {each.id: (each, labels) for each in reading.members for labels in each.labels("actd_store_damaged_info")}
+    if damaged and all(each.id in damaged for each in reading.voters):
+        evidence = "The logs are whole, but no voter has a whole store to copy. "
+        evidence += " ".join(f"{each.name}: {labels['reason'].rstrip('.')}." for each, labels in damaged.values())
+        remedy = "Keep the data directories, and restore the backup (docs/backup.md):"
+        steps = ("actd backup list URL", "actd restore --help")
+        yield Finding("stores_damaged", "bad", "Every member's store is damaged", evidence, remedy, steps)
+        return
+    for each, labels in damaged.values():
+        serves = "fails the reads that meet the damage" if labels["usable"] == "true" else "serves no clients"
+        evidence = f"{_sentence(labels['reason'].rstrip('.'))} It still votes, and {serves}."
+        severity: Literal["bad", "warn"] = "warn" if labels["repairs"] == "true" else "bad"
+        remedy = f"Its repair waits for {labels['waits_for']}."
+        yield Finding("store_damaged", severity, f"The store of {each.name} is damaged", evidence, remedy)
+
+
+def scrub_text(reading: Reading) -> str:
+    """Return a sentence on when each member has last read its whole store; empty if none reports it."""
+    parts = []
+    for each in reading.answering:
+        at = each.value("actd_store_scrub_timestamp_seconds")
+        if at is not None:
+            never = "not yet" if each.value("actd_store_scrub_interval_seconds") else "turned off"
+            parts.append(f"{each.name} {f'{duration_text(max(0, reading.time - at))} ago' if at else never}")
+    return f"Last scrub of the whole store: {', '.join(parts)}." if parts else ""
+
+
+def _scrub(member: MemberReading, now: float) -> Iterator[Finding]:
+    interval_s = member.value("actd_store_scrub_interval_seconds") or 0
+    since = member.value("actd_store_scrub_timestamp_seconds") or 0
+    since = max(since, member.value("process_start_time_seconds") or now)
+    if interval_s and now - since > 2 * max(interval_s, DAY_S) and not member.labels("actd_store_damaged_info"):
+        evidence = f"No scrub has finished for {duration_text(now - since)}, so damage can go unnoticed."
+        remedy = "Its log has the reason, as scrub_failed or snapshot_failed."
+        yield Finding("no_scrub", "warn", f"{member.name} does not read its whole store", evidence, remedy)
 
 
 def _slow_disk(member: MemberReading, old: MemberReading | None) -> Iterator[Finding]:

@@ -1,21 +1,26 @@
 """The applier applies committed entries to the store and serves reads. No other process uses the store.
 
 It owns the open engine, and replaces it by a snapshot. Entries from raft are committed and durable in this node's log.
+A damaged block fails the reads that meet it. Damage that a write meets closes the store, until a snapshot replaces it.
 
 Invariants: entries are applied in order, each in one engine write; the engine is not replaced or closed while a
 background job uses it.
 """
 
+import gc
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from traceback import format_exception
 from typing import Final
 
+from actors.applier.damage import OwnDamage
 from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.lessor import LeaseRequests, Lessor
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
 from actors.applier.pace import BulkWork, Pace
 from actors.applier.reads import ReadQueue, answered
+from actors.applier.scrub import Scrub
 from actors.applier.v2_waits import V2Waits
 from actors.runtime.actor import ActorMetrics, Source, earlier
 from actors.runtime.dispatch import Handlers
@@ -39,6 +44,7 @@ from protocol.messages.gateway_applier import (
     ReadEvents,
     ReadsServed,
     ResumeCall,
+    StoreCompared,
     StoreProgressed,
     SubscribeEvents,
     TableDefragmented,
@@ -49,21 +55,28 @@ from protocol.messages.lifecycle import ActorStarted, StopActor
 from protocol.messages.raft_applier import (
     ApplyEntries,
     CheckpointAttempted,
+    CheckpointDamaged,
     CompactionFlushed,
+    CopyCompared,
     EntriesApplied,
+    FlushStore,
     InstallSnapshot,
     OpenStore,
     OwnLeadershipChanged,
     ServeLeaseRequests,
     ServeReads,
     SnapshotInstalled,
+    StoreDamageFound,
     StoreFlushed,
+    StoreJobFailed,
     StoreOpened,
     UpkeepRefused,
 )
 from protocol.messages.raft_backup import PointApplied
 from protocol.node import NodeIdentity
-from protocol.types import Incarnation, Index, Millis, Revision
+from protocol.protobuf.rpc_pb2 import CORRUPT
+from protocol.types import Incarnation, Index, Millis, Revision, Term
+from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
@@ -88,8 +101,10 @@ SLOW_APPLY_S: Final = 0.1
 """etcd's default of --warning-apply-duration."""
 _ALARM: Final = "etcd_debugging_server_alarms{"
 
-BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, CompactionFlushed, TableDefragmented)
+BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, CompactionFlushed, TableDefragmented, StoreJobFailed)
 """Results of background jobs; other messages may wait for them."""
+DROPPED_WITHOUT_STORE: Final = (ApplyEntries, FlushStore, OwnLeadershipChanged, ServeLeaseRequests)
+"""Raft sends these until it has heard of the damage."""
 
 
 class StoreOpener:
@@ -102,18 +117,19 @@ class StoreOpener:
         open_engine: Callable[[str], Engine],
         on_progress: ProgressCallback,
     ) -> None:
+        self.engine: Engine | None = None
+        """It stays open after its store was given up, because a background job may use it."""
         self._identity = identity
         self._disk = disk
         self._open_engine = open_engine
         self._on_progress = on_progress
 
-    def open_at_start(self, stage: str) -> MvccStore:
-        """Return the store. First finish the installation of the snapshot `stage`, if any, and delete checkpoints."""
+    def clean_up(self, stage: str) -> None:
+        """Finish the installation of the snapshot `stage`, if any, and delete checkpoints."""
         disk = self._disk
         finish_staged_install(disk, stage)
         for name in disk.list(SNAPSHOT_DIR):
             disk.remove_tree(f"{SNAPSHOT_DIR}/{name}")
-        return self._open()
 
     def check_staged(self, stage: str) -> None:
         """Raise `Corruption` if the staged snapshot is missing. Call this before the old store is closed."""
@@ -127,15 +143,28 @@ class StoreOpener:
             Corruption: the snapshot does not end at `index`.
         """
         replace_store(self._disk, stage)
-        store = self._open()
+        store = self.open()
         if store.applied != index:
             raise Corruption(f"snapshot {stage} holds index {store.applied}, its offer said {index}")
         return store
 
-    def _open(self) -> MvccStore:
-        engine = self._open_engine(STORE_DIR)
+    def open(self) -> MvccStore:
+        engine = self.engine = self._open_engine(STORE_DIR)
         engine.on_progress = self._on_progress
-        return MvccStore(engine, self._identity.cluster, self._identity.member)
+        try:
+            return MvccStore(engine, self._identity.cluster, self._identity.member)
+        except Exception as error:
+            classified = engine.classify_error(error)
+            if classified is error:
+                raise
+            raise classified from error
+
+    def close(self) -> None:
+        """Close the engine, if one is open. A damaged one may be unable to flush."""
+        engine, self.engine = self.engine, None
+        if engine is not None:
+            with suppress(StoreDamaged):
+                engine.close()
 
 
 class AppliedReports:
@@ -148,6 +177,8 @@ class AppliedReports:
         self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
         self.unreported_bytes = 0
         """Bytes of the entries applied since the last report to raft."""
+        self.opened_at = Index(0)
+        """The last entry that the store had when it was opened or installed."""
         self.raft_knows = Index(0)
         self._raft_due = Millis(0)
         self._gateway_knows = Index(0)
@@ -192,6 +223,7 @@ class AppliedReports:
             logical_bytes=store.size,
             alarms=tuple(store.alarms.raised),
             v2_expiry_ns=next_expiry(store.engine),
+            copied_at=self.opened_at if store.is_copy else None,
         )
         return Send("gateway", progressed)
 
@@ -270,7 +302,10 @@ class ApplierActor:
         open_engine: Callable[[str], Engine],
         config: ClusterConfig,
         on_progress: ProgressCallback = no_report,
+        open_checkpoint: Callable[[str], Engine] | None = None,
+        unix_ms: Callable[[], int] = lambda: 0,
     ) -> None:
+        """`open_checkpoint` opens a directory only for reading, for scrubs; `unix_ms` returns the time of day."""
         self.name = "applier"
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
@@ -289,12 +324,22 @@ class ApplierActor:
         """Gateway messages that follow an early reply whose entry is not applied yet."""
         self._event_publisher = EventPublisher()
         self._v2_waits = V2Waits(self._errors)
-        self._hash_checks = HashChecks(self._errors)
+        self._hash_checks = HashChecks(identity.member, self._errors)
         self._defragmentation = Defragmentation()
         self._checkpoints = Checkpoints(self._require_store, disk)
+        self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
+        self._damage_effects: list[Effect] = []
+        self._errors.on_corruption = lambda error: self._damage_effects.extend(self._on_unreadable(str(error)))
+        self._is_store_lost = False
+        """The store is damaged, and not in use any more."""
+        self._is_store_empty = False
+        interval_ms = 0 if open_checkpoint is None else config.storage.scrub_interval_ms
+        self._scrub = Scrub(interval_ms, disk, self._checkpoints, open_checkpoint or open_engine, unix_ms)
         self._pace = Pace(self._bulk_work())
         self.compaction_slices_per_flush = COMPACTION_SLICES_PER_FLUSH
         self._unflushed_slices = 0
+        self._is_walk_blocked = False
+        """The compaction has met a damaged block."""
         self._walk_began: tuple[int, int] | None = None
         """The cursor and the revision at the first slice of the running compaction."""
         self._auth_known_to = Incarnation(0)
@@ -309,7 +354,7 @@ class ApplierActor:
         return [
             BulkWork(self._reads.has_work, self._advance_reads, is_upkeep=False),
             BulkWork(self._v2_waits.has_work, self._v2_waits.advance, is_upkeep=False),
-            BulkWork(lambda _store: hash_checks.busy, lambda _store: hash_checks.advance(), is_upkeep=True),
+            BulkWork(lambda _store: hash_checks.busy, hash_checks.advance, is_upkeep=True),
             BulkWork(self._may_compact, self._advance_compaction, is_upkeep=True, is_behind=self._is_walk_behind),
         ]
 
@@ -328,6 +373,9 @@ class ApplierActor:
         handlers.add(CompactionFlushed, self._on_compaction_flushed)
         handlers.add(TableDefragmented, self._on_table_defragmented)
         handlers.add(InstallSnapshot, self._on_install_snapshot)
+        handlers.add(StoreCompared, self._on_store_compared)
+        handlers.add(StoreJobFailed, self._on_store_job_failed)
+        handlers.add(CheckpointDamaged, lambda message: self._on_unreadable(message.reason))
         handlers.add(SubscribeEvents, self._on_watch_message)
         handlers.add(UnsubscribeEvents, self._on_watch_message)
         handlers.add(EventsConsumed, self._on_watch_message)
@@ -348,7 +396,7 @@ class ApplierActor:
         if store is None or self._stopped:
             return None
         due = earlier(self._reports.deadline(store.applied), self._leases.deadline)
-        return earlier(due, self._pace.deadline(store, self._now))
+        return earlier(earlier(due, self._scrub.due), self._pace.deadline(store, self._now))
 
     def start(self, now: Millis) -> list[Effect]:
         """Return no effects: raft sends `OpenStore` later."""
@@ -357,7 +405,7 @@ class ApplierActor:
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Return the effects of one message. A corrupt store or a failed disk halts the node."""
+        """Return the effects of one message. A failed disk, or an entry that cannot be applied, halts the node."""
         if self._stopped:
             return []
         self._now = now
@@ -371,10 +419,12 @@ class ApplierActor:
         if self._held_until_applied and source.actor == "gateway":
             self._held_until_applied.append((message, source))
             return []
+        if self._is_store_lost and isinstance(message, DROPPED_WITHOUT_STORE):
+            return []
         try:
             effects = handler(message)
         except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
-            return self._halt_node(self._fatal_or_raise(error))
+            return self._on_failure(error)
         return effects
 
     def wake(self, now: Millis) -> list[Effect]:
@@ -388,25 +438,29 @@ class ApplierActor:
                 effects.append(self._defragment(self.store))
             if self._leases.deadline is not None and now >= self._leases.deadline:
                 effects += self._leases.advance(self.store, now)
+            if self._scrub.due is not None and now >= self._scrub.due:
+                effects += self._advance_scrub(now)
         except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
-            return [*effects, *self._halt_node(self._fatal_or_raise(error))]
+            return [*effects, *self._on_failure(error)]
         return effects
 
     def end_turn(self, now: Millis) -> list[Effect]:
         self._now = now
         store = self.store
-        if store is None or self._stopped:
-            return []
-        self._pace.end_turn()
         effects: list[Effect] = []
-        if self._event_publisher.active:
+        if store is not None and not self._stopped:
+            self._pace.end_turn()
             try:
-                effects += self._publish_events(store)
-            except (Corruption, DiskFailed) as error:
-                return self._halt_node(error)
-        self._reports.end_turn(store, now, effects)
+                if self._event_publisher.active:
+                    effects += self._publish_events(store)
+                self._reports.end_turn(store, now, effects)
+            except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
+                effects += self._on_failure(error)
         if self._errors.logs:
             effects += self._errors.take()
+        if self._damage_effects:
+            effects += self._damage_effects
+            self._damage_effects = []
         return effects
 
     def check_invariants(self) -> None:
@@ -427,34 +481,73 @@ class ApplierActor:
         if self.store is not None:
             raise InvariantViolation(f"OpenStore from {self._source!r} while the store is open")
         self._spools.clear()
-        store = self._opener.open_at_start(message.mark.stage)
+        self._opener.clean_up(message.mark.stage)
+        difference = self._damage.earlier_difference()
+        if difference is not None:
+            return self._start_without_store(Damage.DIFFERS, difference)
+        try:
+            store = self._opener.open()
+            if store.applied < message.mark.index:
+                self._is_store_empty = store.applied == 0
+                begin = f"the log begins at {message.mark.index + 1}, the store has applied {store.applied}"
+                raise StoreDamaged(f"store and log do not belong together: {begin}")
+            next_expiry(store.engine)  # the gateway's update reads it
+        except StoreDamaged as error:
+            return self._start_without_store(Damage.STORE, str(error))
         self._use(store)
+        revision = Revision(store.revision)
+        opened = StoreOpened(applied=store.applied, revision=revision, unix_ms=store.unix_ms, is_copy=store.is_copy)
         return [
-            Send("raft", StoreOpened(applied=store.applied, revision=Revision(store.revision), unix_ms=store.unix_ms)),
+            Send("raft", opened),
             self._reports.update_gateway(store, self._now),
             auth_update(store),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
         ]
 
+    def _start_without_store(self, cause: Damage, reason: str) -> list[Effect]:
+        self._is_store_lost = True
+        damage = self._damage.note(cause, reason, is_usable=False)
+        return [Send("raft", StoreOpened(applied=Index(0), revision=Revision(0), damage=damage))]
+
     def _use(self, store: MvccStore) -> None:
         self.store = store
+        self._is_store_lost = self._is_store_empty = self._is_walk_blocked = False
         self._walk_began = None
         self._event_publisher.store_opened(store)
-        self._hash_checks.store_opened()
-        self._reports.raft_knows = store.applied
+        self._scrub.store_opened(self._now)
+        self._reports.raft_knows = self._reports.opened_at = store.applied
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> list[Effect]:
         if self._has_job:
             self._held_for_job.append((message, self._source))
             return []
         self._opener.check_staged(message.stage)
-        old = self._require_store()
-        effects = self._reads.end(ErrorCode.LEADER_CHANGED, old)
-        old.engine.close()
+        # While it is unknown who is right, the old store can be the last with the right values.
+        is_disputed = self.store is not None and self.store.alarms.has(CORRUPT)
+        is_damaged = self._damage.known is not None
+        effects, self._damage_effects = self._damage_effects, []
+        effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
+        self._hash_checks.cancel()
+        self._opener.close()
         self.store = None
-        store = self._opener.replace(message.stage, message.index)
+        if is_damaged:
+            gc.collect()  # an iterator in the traceback of an error keeps RocksDB's lock on the directory's name
+        repair = self._damage.set_aside(is_worth_keeping=is_disputed or (is_damaged and not self._is_store_empty))
+        try:
+            store = self._opener.replace(message.stage, message.index)
+        except StoreDamaged as error:  # raft waits for the installation; after a restart it asks for another one
+            self._stopped = True
+            return [*effects, Halt(f"the installed snapshot is damaged: {error}", failed=True)]
+        if store.version >= V0_4:  # see `actors.snapshot_transfer.OLD_SENDER_READING_MS`
+            self._scrub.store_received()
         self._use(store)
-        installed = SnapshotInstalled(index=store.applied, revision=Revision(store.revision), unix_ms=store.unix_ms)
+        installed = SnapshotInstalled(
+            index=store.applied,
+            revision=Revision(store.revision),
+            unix_ms=store.unix_ms,
+            is_copy=store.is_copy,
+            repair=repair,
+        )
         effects += [
             Send("raft", installed),
             self._reports.update_gateway(store, self._now),
@@ -462,6 +555,51 @@ class ApplierActor:
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
         return effects + self._handle_after_entry()
+
+    # --- a damaged store -------------------------------------------------------------------------
+
+    def _on_unreadable(self, reason: str) -> list[Effect]:
+        damage = self._damage.note(Damage.STORE, reason, is_usable=True)
+        return [] if damage is None else [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.on_damage()]
+
+    def _lose_store(self, cause: Damage, reason: str) -> list[Effect]:
+        """Stop using the store. It may be in the middle of an entry, so nothing is read from it any more."""
+        store, self.store, self._is_store_lost = self.store, None, True
+        damage = self._damage.note(cause, reason, is_usable=False)
+        if store is None or damage is None:
+            return []
+        self._hash_checks.cancel()
+        self._leases.on_own_leadership_changed(OwnLeadershipChanged(term=Term(0), leads=False), store)
+        effects, self._damage_effects = self._damage_effects, []
+        effects += [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.on_damage()]
+        return effects + self._reads.end(ErrorCode.LEADER_CHANGED, None) + self._handle_after_entry()
+
+    def _on_store_job_failed(self, message: StoreJobFailed) -> list[Effect]:
+        if message.is_flush:
+            self._checkpoints.flushing -= 1
+        else:
+            self._defragmentation.end()
+        # After such an error RocksDB refuses all writes.
+        return self._lose_store(Damage.STORE, message.reason) + self._handle_after_background()
+
+    def _on_store_compared(self, message: StoreCompared) -> list[Effect]:
+        store = self.store
+        if store is None or message.number <= self._reports.opened_at:
+            return []  # the hash may be that of an earlier store
+        if message.result == "differs":
+            reason = f"the store differs from those of the other members in hash check {message.number}"
+            self._damage.remember_difference(reason)
+            return self._lose_store(Damage.DIFFERS, reason)
+        if message.result == "verified":
+            store.verified()
+        log = Log("info", f"copy_{message.result}", {"check": message.number})
+        return [Send("raft", CopyCompared()), self._reports.update_gateway(store, self._now), log]
+
+    def _advance_scrub(self, now: Millis) -> list[Effect]:
+        try:
+            return self._scrub.advance(now)
+        except Corruption as error:
+            return self._on_unreadable(str(error))
 
     # --- entries and reads -----------------------------------------------------------------------
 
@@ -549,6 +687,8 @@ class ApplierActor:
         return StatusFields(self._commit, self._config.storage.quota_bytes)
 
     def _on_resume_call(self, message: ResumeCall) -> list[Effect]:
+        if self._is_store_lost:
+            return [answered(None, message.ticket, int(ErrorCode.LEADER_CHANGED), b"")]
         store = self._require_store()
         self._reads.resume(store, message, self._status_fields())
         is_first = self._reads.defragmentations and not self._defragmentation.is_running
@@ -565,7 +705,7 @@ class ApplierActor:
         return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._now))
 
     def _may_compact(self, store: MvccStore) -> bool:
-        if not store.compacting or self._hash_checks.busy:
+        if not store.compacting or self._hash_checks.busy or self._is_walk_blocked:
             return False
         needed = self._oldest_needed(store)
         return needed == store.compacted or store.cursor <= needed
@@ -579,7 +719,14 @@ class ApplierActor:
         effects: list[Effect] = []
         if self._walk_began is None:
             self._walk_began = (store.cursor, store.revision)
-        for wait in store.compact_step(SLICE_ROWS, self._oldest_needed(store)):
+        try:
+            ended = store.compact_step(SLICE_ROWS, self._oldest_needed(store))
+        except Exception as error:
+            if not isinstance(self._classify(error), StoreDamaged):
+                raise
+            self._is_walk_blocked = True  # a slice reads before it writes, so the store is still good for the rest
+            return self._on_unreadable(str(self._classify(error)))
+        for wait in ended:
             ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
             effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
         if not store.compacting:
@@ -605,6 +752,9 @@ class ApplierActor:
         return self._defragmentation.begin(store.engine)
 
     def _on_table_defragmented(self, _message: TableDefragmented) -> list[Effect]:
+        if self._is_store_lost:
+            self._defragmentation.end()
+            return self._handle_after_background()
         store = self._require_store()
         following = self._defragmentation.next_table(store.engine, stop_early=bool(self._held_for_job))
         if following is not None:
@@ -636,6 +786,8 @@ class ApplierActor:
 
     def _on_watch_message(self, message: EventRequest) -> list[Effect]:
         store, publisher = self.store, self._event_publisher
+        if self._is_store_lost and isinstance(message, ReadEvents):
+            return [Send("gateway", EventsUnreadable(read_number=message.read_number))]
         answers: list[LocalMessage]
         slices = self._pace.take_watcher_slices() if isinstance(message, ReadEvents) else 1
         try:
@@ -706,18 +858,21 @@ class ApplierActor:
         effects: list[Effect] = []
         if self.store is not None:
             effects += self._reads.end(ErrorCode.STOPPED, self.store)
-            self.store.save_counts()
-            self.store.engine.close()
+            with suppress(StoreDamaged):
+                self.store.save_counts()
             self.store = None
+        self._opener.close()
         self._stopped = True
         return [*effects, Halt("stopped")]
 
     def _require_store(self) -> MvccStore:
         if self.store is None:
-            raise InvariantViolation("the store is not open")
+            raise (StoreDamaged if self._is_store_lost else InvariantViolation)("the store is not open")
         return self.store
 
     def measure(self) -> None:
+        self.metrics.gauges["actd_store_scrub_timestamp_seconds"] = self._scrub.finished_unix_ms // 1000
+        self.metrics.gauges["actd_store_scrub_interval_seconds"] = self._config.storage.scrub_interval_ms / 1000
         if self.store is not None:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
 
@@ -725,18 +880,20 @@ class ApplierActor:
         return error if self.store is None else self.store.engine.classify_error(error)
 
     def _fatal_or_raise(self, error: Exception) -> Exception:
-        """Return the error that ends the node. Raise any other: a restart may help."""
+        """Return the error that ends the node, or the use of the store. Raise any other: a restart may help."""
         error = self._classify(error)
         if not isinstance(error, Corruption | DiskFailed | InvariantViolation):
             raise error
         return error
 
-    def _halt_node(self, error: Exception) -> list[Effect]:
+    def _on_failure(self, error: Exception) -> list[Effect]:
+        error = self._fatal_or_raise(error)
+        if isinstance(error, StoreDamaged) and self.store is not None:
+            return self._lose_store(Damage.STORE, str(error))
         self._stopped = True
         reason = f"{type(error).__name__}: {error}"
         fields: dict[str, object] = {"reason": reason}
         if isinstance(error, InvariantViolation) and error.__cause__ is not None:
             fields["cause"] = "".join(format_exception(error.__cause__))  # a bug: show where
         unusable = Log("critical", "store_unusable", fields)
-        damage = Damage.STORE if isinstance(error, StoreDamaged) else None
-        return [unusable, Halt(reason, failed=True, fatal=True, damage=damage)]
+        return [unusable, Halt(reason, failed=True, fatal=True)]

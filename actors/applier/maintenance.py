@@ -1,11 +1,11 @@
 """The applier's work between requests: flushes, checkpoints, defragmentation and hash checks.
 
-Checkpoints are for followers that need a snapshot, for exports to clients and for the backup. Defragmentation rewrites
+Checkpoints are for followers that need a snapshot, for exports, backups and scrubs. Defragmentation rewrites
 the engine's tables in background jobs. A hash check hashes the part of the store that a log entry names, one slice at a
-time, and the leader's gateway compares the hashes of the members.
+time, and each member's gateway compares the hashes of the members.
 
 Invariants: an index that is reported as durable was applied before the flush began; one job rewrites one table, so
-other work waits for one table at most; only the newest hash check runs, and compaction pauses while it does.
+other work waits for one table at most; one hash check runs at a time, and compaction pauses while it does.
 """
 
 from collections.abc import Callable, Generator
@@ -17,8 +17,8 @@ from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
-from protocol.entries import LogPosition
-from protocol.errors import DiskFailed
+from protocol.entries import LogPosition, MemberHash
+from protocol.errors import DiskFailed, StoreDamaged
 from protocol.message import Message
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, TableDefragmented
 from protocol.messages.raft_applier import (
@@ -29,14 +29,17 @@ from protocol.messages.raft_applier import (
     FlushStore,
     SnapshotBuilt,
     StoreFlushed,
+    StoreJobFailed,
 )
 from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
+from protocol.types import NO_MEMBER, MemberId, Term
+from protocol.versions import V0_4
 from storage.engine.disk import Disk
 from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import HashCheck, hash_check_slices
 from storage.mvcc.records import TABLES
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import EXPORT_PREFIX, snapshot_path
+from storage.snapshot_dirs import EXPORT_PREFIX, SCRUB_PREFIX, snapshot_path
 
 BACKGROUND_ATTEMPTS: Final = 4
 """A checkpoint is begun again if later writes are flushed before it is complete. After so many, the writes wait."""
@@ -59,6 +62,9 @@ class Defragmentation:
         self._started_at = engine.timings.clock()
         return self._rewrite(engine)
 
+    def end(self) -> None:
+        self._tables_left.clear()
+
     def next_table(self, engine: Engine, *, stop_early: bool) -> RunInBackground | None:
         """Return the job for the next table; None after the last. With `stop_early`, skip the remaining tables."""
         del self._tables_left[0]
@@ -73,7 +79,10 @@ class Defragmentation:
         start, end = self._tables_left[0]
 
         def job() -> Message:
-            engine.compact_range(start, end)
+            try:
+                engine.compact_range(start, end)
+            except StoreDamaged as error:
+                return StoreJobFailed(reason=str(error), is_flush=False)
             return TableDefragmented()
 
         return RunInBackground(job, "defragment")
@@ -83,18 +92,19 @@ class Checkpoints:
     """The flushes and checkpoints in progress."""
 
     def __init__(self, store: Callable[[], MvccStore], disk: Disk) -> None:
-        """`store` returns the open store."""
+        """`store` returns the open store, or raises `StoreDamaged`."""
+        self.on_scrub_checkpoint: Callable[[str, bool], list[Effect]] = lambda name, _has_failed: self.delete(name)
         self.flushing = 0
         """The number of flushes and checkpoints whose result the applier has not got yet."""
-        self.exports = SnapshotExports(self._begin, self._delete)
-        self.backlog = Backlog(disk, self._delete)
+        self.exports = SnapshotExports(self.begin, self.delete)
+        self.backlog = Backlog(disk, self.delete)
         self._disk = disk
         self._store = store
 
     def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
         handlers.add(FlushStore, lambda _message: self.flush(StoreFlushed(durable=self._store().applied)))
-        handlers.add(BuildSnapshot, lambda message: self._begin(message.name))
-        handlers.add(DropSnapshot, lambda message: self._delete(message.name))
+        handlers.add(BuildSnapshot, lambda message: self.begin(message.name))
+        handlers.add(DropSnapshot, lambda message: self.delete(message.name))
         handlers.add(CheckpointDeleted, lambda _message: [])
         self.exports.add_handlers(handlers)
         self.backlog.add_handlers(handlers)
@@ -106,13 +116,16 @@ class Checkpoints:
         engine = store.engine
 
         def job() -> Message:
-            engine.flush()
+            try:
+                engine.flush()
+            except StoreDamaged as error:
+                return StoreJobFailed(reason=str(error), is_flush=True)
             return result
 
         self.flushing += 1
         return [RunInBackground(job, "flush_store")]
 
-    def _delete(self, name: str) -> list[Effect]:
+    def delete(self, name: str) -> list[Effect]:
         """Return the job that deletes a checkpoint: it can have the last links to gigabytes."""
         disk = self._disk
 
@@ -123,12 +136,19 @@ class Checkpoints:
 
         return [RunInBackground(job, "delete_checkpoint")]
 
-    def _begin(self, name: str, attempt: int = 1) -> list[Effect]:
+    def begin(self, name: str, attempt: int = 1) -> list[Effect]:
         """Begin a checkpoint at the applied entry, and return the job that completes it."""
-        store, disk, path = self._store(), self._disk, snapshot_path(name)
-        store.save_counts()
-        complete = store.engine.checkpoint(path)
-        if not name.startswith((BACKUP, EXPORT_PREFIX)):
+        disk, path = self._disk, snapshot_path(name)
+        try:
+            store = self._store()
+            store.save_counts()
+            complete = store.engine.checkpoint(path)
+        except StoreDamaged as error:  # the next entry meets it too
+            self.flushing += 1
+            return self.on_attempted(
+                CheckpointAttempted(name=name, attempt=attempt, index=None, term=Term(0), failure=str(error))
+            )
+        if not name.startswith((BACKUP, EXPORT_PREFIX, SCRUB_PREFIX)):
             self.backlog.begin(name, LogPosition(store.term, store.applied))
         applied, term = store.applied, store.term
 
@@ -138,7 +158,7 @@ class Checkpoints:
                     disk.remove_tree(path)
                     disk.make_dir(path)
                 return CheckpointAttempted(name=name, attempt=attempt, index=applied if complete() else None, term=term)
-            except DiskFailed as error:
+            except (DiskFailed, StoreDamaged) as error:
                 return CheckpointAttempted(name=name, attempt=attempt, index=None, term=term, failure=str(error))
 
         self.flushing += 1
@@ -149,11 +169,13 @@ class Checkpoints:
         self.flushing -= 1
         name, index = message.name, message.index
         if index is None and not message.failure:
-            return self._begin(name, message.attempt + 1)
+            return self.begin(name, message.attempt + 1)
         if index is None:
             log = Log("error", "snapshot_failed", {"name": name, "reason": message.failure})
         else:
             log = Log("info", "snapshot_built", {"name": name, "index": index, "attempts": message.attempt})
+        if name.startswith(SCRUB_PREFIX):
+            return [*self.on_scrub_checkpoint(name, index is None), *([log] if index is None else [])]
         if name.startswith(EXPORT_PREFIX):
             return [*self.exports.checkpointed(name, has_failed=index is None), log]
         answer = BackupCheckpointBuilt if name.startswith(BACKUP) else SnapshotBuilt
@@ -163,7 +185,8 @@ class Checkpoints:
 class HashChecks:
     """The hash check in progress."""
 
-    def __init__(self, errors: InternalErrors) -> None:
+    def __init__(self, member: MemberId, errors: InternalErrors) -> None:
+        self._member = member
         self._errors = errors
         self._check: HashCheck | None = None
         self._slices: Generator[None, None, int] | None = None
@@ -172,8 +195,7 @@ class HashChecks:
     def busy(self) -> bool:
         return self._slices is not None
 
-    def store_opened(self) -> None:
-        """Cancel the check: it belongs to the previous store."""
+    def cancel(self) -> None:
         if self._slices is not None:
             self._slices.close()
         self._check = self._slices = None
@@ -181,22 +203,22 @@ class HashChecks:
     def on_applied(self, store: MvccStore) -> list[Effect]:
         """Start the check that the applied entries request, and return the hashes in the log."""
         check, member_hashes = store.take_hash_checks()
-        if check is not None:
-            self.store_opened()
+        # A complete check can take longer than the interval of the others, so it would never end if they replaced it.
+        if check is not None and not (self.busy and self._check is not None and self._check.is_complete):
+            self.cancel()
             self._check, self._slices = check, hash_check_slices(store.engine, check)
-        return [
-            Send("gateway", MemberHashLogged(number=each.number, member=each.member, crc=each.crc))
-            for each in member_hashes
-        ]
+        return [Send("gateway", MemberHashLogged(hash=each)) for each in member_hashes]
 
-    def advance(self) -> list[Effect]:
+    def advance(self, store: MvccStore) -> list[Effect]:
         """Hash one slice; after the last, return the message with the hash."""
         assert self._slices is not None, "no check is in progress"
         assert self._check is not None, "a check in progress has a request"
         try:
             next(self._slices)
         except StopIteration as stop:
-            computed = HashComputed(number=self._check.number, crc=stop.value)
+            origin = store.origin if store.version >= V0_4 else NO_MEMBER
+            found = MemberHash(self._check.number, self._member, stop.value, origin, self._check.is_complete)
+            computed = HashComputed(hash=found)
             self._slices = None
             return [Send("gateway", computed)]
         except Exception as error:  # noqa: BLE001 - this member takes no part in this check

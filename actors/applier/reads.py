@@ -14,7 +14,7 @@ from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import CallAnswered, ReadsServed, ResumeCall, Ticket
-from protocol.types import Incarnation, Revision
+from protocol.types import Incarnation, Index, Revision
 from storage.engine.engine import RANGE, RANGE_REFUSED, SLICE_BYTES
 from storage.mvcc.apply import Result
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
@@ -187,13 +187,13 @@ class ReadQueue:
         self.drop(self._tickets())
         self._spools.clear()
 
-    def end(self, code: ErrorCode, store: MvccStore) -> list[Effect]:
+    def end(self, code: ErrorCode, store: MvccStore | None) -> list[Effect]:
         """Answer all calls with `code`, which must leave the outcome open: the store is about to close."""
         tickets = self._tickets()
         self.drop(tickets)
         return [answered(store, ticket, int(code), b"") for ticket in tickets] + self.defragmented(store, code)
 
-    def defragmented(self, store: MvccStore, code: ErrorCode) -> list[Effect]:
+    def defragmented(self, store: MvccStore | None, code: ErrorCode) -> list[Effect]:
         """Answer all requests for a defragmentation with `code`."""
         tickets, self.defragmentations = self.defragmentations, []
         return [answered(store, ticket, int(code), b"") for ticket in tickets]
@@ -207,8 +207,7 @@ class ReadQueue:
         try:
             return begin(store, kind, body, header, status)
         except Exception as error:  # noqa: BLE001 - only this read fails
-            self._errors.report(error, "read")
-            return int(ErrorCode.INTERNAL), b""
+            return int(self._errors.report(error, "read")), b""
 
     def _read_again(self, store: MvccStore, ticket: Ticket, request: tuple[int, bytes], status: StatusFields) -> None:
         begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
@@ -248,8 +247,7 @@ class ReadQueue:
         except ClientError as error:
             return int(error.code), b""
         except Exception as error:  # noqa: BLE001 - only this read fails
-            self._errors.report(error, "read")
-            return int(ErrorCode.INTERNAL), b""
+            return int(self._errors.report(error, "read")), b""
 
 
 def _stop(job: _Job) -> None:
@@ -257,7 +255,7 @@ def _stop(job: _Job) -> None:
     job.spool.discard()
 
 
-def answered(store: MvccStore, ticket: Ticket, code: int, response: bytes | str) -> Effect:
+def answered(store: MvccStore | None, ticket: Ticket, code: int, response: bytes | str) -> Effect:
     """Return the message that answers a call after its batch; `response` is as from `Spool.finish`."""
     is_small = isinstance(response, bytes)
     message = CallAnswered.make(
@@ -265,7 +263,7 @@ def answered(store: MvccStore, ticket: Ticket, code: int, response: bytes | str)
         code=code,
         body=response if is_small else b"",
         spool=None if is_small else response,
-        applied=store.applied,
-        revision=Revision(store.revision),
+        applied=Index(0) if store is None else store.applied,
+        revision=Revision(0 if store is None else store.revision),
     )
     return Send("gateway", message)

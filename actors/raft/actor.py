@@ -26,6 +26,7 @@ from actors.raft.probes import PeerProbes
 from actors.raft.recovery import Recovery, RecoveryMessage
 from actors.raft.repairs import Repairs
 from actors.raft.snapshots import SnapshotScheduler
+from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source
@@ -79,24 +80,18 @@ class LogReplay:
             self._final_part = part
 
     def begin(self, applied: Index, now: Millis) -> RecoveredState | None:
-        """Return the state that the core starts with. Halt and return None if the store does not belong to the log.
-
-        After a repair of the store the member starts with an empty one, and takes a snapshot.
-        """
+        """Return the state that the core starts with. Halt and return None if the store is ahead of the log."""
         end = self._final_part
         if end is None:
             raise InvariantViolation("the store was opened before the log was complete")
         entries, self.entries = tuple(self.entries), []
         last = entries[-1].index if entries else end.mark.index
-        story = self._actor.identity.repair
-        is_set_aside = applied == 0 and story is not None and story.damage == Damage.STORE and not story.replaced
-        if not (end.mark.index <= applied <= last or is_set_aside):
+        if applied > last:
             reason = (
                 f"store and log do not belong together: the log holds {end.mark.index + 1}..{last}, the store has "
                 f"applied {applied}"
             )
-            damage = Damage.LOG if applied > last else Damage.STORE
-            self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage))
+            self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.LOG))
             return None
         self._last = last
         self._logged_at = now
@@ -118,15 +113,16 @@ class LogReplay:
 class NodeHealth:
     """The stalled actors of this node."""
 
-    def __init__(self, actor: ActorEffects) -> None:
+    def __init__(self, actor: ActorEffects, store_repair: StoreRepair) -> None:
         self._actor = actor
+        self._store_repair = store_repair
         self._stalled: dict[str, bool] = {}
         self._retry_at: Millis | None = None
 
     @property
     def avoids_leadership(self) -> bool:
         """Whether another node should lead."""
-        return any(self._stalled.values())
+        return any(self._stalled.values()) or self._store_repair.damage is not None
 
     def on_stalled(self, message: ActorStalled, core: Raft | None, now: Millis) -> None:
         """Note that another actor of this node is stalled, or makes progress again."""
@@ -141,7 +137,7 @@ class NodeHealth:
 
     def wake(self, core: Raft, now: Millis) -> None:
         """Transfer leadership while an actor is stalled."""
-        if core.leading is not None and self.avoids_leadership:
+        if core.leading is not None and any(self._stalled.values()):
             self._transfer_leadership(core, now, next(name for name in WATCHED_ACTORS if self._stalled.get(name)))
 
     def _transfer_leadership(self, core: Raft, now: Millis, stalled_actor: str) -> None:
@@ -175,10 +171,11 @@ class RaftActor(ActorEffects):
         self.probes = PeerProbes(self)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
         self.removal = OwnRemoval(self, self.timelines.on_replaced)
-        self.snapshots = SnapshotScheduler(self, self.addresses)
-        self.backup = BackupFeed(self)
-        self.health = NodeHealth(self)
         self.repairs = Repairs(self)
+        self.store_repair = StoreRepair(self, self.repairs)
+        self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
+        self.backup = BackupFeed(self)
+        self.health = NodeHealth(self, self.store_repair)
         self.lost_disks = LostDisks()
         self.admission = PeerAdmission(self, self.addresses, self.removal)
         self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs)
@@ -202,6 +199,8 @@ class RaftActor(ActorEffects):
     def _add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(raft_wal.EntriesPersisted, self._on_persisted)
         handlers.add(raft_applier.EntriesApplied, self._on_applied)
+        handlers.add(raft_applier.StoreDamageFound, self._on_store_damage_found)
+        handlers.add(raft_applier.CopyCompared, self._on_copy_compared)
         handlers.add(raft_applier.LeaseRequestsServed, self._on_lease_requests_served)
         handlers.add(raft_applier.ConfirmLeaseRequests, self._on_confirm_lease_requests)
         handlers.add(raft_applier.ProposeUpkeep, self._on_propose_upkeep)
@@ -277,11 +276,12 @@ class RaftActor(ActorEffects):
         if now - core.deadline >= self.config.election_timeout_ms // 2:
             core.process_was_paused(now)
         core.tick(now)
+        core.elections.avoids_leadership = self.health.avoids_leadership
         self.health.wake(core, now)
         self.members.wake(core, now)
         self.removal.wake(core, now)
         self.addresses.wake(core, now)
-        self.snapshots.wake(now)
+        self.snapshots.wake(core, now)
         if now >= self.probes.due:
             self.probes.wake(core, now)
             self.lost_disks.wake(core, now)
@@ -330,6 +330,7 @@ class RaftActor(ActorEffects):
         if self.core is not None:
             metrics.measure(self.core, self.metrics, self.is_connected)
             self.repairs.measure(self.core)
+            self.store_repair.measure(self.core)
             self.backup.measure(self.core)
             self.timelines.measure(self.core)
 
@@ -390,7 +391,10 @@ class RaftActor(ActorEffects):
         core.wall_clock = self._time_for_entry
         core.replication.observe_round_trip = self._observe_round_trip
         core.elections.avoids_leadership = self.health.avoids_leadership
+        core.is_unverified = opened.is_copy
         self.core = core
+        if opened.damage is not None:
+            self.store_repair.on_damage(opened.damage, core, is_starting=True)
         self.removal.on_start(core, now)
         self.timelines.on_start(core, now)
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
@@ -479,6 +483,12 @@ class RaftActor(ActorEffects):
 
     def _on_applied(self, message: raft_applier.EntriesApplied, core: Raft, now: Millis) -> None:
         core.applied_to(message.applied, now)
+
+    def _on_store_damage_found(self, message: raft_applier.StoreDamageFound, core: Raft, _now: Millis) -> None:
+        self.store_repair.on_damage(message.damage, core)
+
+    def _on_copy_compared(self, _message: raft_applier.CopyCompared, core: Raft, _now: Millis) -> None:
+        core.is_unverified = self.snapshots.installing
 
     def _on_propose(self, message: gateway_raft.ProposeBatch, core: Raft, now: Millis) -> None:
         before = core.log.last.index

@@ -20,7 +20,7 @@ from actors.raft.metrics import labels_text
 from actors.raft.peers import is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
-from protocol.damage import Damage
+from protocol.damage import Damage, RepairStory
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
 from protocol.node import member_id_of
@@ -55,11 +55,16 @@ class Repairs:
         self._waiting: dict[MemberId, Waiting] = {}
         self._replaced: list[tuple[Millis, tuple[str, ...]]] = []
         """When this member has replaced a member at these URLs. An emptied directory cannot count its own repairs."""
+        self._story = actor.identity.repair
         self._is_catching_up = False
 
     def causes(self) -> tuple[tuple[MemberId, str], ...]:
         """Return the members whose nodes ask for a repair, each with its `Damage`."""
         return tuple([(member, waiting.damage) for member, waiting in self._waiting.items()])
+
+    def on_store_replaced(self, story: RepairStory) -> None:
+        self._story, self._is_catching_up = story, True
+        self._actor.log("repair_started", {"member": f"{self._actor.identity.member:x}", "kept": story.kept})
 
     def on_request(self, request: RepairRequest, core: Raft, now: Millis) -> None:
         committed = membership.committed_configuration(core)
@@ -152,11 +157,11 @@ class Repairs:
                 gauges[f"actd_repair_lost_disk_info{_member_labels(member, record)}"] = 1
             if record.is_held and not record.is_allowed:
                 gauges[f"actd_repair_held_info{_member_labels(member, record)}"] = 1
-        story = self._actor.identity.repair
+        story = self._story
         if story is None:
             return
         is_joining = committed.is_joining(core.member)
-        is_catching_up = core.lacks_store or is_joining or committed.members[core.member].store == NO_STORE
+        is_catching_up = core.is_unverified or is_joining or committed.members[core.member].store == NO_STORE
         if self._is_catching_up and not is_catching_up:
             self._actor.log("repair_finished", {"member": f"{core.member:x}", "kept": story.kept})
         self._is_catching_up = is_catching_up

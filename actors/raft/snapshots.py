@@ -11,8 +11,10 @@ from actors.raft.backlog import BacklogReader
 from actors.raft.effects import ActorEffects
 from actors.raft.metrics import Direction, SnapshotTransferMetrics
 from actors.raft.peers import PeerAddresses
+from actors.raft.store_repair import StoreRepair
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Send, SpawnHelper
+from protocol.damage import Damage
 from protocol.entries import LogMark, LogPosition
 from protocol.messages import lifecycle, peer, raft_applier, raft_wal
 from protocol.types import NO_MEMBER, MemberId, Millis
@@ -40,7 +42,8 @@ class OutgoingSnapshot(NamedTuple):
 class SnapshotScheduler:
     """The state of cuts, transfers and installations."""
 
-    def __init__(self, actor: ActorEffects, addresses: PeerAddresses) -> None:
+    def __init__(self, actor: ActorEffects, addresses: PeerAddresses, repair: StoreRepair) -> None:
+        self._repair = repair
         self._actor = actor
         self._addresses = addresses
         self._backlog = BacklogReader(actor)
@@ -71,8 +74,10 @@ class SnapshotScheduler:
         """Return when the next follower can get another snapshot."""
         return min(self._retry_at.values())
 
-    def wake(self, now: Millis) -> None:
-        """Drop the retry delays that are over."""
+    def wake(self, core: Raft, now: Millis) -> None:
+        """Drop the retry delays that are over, and go on with the repair of the store."""
+        if not self.installing:
+            self._repair.wake(core, is_receiving=self._receiving is not None)
         if self._retry_at:
             self._retry_at = {member: at for member, at in self._retry_at.items() if at > now}
 
@@ -87,12 +92,12 @@ class SnapshotScheduler:
         if self._outgoing is not None and self._outgoing.spawned and _is_in_the_way(core, self._outgoing.to):
             # Its files are dropped when it has ended, so that it never lists a part of them.
             self._actor.emit(Send("snapshot_sender", lifecycle.StopActor()))
-        if self._outgoing is None and not self._sender_runs and core.leading is not None:
+        if self._outgoing is None and not self._sender_runs and core.leading is not None and not self._repair.damage:
             for member in _followers_needing_snapshot(core):
                 if member not in self._retry_at:
                     self._begin_sending(core, member)
                     break
-        if not self._flushing and snapshot.should_cut(core):
+        if not self._flushing and snapshot.should_cut(core) and not core.lacks_store:
             self._flushing = True
             self._actor.emit(Send("applier", raft_applier.FlushStore()))
 
@@ -113,6 +118,9 @@ class SnapshotScheduler:
         handlers.add(raft_applier.SnapshotBuilt, self._on_built)
         handlers.add(raft_applier.BacklogRead, self._backlog.on_read)
         handlers.add(raft_applier.SnapshotSendEnded, self._on_send_ended)
+        handlers.add(
+            raft_applier.CheckpointDamaged, lambda found, _core, _now: self._actor.emit(Send("applier", found))
+        )
         handlers.add(raft_applier.SnapshotStaged, self._on_staged)
         handlers.add(raft_applier.SnapshotInstalled, self._on_installed)
 
@@ -200,6 +208,8 @@ class SnapshotScheduler:
                 self._end_sending(core, now, delivered=False)
         elif message.helper == "snapshot_receiver":
             self._receiving = None
+            if not self.installing:
+                self._repair.resume(core)
             self._end_receiving(now, succeeded=False)
 
     # --- received snapshots ------------------------------------------------------------------------
@@ -220,8 +230,10 @@ class SnapshotScheduler:
         if offer.term > core.term:
             return  # it has overtaken the leader's first heartbeat, and is repeated
         is_in_log = offer.index <= core.commit or core.log.holds(LogPosition(offer.term, offer.index))
-        if is_in_log and not (core.lacks_store and offer.index >= core.log.mark.index):
-            # The log needs no snapshot: report our position to the leader and end the transfer.
+        if is_in_log and core.wants_store and sender == core.leader and not self.installing:
+            self._repair.pause(core)
+        if is_in_log and not (core.wants_store and offer.index >= core.applying):
+            # The log needs no snapshot, or the store a newer one: report our position, and end the transfer.
             snapshot.report_position(core)
             refusal = peer.SnapshotProgress(transfer=offer.transfer, next_chunk=0, state="refused")
             self._actor.send_peer(sender, refusal, "snapshot_sender")
@@ -266,11 +278,11 @@ class SnapshotScheduler:
         if mark is None and not keeps_log:
             snapshot.report_position(core)
             return
-        self.installing = True
+        self.installing = core.is_unverified = True
         self._actor.metrics.gauge(INSTALLING_METRIC, 1)
         self._staged = message
         if mark is None:
-            self._install(message)  # without a mark: if this is interrupted, the member still lacks its store
+            self._install(message)  # without a mark: if this is interrupted, the member asks again
         else:
             self._emit_cut(mark)
             self._install_ticket = self._cut_ticket
@@ -279,7 +291,13 @@ class SnapshotScheduler:
     def _on_installed(self, message: raft_applier.SnapshotInstalled, core: Raft, _now: Millis) -> None:
         if self._staged is None or message.index != self._staged.index:
             return
-        self.installing = core.lacks_store = False
+        self.installing = self._flushing = False  # an applier without a store has not answered
+        damage = self._repair.damage
+        # A wrong entry in this log can be why the store differed. It must not reach other members.
+        mark = snapshot.cut_at(core, message.index) if damage is not None and damage.cause is Damage.DIFFERS else None
+        if mark is not None:
+            self._emit_cut(mark)
+        self._repair.on_installed(message, core)
         core.log.note_time(message.unix_ms)
         self._actor.metrics.gauge(INSTALLING_METRIC, 0)
         self._staged = None

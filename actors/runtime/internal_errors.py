@@ -2,7 +2,7 @@
 
 Code that serves one request or connection catches `Exception`, calls `InternalErrors.report`, and fails what it serves
 with `ErrorCode.INTERNAL`. Code that changes the store or the log never does: the state after its bug is unknown.
-Invariant: corruption and disk errors pass through and halt the actor.
+Invariant: disk errors pass through and halt the actor, and so does corruption unless the actor has `on_corruption`.
 """
 
 import json
@@ -14,7 +14,7 @@ from typing import Final
 
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.effects import Effect, Log
-from protocol.errors import Corruption, DiskFailed
+from protocol.errors import Corruption, DiskFailed, ErrorCode
 
 INTERNAL_ERRORS: Final = "actd_internal_errors_total"
 LOGGED_FIRST: Final = 10
@@ -35,17 +35,21 @@ class InternalErrors:
         """`classify` turns the database's own exceptions into `Corruption` or `DiskFailed`."""
         self.logs: list[Effect] = []
         """Log lines that the actor returns at the end of its turn."""
+        self.on_corruption: Callable[[Corruption], None] | None = None
         self._metrics = metrics
         self._classify = classify
         self._counts: dict[tuple[str, str, int], int] = {}
 
-    def report(self, error: Exception, during: str) -> None:
-        """Count `error` and log its traceback; `during` names what fails, such as "read".
+    def report(self, error: Exception, during: str) -> ErrorCode:
+        """Count `error`, log its traceback, and return the code for the client. `during` is what fails, such as "read".
 
         Raises:
             Corruption, DiskFailed: `error` is one, so the actor must halt.
         """
         error = self._classify(error)
+        if isinstance(error, Corruption) and self.on_corruption is not None:
+            self.on_corruption(error)
+            return ErrorCode.UNHEALTHY  # clients then try another member
         if isinstance(error, Corruption | DiskFailed):
             raise error
         self.count()
@@ -60,6 +64,7 @@ class InternalErrors:
             if FILE_VARIABLE in os.environ:
                 with Path(os.environ[FILE_VARIABLE]).open("a") as file:
                     file.write(json.dumps(fields) + "\n")
+        return ErrorCode.INTERNAL
 
     def count(self) -> None:
         self._metrics.count(INTERNAL_ERRORS)

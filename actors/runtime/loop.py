@@ -39,8 +39,7 @@ from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.tuning import MemoryTrimmer, tune_garbage_collection
 from actors.supervisor.link import Progress, SupervisorGone, SupervisorLink
 from protocol import codec
-from protocol.damage import Damage
-from protocol.errors import Corruption, DiskFailed, InvariantViolation, PeerFault, StoreDamaged
+from protocol.errors import Corruption, DiskFailed, InvariantViolation, PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer
 from protocol.messages.raft_wal import PeerReached
@@ -158,8 +157,7 @@ class BaseActorLoop:
         self._log.error("actor_failed", recent_events=self._recent_event_lines(), exc_info=error)
         # A background job can fail on a corrupt store or a broken disk: a restart does not help.
         fatal = isinstance(error, Corruption | DiskFailed)
-        damage = Damage.STORE if isinstance(error, StoreDamaged) else None
-        self._halt = Halt(f"{type(error).__name__}: {error}", failed=True, fatal=fatal, damage=damage)
+        self._halt = Halt(f"{type(error).__name__}: {error}", failed=True, fatal=fatal)
 
     def _recent_event_lines(self) -> list[str]:
         return [" ".join(str(part) for part in line)[:RECENT_EVENT_CHARS_MAX] for line in self._recent_events]

@@ -199,7 +199,15 @@ def run_applier(context: ProcessContext) -> int:
     from actors.applier.actor import ApplierActor
 
     on_progress = context.supervisor_link.progress.step
-    actor = ApplierActor(context.identity, context.disk(), context.open_store, context.config, on_progress)
+    actor = ApplierActor(
+        context.identity,
+        context.disk(),
+        context.open_store,
+        context.config,
+        on_progress,
+        context.open_checkpoint,
+        context.unix_ms,
+    )
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 
@@ -213,7 +221,7 @@ def run_snapshot_sender(context: ProcessContext) -> int:
 def run_snapshot_receiver(context: ProcessContext) -> int:
     from actors.snapshot_transfer import SnapshotReceiver
 
-    actor = SnapshotReceiver(context.identity, context.disk(), context.arguments)
+    actor = SnapshotReceiver(context.identity, context.disk(), context.open_checkpoint, context.arguments)
     return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
 
 

@@ -33,8 +33,7 @@ from pydantic import TypeAdapter
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.kept_data import KEPT_DIR, Unshared, mark_folder, move_aside
-from actors.supervisor.repair import DATA, STORIES_FILE, Repair, read_stories
+from actors.supervisor.repair import DATA, Repair
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
@@ -44,6 +43,7 @@ from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import OLDEST
 from raft.configuration import LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
+from storage.kept_data import KEPT_DIR, STORIES_FILE, Unshared, mark_folder, move_aside, read_stories
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
 from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR, LogReader

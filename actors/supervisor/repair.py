@@ -6,7 +6,7 @@ aside. `Repair` has no sockets and no clock, so the simulator runs it too.
 There is no journal: after a crash at any step the node is still damaged, and begins again. It then asks with a new id
 for its data directory, so no member id is ever used with two logs.
 
-Invariant: without the leader's consent no file changes. `actors.supervisor.kept_data` says what becomes of old data.
+Invariant: without the leader's consent no file changes. `storage.kept_data` says what becomes of old data.
 """
 
 import time
@@ -14,13 +14,10 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from pydantic import TypeAdapter
-
 from actors.links.poller import SocketPoller
 from actors.links.push import PushSocket
 from actors.links.zmtp import pack_packet, unpack_packet
 from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCluster, open_peer_port
-from actors.supervisor.kept_data import Unshared, move_aside, read_mark, replace_json, unfinished_folder
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.damage import Damaged, RepairStory
@@ -32,12 +29,19 @@ from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
 from storage.engine.disk import Disk
+from storage.kept_data import (
+    STORIES_FILE,
+    Unshared,
+    move_aside,
+    note_story,
+    read_mark,
+    read_stories,
+    unfinished_folder,
+)
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR
 
-STORIES_FILE: Final = "repairs.json"
-STORIES_MAX: Final = 100
 DATA: Final = (WAL_DIR, END_FILE, STORE_DIR, STAGE_DIR)
 """What a node gives up with its identity. The log is first, because without it the rest never starts again."""
 ASK_INTERVAL_MS: Final = 200
@@ -195,21 +199,8 @@ class Repair:
         kept = move_aside(disk, DATA if self.joined is not None else (STORE_DIR,), self.unshared(disk, unix_s))
         replaced = self._member if self.joined is not None else NO_MEMBER
         story = RepairStory(unix_s, self.damaged.damage.value, str(self.damaged), replaced, kept)
-        stories = [each._asdict() for each in (*read_stories(disk), story)[-STORIES_MAX:]]
-        replace_json(disk, ".", STORIES_FILE, stories)
+        note_story(disk, story)
         return story
-
-
-def read_stories(disk: Disk) -> list[RepairStory]:
-    """Return the repairs of a node, oldest first; none if their file is damaged too."""
-    if not disk.exists(STORIES_FILE):
-        return []
-    with closing(disk.open(STORIES_FILE)) as file:
-        data = file.read_at(0, file.size())
-    try:
-        return TypeAdapter(list[RepairStory]).validate_json(data)
-    except ValueError:
-        return []
 
 
 def ask_for_repair(

@@ -452,7 +452,7 @@ class Supervisor:
             departure = self._departure = halted.departure
             self._damaged = Damaged(halted.damage, reason, departure and departure.unshared_after)
             # Each start finds the others itself, and decides anew whether to leave its timeline.
-            if halted.damage not in (Damage.LOG, Damage.STORE) and departure is None:
+            if halted.damage is not Damage.LOG and departure is None:
                 self._directory.remember_loss(self._damaged)
             elif departure is not None:  # whom to ask, if the node is killed while it moves its data
                 self._directory.remember_peers(tuple(dict.fromkeys((*self._directory.peers, *departure.peer_urls))))

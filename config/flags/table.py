@@ -570,6 +570,14 @@ MAINTENANCE_FLAGS: Final = (
         "interval at which members compare the hashes of a part of their stores; 0: one minute",
     ),
     Flag(
+        "scrub-interval",
+        Kind.TIME,
+        "24h0m0s",
+        _S,
+        "interval at which a member reads its whole store to find damage; 0: never",
+        is_actd_only=True,
+    ),
+    Flag(
         "compact-hash-check-time",
         Kind.TIME,
         "1m0s",

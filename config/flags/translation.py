@@ -105,6 +105,7 @@ FLAG_OF_KEY: Final = {
     "compaction.auto_retention_revisions": "auto-compaction-retention",
     "storage.quota_bytes": "quota-backend-bytes",
     "storage.hash_check_interval_ms": "corrupt-check-time",
+    "storage.scrub_interval_ms": "scrub-interval",
     "watch.progress_notify_interval_ms": "watch-progress-notify-interval",
     "auth.token": "auth-token",
     "auth.token_ttl_s": "auth-token-ttl",
@@ -488,7 +489,7 @@ def limits_table(settings: Settings) -> dict[str, int]:
 
 
 def storage_table(settings: Settings) -> dict[str, int]:
-    """Return the quota and the interval of hash checks, unless they have etcd's defaults."""
+    """Return the quota and the intervals of hash checks and scrubs, unless they have their defaults."""
     table = {}
     if settings.is_non_default("quota-backend-bytes"):
         table["quota_bytes"] = max(0, settings.number("quota-backend-bytes"))
@@ -497,6 +498,8 @@ def storage_table(settings: Settings) -> dict[str, int]:
         and (interval_ms := settings.milliseconds("corrupt-check-time")) > 0
     ):
         table["hash_check_interval_ms"] = interval_ms
+    if settings.is_non_default("scrub-interval"):
+        table["scrub_interval_ms"] = settings.milliseconds("scrub-interval")
     return table
 
 

@@ -5,6 +5,9 @@ that it did not get, for example for lack of credit, from the store with `ReadEv
 a helper process writes it.
 """
 
+from typing import Literal
+
+from protocol.entries import MemberHash
 from protocol.message import LocalMessage
 from protocol.types import Incarnation, Index, MemberId, Revision
 
@@ -76,6 +79,7 @@ class StoreProgressed(LocalMessage):
 
     `alarms` are `(AlarmType, member)`; a change of them is sent immediately.
     `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.
+    `copied_at`: the store is a copy that is not verified yet, and was installed or opened at this index.
     """
 
     applied: Index
@@ -84,6 +88,7 @@ class StoreProgressed(LocalMessage):
     logical_bytes: int
     alarms: tuple[tuple[int, MemberId], ...] = ()
     v2_expiry_ns: int = 0
+    copied_at: Index | None = None
 
 
 class AuthChanged(LocalMessage):
@@ -272,20 +277,26 @@ class ExportClosed(LocalMessage):
 
 
 class HashComputed(LocalMessage):
-    """From applier to gateway: this member's hash for the check in entry `number`
-    (`protocol.entries`).
-    """
+    """From applier to gateway: this member's hash, to be proposed."""
 
-    number: Index
-    crc: int
+    hash: MemberHash
 
 
 class MemberHashLogged(LocalMessage):
-    """From applier to the leader's gateway: the hash that a member reported through the log."""
+    """From applier to gateway: the hash that a member has reported through the log."""
+
+    hash: MemberHash
+
+
+class StoreCompared(LocalMessage):
+    """From gateway to applier: what the hash check in entry `number` says about this member's store.
+
+    "differs": it must be replaced. "verified": it is a copy, and from now on a witness of its own. "unopposed": it is a
+    copy, and only its source and other copies have answered.
+    """
 
     number: Index
-    member: MemberId
-    crc: int
+    result: Literal["differs", "verified", "unopposed"]
 
 
 # --- defragmentation -------------------------------------------------------------------------------

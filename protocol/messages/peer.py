@@ -91,13 +91,17 @@ class HeartbeatReply(PeerMessage):
 
     `serving_clients`: clients write, read or watch at this follower, so late replication delays them.
     `newest_version`: the newest cluster version that the follower can read.
-    `lacks_store`: the follower has its log, but needs a snapshot in place of its store.
+    `lacks_store`: the follower has its log, but needs a snapshot in place of its lost or damaged store.
     """
 
     round: Count
     serving_clients: bool = False
     newest_version: Version = NEWEST
     lacks_store: bool = False
+
+
+class UnverifiedHeartbeatReply(HeartbeatReply):
+    """The `HeartbeatReply` of a follower whose store is a copy that no hash check has covered: it is not promoted."""
 
 
 class ForwardProposal(PeerMessage):
@@ -388,7 +392,10 @@ TransferState = Literal["receiving", "staged", "refused"]
 
 
 class SnapshotProgress(Message):
-    """The receiver has all chunks before `next_chunk` and accepts a window of chunks from there."""
+    """The receiver has all chunks before `next_chunk` and accepts a window of chunks from there.
+
+    A refusal after the last chunk says that the files have arrived as they were offered, and cannot be read.
+    """
 
     transfer: Count
     next_chunk: Count
@@ -413,7 +420,7 @@ class ProbeSnapshotReply(Message):
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
-    | {"RequestLogState", "LogState", "ContinueAlone", "TimelineChosen"}
+    | {"RequestLogState", "LogState", "ContinueAlone", "TimelineChosen", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

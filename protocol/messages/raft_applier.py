@@ -3,6 +3,7 @@
 The helper processes that send and receive snapshots use some of them too.
 """
 
+from protocol.damage import RepairStory, StoreDamage
 from protocol.entries import Entry, LogMark, LogPosition
 from protocol.message import LocalMessage
 from protocol.types import Index, MemberId, Millis, Revision, Term
@@ -25,6 +26,33 @@ class StoreOpened(LocalMessage):
     revision: Revision
     unix_ms: int = 0
     """The time of the last entry in the store that has one."""
+    is_copy: bool = False
+    """The store is a copy that is not verified yet."""
+    damage: StoreDamage | None = None
+    """Why the store is not open after all. `applied` is 0 then."""
+
+
+class StoreDamageFound(LocalMessage):
+    """The store is damaged. If it is not usable, the applier drops all entries until it has installed a snapshot."""
+
+    damage: StoreDamage
+
+
+class CopyCompared(LocalMessage):
+    """A hash check has covered the whole copied store, and no member has contradicted it."""
+
+
+class CheckpointDamaged(LocalMessage):
+    """From the snapshot's sender through raft to the applier: a checkpoint, and so the store, has a damaged block."""
+
+    reason: str
+
+
+class StoreJobFailed(LocalMessage):
+    """From the applier's background thread to the applier: a flush or a defragmentation has met damage."""
+
+    reason: str
+    is_flush: bool
 
 
 class ApplyEntries(LocalMessage):
@@ -192,6 +220,10 @@ class SnapshotInstalled(LocalMessage):
     revision: Revision
     unix_ms: int = 0
     """The time of the last entry in the store that has one."""
+    is_copy: bool = False
+    """As in `StoreOpened`. Before cluster version 0.4 a store does not know it."""
+    repair: RepairStory | None = None
+    """If the old store was damaged."""
 
 
 class SnapshotStaged(LocalMessage):

@@ -101,6 +101,30 @@ class Disk(Protocol):
         ...
 
 
+def read_file(disk: Disk, path: str) -> bytes | None:
+    """Return the content of a small file, or None if there is none."""
+    if not disk.exists(path):
+        return None
+    file = disk.open(path)
+    try:
+        return file.read_at(0, file.size())
+    finally:
+        file.close()
+
+
+def write_file(disk: Disk, path: str, data: bytes) -> None:
+    """Replace a small file atomically and durably."""
+    file = disk.open(f"{path}.new", create=True)
+    try:
+        file.truncate(0)
+        file.write_at(0, data)
+        file.sync()
+    finally:
+        file.close()
+    disk.rename(f"{path}.new", path)
+    disk.sync_dir(path.rpartition("/")[0] or ".")
+
+
 def _failed(action: str, path: Path, error: OSError) -> DiskFailed:
     text = f"{action} {path}: {error.strerror or error}"
     hint = DISK_HINTS.get(error.errno or 0)

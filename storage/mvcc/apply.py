@@ -31,7 +31,7 @@ from protocol.protobuf.rpc_pb2 import (
 from protocol.types import ClusterId, Index, MemberId, Revision, Term
 from protocol.v2 import V2_REMOVALS, decode_v2_command
 from protocol.varint import varint
-from protocol.versions import Version
+from protocol.versions import V0_4, Version
 from storage.alarms import AlarmStore, has_put
 from storage.auth.apply import AUTH_COMMANDS
 from storage.auth.permissions import PermissionChecks
@@ -307,10 +307,18 @@ class CommandHandlers:
         """Record a hash check or a member's hash; the applier takes them with `take_hash_checks`."""
         if kind == CommandKind.MEMBER_HASH:
             self._member_hashes.append(decode_member_hash(body))
+            return _OK_WITHOUT_BODY
+        number, span = Index(self.applied + 1), decode_hash_check(body)
+        if span is None:
+            check = HashCheck(number, 1, self.revision, self.revision, self.compacted, is_complete=True)
         else:
-            number, span = Index(self.applied + 1), decode_hash_check(body)
-            self._check, stored = next_hash_check(self.engine, number, span, self.revision, self.compacted)
+            check, stored = next_hash_check(
+                self.engine, number, span, self.revision, self.compacted, starts_again=self.version >= V0_4
+            )
             self._writer.unwritten.changes[LAST_HASH_CHECK_KEY] = stored
+        # One check runs at a time, and a member that has applied these entries one by one would skip this one too.
+        if self._check is None or not self._check.is_complete:
+            self._check = check
         return _OK_WITHOUT_BODY
 
     def take_hash_checks(self) -> tuple[HashCheck | None, list[MemberHash]]:

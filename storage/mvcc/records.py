@@ -70,6 +70,8 @@ COUNTS_KEY: Final = META + b"counts"
 COUNTS_END: Final = META + b"countt"
 VERSION_KEY: Final = META + b"version"
 LINEAGE_KEY: Final = META + b"lineage"
+ORIGIN_KEY: Final = META + b"origin"
+"""The one row in which members differ; see `storage.mvcc.store.MvccStore.origin`."""
 WALKED_KEY: Final = META + b"walked"
 """Exists while a compaction is within the revision of its cursor: the log keys of its target and of its next row."""
 AUTH_KEY: Final = META + b"auth"
@@ -96,6 +98,7 @@ PUT: Final = 0
 TOMBSTONE: Final = 1
 
 _LEASE_FORMAT: Final = 1
+ORIGIN_FORMAT: Final = 1
 _U64: Final = 0xFFFFFFFFFFFFFFFF
 _LOG_KEY: Final = Struct(">cQQ")
 _TWO_U64: Final = Struct(">QQ")

@@ -13,8 +13,8 @@ from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep, time_of
 from protocol.errors import Corruption
 from protocol.timeline import packed_lineage_in
-from protocol.types import ClusterId, MemberId, Revision
-from protocol.versions import V0_3, cluster_version_of
+from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision
+from protocol.versions import V0_3, V0_4, cluster_version_of
 from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
 from storage.mvcc.apply import CommandHandlers, Result
@@ -24,6 +24,8 @@ from storage.mvcc.listings import Listings
 from storage.mvcc.postponed import Postponed
 from storage.mvcc.records import (
     LINEAGE_KEY,
+    ORIGIN_FORMAT,
+    ORIGIN_KEY,
     STATE_KEY,
     VERSION_KEY,
     WINDOW_END,
@@ -75,12 +77,29 @@ class MvccStore(CommandHandlers):
             self._windows.load(key, data)
         self._counts_revision = writer.keys.restore(engine)
         self.listings = Listings()
+        self.origin = MemberId(int.from_bytes((engine.get(ORIGIN_KEY) or b"")[1:], "big"))
+        """The member that has built this store from the log, or has last verified it; unknown before version 0.4.
+
+        It is a row, so every checkpoint has it, and no crash can part a copy from the name of its source."""
         self._to_skip = rows_to_skip(engine)
         writer.writes_stubs = self.version >= V0_3
 
     @property
     def keys(self) -> KeyCount:
         return self._writer.keys
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether this store is a copy of another member's that is not verified yet."""
+        return self.version >= V0_4 and self.origin not in (NO_MEMBER, self._member)
+
+    def verified(self) -> None:
+        """Record that this copy is a witness of its own from now on."""
+        self._write_between_entries(self._own_origin())
+
+    def _own_origin(self) -> dict[bytes, bytes | None]:
+        self.origin = self._member
+        return {ORIGIN_KEY: bytes((ORIGIN_FORMAT,)) + self._member.to_bytes(8, "big")}
 
     @property
     def unix_ms(self) -> int:
@@ -174,6 +193,8 @@ class MvccStore(CommandHandlers):
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
         if lineage := packed_lineage_in(entry.data):
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
+        if self.version >= V0_4 and self.origin == NO_MEMBER:
+            self._writer.unwritten.changes.update(self._own_origin())
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:
         """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a

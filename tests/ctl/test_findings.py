@@ -200,3 +200,33 @@ def test_forecast_needs_ten_minutes_of_steady_growth(sizes: list[float], full_in
         asyncio.run(read_every_ten_seconds())
     assert examining.full_in_s("n1") == (full_in_s and pytest.approx(full_in_s))
     assert [(each.kind, each.severity) for each in examining.findings()] == [("quota", "bad")] * bool(full_in_s)
+
+
+def damaged(*, repairs: bool = True) -> str:
+    return (
+        f'actd_store_damaged_info{{reason="bad block",usable="true",repairs="{str(repairs).lower()}",waits_for="x"}} 1'
+    )
+
+
+def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -> None:
+    assert kinds(member(1), member(2, damaged()), member(3, damaged(repairs=False))) == ["store_damaged"] * 2
+    assert kinds(member(1, damaged()), member(2, damaged()), member(3, None)).count("store_damaged") == 2
+    reading = Reading(NOW, tuple(member(number, damaged()) for number in (1, 2, 3)))
+    (finding,) = diagnose(reading, reading, lambda _name: None)
+    assert (finding.kind, "backup" in finding.remedy) == ("stores_damaged", True)
+
+
+def test_dispute_says_who_agrees_with_whom() -> None:
+    side = 'actd_store_dispute_info{{member="{}",hash="{}",origin="{}"}} 1'.format
+    lines = ['etcd_debugging_server_alarms{alarm_type="CORRUPT"} 1', side(1, "a", 1), side(2, "a", 1), side(3, "b", 3)]
+    reading = Reading(NOW, (member(1), member(2), member(3, ";".join(lines))))
+    (finding,) = diagnose(reading, reading, lambda _name: None)
+    assert "n1 and n2 (a copy of n1) against n3." in finding.evidence
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "age_s", "expected"), [(DAY_S, 2 * DAY_S, []), (DAY_S, 2 * DAY_S + 1, ["no_scrub"]), (0, NOW, [])]
+)
+def test_scrub_is_overdue_after_two_intervals(interval_s: int, age_s: int, expected: list[str]) -> None:
+    lines = f"actd_store_scrub_interval_seconds {interval_s};actd_store_scrub_timestamp_seconds {NOW - age_s}"
+    assert kinds(member(1, lines), member(2), member(3)) == expected

@@ -14,7 +14,7 @@ from test_never_empty import Member, start
 from test_repair import await_repair, cluster, garble_the_identity, identity, metrics, write
 
 from actd import Client
-from actors.supervisor.kept_data import MARK_FILE, Unshared
+from storage.kept_data import MARK_FILE, Unshared
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.long]
 

@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -153,8 +155,8 @@ def test_damaged_member_returns_with_all_data(
     member.await_line('"msg":"repair_needed"')
     write(other, 1)
     await_repair(member, members, cause)
-    assert (identity(member) == old) is (cause == "store")
-    assert cause == "differs" or "snapshot_installed" in member.log
+    assert (identity(member) == old) is (cause in ("store", "differs"))
+    assert "snapshot_installed" in member.log
     kept = json.loads((member.data / "repairs.json").read_text())[-1]["kept"]
     assert (kept == "") if cause == "empty" else (member.data / kept / "store" / "CURRENT").exists()
 
@@ -274,3 +276,99 @@ def test_only_member_stops_with_the_reason_and_starts_if_the_loss_is_accepted(tm
             assert 0 < client.get_prefix("k/", count_only=True).count < KEYS
     finally:
         member.close()
+
+
+def lead(member: Member, members: list[Member]) -> None:
+    def leads() -> bool:
+        if "etcd_server_is_leader 1" not in metrics(member):
+            with suppress(AssertionError, subprocess.CalledProcessError):
+                etcdctl(",".join(each.endpoint for each in members), "move-leader", identity(member))
+        return "etcd_server_is_leader 1" in metrics(member)
+
+    wait_until(leads, START_S, "it leads")
+
+
+def flip_a_cold_bit(member: Member) -> None:
+    """The member runs, and has the block in its cache."""
+    etcdctl(member.endpoint, "defrag")
+    table = max((member.data / "store").glob("*.sst"), key=lambda path: path.stat().st_size)
+    with table.open("r+b") as file:
+        first = file.read(1)
+        file.seek(0)
+        file.write(bytes((first[0] ^ 1,)))
+
+
+def findings(members: list[Member]) -> dict[str, str]:
+    endpoints = ",".join(f"http://{each.endpoint}" for each in members)
+    done = subprocess.run(
+        [sys.executable, "-m", "actd.ctl", "--endpoints", endpoints, "doctor", "--json"],
+        capture_output=True,
+        check=False,
+    )
+    return {each["kind"]: each["evidence"] for each in json.loads(done.stdout)["findings"]}
+
+
+RARE_CHECKS = ("--corrupt-check-time=1h", "--snapshot-catchup-entries=5")
+
+
+@pytest.mark.long
+def test_flipped_bit_at_the_leader_is_not_copied_to_a_member_that_has_lost_its_disk(tmp_path: Path) -> None:
+    with cluster(tmp_path, *RARE_CHECKS) as members:
+        source, wiped, whole = members
+        lead(source, members)
+        old = identity(source)
+        flip_a_cold_bit(source)
+        wiped.lose_disk()
+        wiped.start()
+        await_repair(wiped, members, "empty")
+        await_repair(source, members, "store")
+        assert "block checksum mismatch" in wiped.log
+        assert [each.log.count('"msg":"repair_needed"') for each in members] == [1, 1, 0]
+        assert (identity(source), source.log.count('"msg":"raft_started"')) == (old, 1)
+        write(whole, 1)
+
+
+@pytest.mark.long
+def test_wrong_value_and_its_copy_do_not_outvote_the_right_member(tmp_path: Path) -> None:
+    """The remedy that `doctor` names then brings the right value back."""
+    with cluster(tmp_path, *RARE_CHECKS) as members:
+        source, wiped, right = members
+        with Client(f"http://{source.endpoint}") as client:
+            client.put("account", "balance=100")
+        write(source, KEYS)
+        source.stop()
+        engine = RocksEngine(source.data, "store", StorageConfig())
+        engine.write([(key, row.replace(b"balance=100", b"balance=900")) for key, row in engine.scan(b"A", b"z")])
+        engine.close()
+        start(source)
+        lead(source, members)
+        wiped.lose_disk()
+        wiped.start()
+        wait_until(lambda: "CORRUPT" in etcdctl(right.endpoint, "alarm", "list"), START_S, "the alarm")
+        assert "m2 (a copy of m1)" in findings(members)["corrupt"]
+        assert "etcd_server_is_learner 1" in metrics(wiped)
+        assert "repair_needed" not in right.log
+        lead(right, members)
+        for member in (source, wiped):
+            member.stop()
+            (member.data / "store").rename(member.data / "store.wrong")
+            start(member)
+        etcdctl(right.endpoint, "alarm", "disarm")
+        await_repair(wiped, members, "store")
+        assert all("balance=100" in etcdctl(each.endpoint, "get", "account") for each in members)
+
+
+@pytest.mark.long
+def test_scrub_finds_damage_and_doctor_names_the_backup_if_every_member_has_some(tmp_path: Path) -> None:
+    with cluster(tmp_path, *RARE_CHECKS, "--scrub-interval=2s") as members:
+        members[0].await_line('"msg":"scrub_finished"')
+        flip_a_cold_bit(members[0])
+        await_repair(members[0], members, "store")
+        for member in members:
+            member.stop()
+        for member in members:
+            for path in (member.data / "store").glob("*.sst"):
+                path.write_bytes(bytes(path.stat().st_size))
+            member.start()
+        wait_until(lambda: all("actd_store_damaged_info{" in metrics(each) for each in members), START_S)
+        assert "stores_damaged" in findings(members)

@@ -6,11 +6,14 @@ from typing import Any
 import pytest
 from plants import planted
 
+from actors import snapshot_transfer
+from actors.gateway.services.maintenance import corruption
 from actors.raft import repairs
 from actors.raft.repairs import Repairs
 from protocol.messages.peer import RepairRequest
 from storage.wal.writer import Wal
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.faults.wrong_value import RULE
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.runs.report import Report
@@ -26,11 +29,12 @@ class Damaged:
     name: str = "nodes with damaged files"
     size: int = 3
     faults: frozenset[str] = frozenset()
+    story: str | None = None
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         assert actor_factory is None, "runs with repairs have their own actor factory"
         options = Options(nodes=self.size, clients=1, faults=self.faults, extreme_settings=frozenset())
-        return run_repair_seed(seed, options)
+        return run_repair_seed(seed, options, story=self.story)
 
 
 DAMAGED = Damaged()
@@ -66,3 +70,13 @@ def does_not_wait_for_the_other_repair(monkeypatch: pytest.MonkeyPatch) -> None:
         return "" if "catching up" in found else found
 
     monkeypatch.setattr(repairs, "_obstacle", obstacle)
+
+
+@planted("a received store is installed without being read", DAMAGED, "damage is never copied")
+def reads_no_received_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_transfer, "_read_more", lambda _slices: False)
+
+
+@planted("a copy counts as a witness of its own", Damaged("nodes with a wrong value", story="wrong_value"), RULE)
+def counts_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(corruption, "_witnesses", len)

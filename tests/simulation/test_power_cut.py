@@ -226,7 +226,9 @@ def workload(machine: Machine, acknowledged: list[Entry]) -> None:
 
 def install(machine: Machine) -> None:
     """Receive the donor's snapshot and install it, in the same order as raft."""
-    receiver = SnapshotReceiver(IDENTITY, machine.faulty_disk, {**OFFER.__dict__, "sender": 9})
+    receiver = SnapshotReceiver(
+        IDENTITY, machine.faulty_disk, partial(machine.engine, machine.faulty_disk), {**OFFER.__dict__, "sender": 9}
+    )
     machine.perform(receiver, list(receiver.start(Millis(0))))
     for message in (OFFER, *CHUNKS):
         machine.perform(receiver, list(receiver.handle(message, Source("raft"), Millis(0))))

@@ -16,7 +16,6 @@ from protocol.types import Incarnation
 from storage.mvcc.records import KV, KV_END, LOG, LOG_END
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
-from testing.simulator.cluster.repairing_node import SelfRepair
 from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import FaultPlan
@@ -105,10 +104,10 @@ def test_member_with_corrupt_store_is_quarantined(table: bytes, end: bytes, numb
 def test_member_with_corrupt_store_repairs_itself_without_an_alarm(table: bytes, end: bytes, is_leader: bool) -> None:
     world = world_of(max_repairs=1)
     number, node = next(each for each in enumerate(world.nodes) if (each[1] is world.leader()) == is_leader)
-    node.self_repair = SelfRepair(world, node, {node.member})
+    member = node.member
     corrupt_table(world, number, table, end)
     world.run_until(world.now_us + 15 * SECOND_US)
-    assert world.counts["repair_for_differs"] == world.counts["repair_new_identity"] == 1
-    assert node.member in world.logs.configurations.committed[-1].configuration.voters
+    assert world.counts["log_repair_needed"] == world.counts["log_repair_started"] == 1
+    assert member in world.logs.configurations.committed[-1].configuration.voters
     assert alarms(world) == [{}, {}, {}]
     assert len({world.actor_factory.hash_kv(applier(world, at)) for at in range(3)}) == 1

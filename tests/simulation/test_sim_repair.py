@@ -9,12 +9,12 @@ from seeds import seeds
 
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.kept_data import move_aside
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.node import InitialCluster
 from protocol.peer_header import ANONYMOUS_HEADER
 from protocol.types import StoreId
+from storage.kept_data import move_aside
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.repairing_node import SelfRepair
@@ -26,9 +26,9 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 SECOND_US = 1_000_000
 
 
-def started(offset: int = 0, *, seconds: int = 3, **raft: int) -> World:
-    """Return three members without clients, which repair themselves for any reason."""
-    config = plain_config(3)
+def started(offset: int = 0, *, seconds: int = 3, size: int = 3, **raft: int) -> World:
+    """Return members without clients, which repair themselves for any reason."""
+    config = plain_config(size)
     config = config.model_copy(update={"raft": config.raft.model_copy(update=raft)})
     world = World(seeds()[offset], config, NO_FAULTS, ProductionActorFactory(config))
     world.faults_active = False
@@ -99,7 +99,7 @@ def test_member_that_has_lost_only_its_store_keeps_its_id_and_its_log() -> None:
     node.disk.remove_tree("store")
     node.boot()
     run(world, 6)
-    assert (node.member, world.counts["repair_kept_identity"], world.counts["log_log_restarted"]) == (member, 1, 0)
+    assert (node.member, world.counts["log_repair_started"], world.counts["log_log_restarted"]) == (member, 1, 0)
     dumps = [world.actor_factory.dump(each.processes["applier"].actor) for each in world.nodes]
     assert world.counts["log_snapshot_install_started"] == 1
     assert dumps[0] == dumps[1] == dumps[2]

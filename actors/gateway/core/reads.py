@@ -73,7 +73,8 @@ class Reads:
         if batch is None or message.incarnation != batch.origin.incarnation:
             return
         try:
-            self._watermark.check_read(batch.floor, message.applied)
+            if message.applied:  # an applier without a store refuses all reads
+                self._watermark.check_read(batch.floor, message.applied)
         except InvariantViolation as error:
             self._calls.errors.report(error, "read")
             self._late.drop_batch(message.incarnation, batch.number, message.results)

@@ -47,7 +47,14 @@ class ProductionActorFactory:
     def make_applier(self, node: Machine, identity: NodeIdentity) -> Actor:
         disk = node.faulty_disk
         open_engine = partial(SimEngine, disk, on_read=node.read_bug.on_read, cpu=node.cpu)
-        return ApplierActor(identity, disk, open_engine, self._config)
+        return ApplierActor(
+            identity,
+            disk,
+            open_engine,
+            self._config,
+            open_checkpoint=partial(SimEngine, disk, cpu=node.cpu),
+            unix_ms=node.unix_ms,
+        )
 
     def make_gateway(self, node: Machine, identity: NodeIdentity) -> Actor:
         gateway = Gateway(identity, self._config, node.faulty_disk.disk, self.make_authenticator(node))
@@ -68,7 +75,7 @@ class ProductionActorFactory:
         if request.helper == "snapshot_exporter":
             return SnapshotExporter(open_engine)
         assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
-        return SnapshotReceiver(identity, node.faulty_disk, request.arguments)
+        return SnapshotReceiver(identity, node.faulty_disk, open_engine, request.arguments)
 
     def submit(self, connection: Connection, call: Call) -> None:
         connection.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, call.timeout_ms)

@@ -202,7 +202,12 @@ class SimCluster(Environment):
             raise SimulationFailed(
                 "bit rot is detected", f"{process!r} recovered from a log with a bad bit at {bit_rot.where}"
             )
-        process.node.bit_rot = None
+        node = process.node
+        if message.damage is None:
+            node.bit_rot = None
+        elif node.is_failure_expected(process.name):
+            # The bit is flipped back, because this fault can hit every member. `--repair` leaves damage to them.
+            self.at(self.now_us, lambda: node.lose_power("halted") if process.alive else None)
 
     def _on_leadership(self, process: Process, message: LeadershipChanged) -> None:
         if message.leader == process.node.member and message.term > self._leader[0]:

@@ -10,7 +10,7 @@ from typing import Final
 from actors.links.zmtp import pack_packet
 from actors.runtime.bootstrap import Inquiry, JoinedCluster, Reach
 from actors.runtime.effects import SendPeer
-from actors.supervisor.repair import ASK_INTERVAL_MS, Repair, read_stories
+from actors.supervisor.repair import ASK_INTERVAL_MS, Repair
 from protocol.codec import decode
 from protocol.damage import Damage, Damaged, Departure, RepairStory
 from protocol.errors import DiskFailed, StartRefused
@@ -20,6 +20,7 @@ from protocol.peer_header import ANONYMOUS_HEADER
 from protocol.timeline import NO_TIMELINE
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, StoreId
 from raft.configuration import founding_configuration
+from storage.kept_data import read_stories
 from storage.wal.reader import WAL_DIR
 from testing.simulator.checks.tracked_logs import NodeLogs
 from testing.simulator.cluster.cluster import SimCluster
@@ -65,7 +66,7 @@ class SelfRepair:
             raise SimulationFailed("only damage is repaired", f"{node.name} is whole, and halts: {damaged}")
         self.departure = departure
         damaged.unshared_after = departure and departure.unshared_after
-        if damaged.damage not in (Damage.LOG, Damage.STORE) and departure is None:
+        if damaged.damage is not Damage.LOG and departure is None:
             self.refusal = damaged
         if is_stopping:
             node.lose_power("halted")

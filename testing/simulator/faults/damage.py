@@ -1,9 +1,12 @@
 """Damage the data of machines: flip, cut, remove or roll back one file, or wipe or roll back the whole directory.
 
+A block of a running store can also become unreadable, which its member notices only when it reads that block.
+
 A log that loses its end before the kernel has written `wal.end` can equal one that a power cut leaves, byte for byte.
 No member can see such damage, so it counts as a rollback.
 
-Invariant: unless the run is one for a majority, the voters without damage are a quorum when a fault hits.
+Invariant: unless the run is one for a majority, the voters without damage are a quorum when a fault hits. Only
+a leader's store and a follower's disk are hit together, if all logs are complete.
 """
 
 import copy
@@ -20,6 +23,7 @@ from protocol.peer_header import ANONYMOUS_HEADER
 from protocol.types import NO_MEMBER, MemberId, StoreId
 from raft.configuration import founding_configuration
 from raft.quorum import majority
+from storage.mvcc.records import KV, LOG, OLD
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR
@@ -28,12 +32,15 @@ from testing.simulator.checks.tracked_logs import LogImage, NodeLogs, same
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.repairing_node import SelfRepair
 from testing.simulator.cluster.world import World
+from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.storage.memory_engine import UNREADABLE
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 OF_FILES: Final = ("flip", "flip", "flip", "zero_end", "truncate", "remove", "old_file")
 CUTS: Final = ("zero_end", "truncate", "old_file")
 """These can take the end of the log, and leave no other trace."""
 KINDS: Final = (*OF_FILES, "wipe", "wipe", "no_log", "no_store", "no_store", "no_identity", "rollback", "rollback")
+OF_BLOCKS: Final = ("block", "block", "block_of_source", "block_of_source")
 PAUSES_TIMEOUTS: Final = (1.5, 3.0, 6.0)
 """A seed chooses the mean time between two faults from these."""
 
@@ -53,7 +60,8 @@ class Backup(NamedTuple):
 class DamageInjector:
     """Damages machines at random times while faults are active, and knows which have not recovered yet."""
 
-    def __init__(self, world: World, *, hits_majority: bool) -> None:
+    def __init__(self, world: World, *, hits_majority: bool, kinds: tuple[str, ...] = (*KINDS, *OF_BLOCKS)) -> None:
+        self._kinds = kinds
         self._world = world
         self._rng = world.rng("damage")
         self._hits_majority = hits_majority
@@ -83,12 +91,25 @@ class DamageInjector:
                 self._bound.add(node.name)
             if rng.random() < 0.3:
                 self._back_up(node)
+        self._check_copies()
         self._forge_request(rng.choice(members))
         impaired = [node for node in members if not self.is_whole(node)]
         leader = world.leader()
         node = rng.choice([*members, *impaired, *([leader] if leader in members else [])])
-        if rng.random() < 0.5 and (self._hits_majority or self.has_quorum(without=node)):
-            self._damage(node, rng.choice(KINDS))
+        if self._kinds and rng.random() < 0.5 and (self._hits_majority or self.has_quorum(without=node)):
+            kind = rng.choice(self._kinds)
+            if kind == "block_of_source" and leader is not None and self.can_lose_two():
+                self._damage_block(leader)
+                self.wipe_another(leader)
+            elif kind in OF_BLOCKS:
+                self._damage_block(node)
+            else:
+                self._damage(node, kind)
+
+    def _check_copies(self) -> None:
+        for node in self._world.nodes:
+            for source in sorted(_damaged_blocks(node) - {node.name}):
+                raise SimulationFailed("damage is never copied", f"{node.name} has a damaged block of {source}")
 
     # --- who is whole ----------------------------------------------------------------------------
 
@@ -96,7 +117,8 @@ class DamageInjector:
         """Return whether the machine has all that its member has promised, and a store."""
         if node.name in self._impaired and "raft" in node.processes:
             actor: Any = node.processes["raft"].actor
-            if actor.core is not None and not actor.core.lacks_store and not self._repairs[node.name].lacks_promises():
+            has_store = actor.core is not None and actor.store_repair.damage is None and store_of(node) is not None
+            if has_store and not _damaged_blocks(node) and not self._repairs[node.name].lacks_promises():
                 del self._impaired[node.name]
         return node.name not in self._impaired
 
@@ -110,7 +132,33 @@ class DamageInjector:
         halves = [half for each in (committed, *latest) for half in (each.voters, each.outgoing) if half]
         return all(len(members.intersection(half)) >= majority(len(half)) for half in halves)
 
+    def can_lose_two(self) -> bool:
+        """Return whether one store and another machine's disk can be lost, and a third machine has everything."""
+        world = self._world
+        last = world.logs.configurations.committed[-1].configuration
+        is_plain = not last.joint and set(last.voters) == {node.member for node in world.nodes} and len(last.voters) > 2
+        return is_plain and all(
+            node.name in self._bound
+            and self.is_whole(node)
+            and world.logs.configurations.latest(node.name) == last
+            and world.logs.logs[node.name].durable.last >= world.logs.committed.last
+            for node in world.nodes
+        )
+
     # --- faults ----------------------------------------------------------------------------------
+
+    def wipe_another(self, spared: SimNode) -> None:
+        self._damage(self._rng.choice([node for node in self._world.nodes if node is not spared]), "wipe")
+
+    def _damage_block(self, node: SimNode) -> None:
+        store = store_of(node)
+        keys = [] if store is None else sorted(key for key in store.engine.rows if key.startswith((KV, LOG, OLD)))
+        if keys:
+            store.engine.write([(self._rng.choice(keys), UNREADABLE + node.name.encode())])
+            self.damaged_members.add(node.member)
+            self._impaired.setdefault(node.name, "")
+            self._world.counts["damage_block"] += 1
+            self._world.note(node.name, "disk", "damage:block")
 
     def _forge_request(self, victim: SimNode) -> None:
         """Ask for the place of a member, as a copy of it on another machine does: it never sees the answers."""
@@ -235,6 +283,19 @@ class DamageInjector:
         elif kind in ("remove", "old_file"):
             del files[path]
         return path
+
+
+def store_of(node: SimNode) -> Any:
+    """Return the machine's open `MvccStore`, whose engine is a `SimEngine`; None if it has none."""
+    applier: Any = node.processes["applier"].actor if "applier" in node.processes else None
+    return None if applier is None else applier.store
+
+
+def _damaged_blocks(node: SimNode) -> set[str]:
+    """Return the machines at which the damaged blocks in this one's open store have come about."""
+    store = store_of(node)
+    rows = () if store is None else store.engine.rows.values()
+    return {row.removeprefix(UNREADABLE).decode() for row in rows if row.startswith(UNREADABLE)}
 
 
 def _small(rng: random.Random, limit: int) -> int:

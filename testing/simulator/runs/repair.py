@@ -2,7 +2,8 @@
 
 With a minority damaged, all rules of the other runs hold, and in the end the cluster has all its voters again. In some
 seeds an administrator changes the members meanwhile. In others the damage can hit a majority: the cluster may then
-stop, but the rules of safety and linearizability still hold.
+stop, but the rules of safety and linearizability still hold. In others again one member has a wrong value, which must
+be repaired or raise the alarm CORRUPT.
 """
 
 import random
@@ -22,6 +23,7 @@ from testing.simulator.cluster.settings import draw_config
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import DamageInjector
 from testing.simulator.faults.plan import FAULT_KINDS
+from testing.simulator.faults.wrong_value import WrongValue
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.membership import FIRST_NUMBER, finish_changes
 from testing.simulator.runs.options import Options
@@ -39,7 +41,7 @@ from testing.simulator.runs.report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
 
 FOUNDERS: Final = (3, 3, 5)
-STORIES: Final = ("minority", "minority", "minority", "members", "members", "majority")
+STORIES: Final = ("minority", "minority", "minority", "members", "members", "majority", "wrong_value")
 TICKS: Final = 150
 """Longer than the default: a repair takes about three election timeouts."""
 EXCLUDED_FAULTS: Final = ("impostor", "lost_disks", "wal_rot", "store_rot")
@@ -48,16 +50,25 @@ STOPPED_TIMEOUTS: Final = 10
 """For so long a cluster without a quorum is watched after the faults."""
 
 
-def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | None = None) -> Report:
-    """Run one seed with damaged files and return its report. A broken rule is in the report."""
+def run_repair_seed(
+    seed: int, options: Options | None = None, *, show: Show | None = None, story: str | None = None
+) -> Report:
+    """Run one seed with damaged files and return its report. A broken rule is in the report.
+
+    `story` is one of `STORIES`; by default the seed chooses.
+    """
     options = options or Options()
     options = replace(options, ticks=TICKS if options.ticks == Options().ticks else options.ticks)
     rng = random.Random(f"{seed}/repair")
-    story, founders = rng.choice(STORIES), rng.choice(FOUNDERS)
+    drawn, founders = rng.choice(STORIES), rng.choice(FOUNDERS)
+    story = story or drawn
     config = options.config or draw_config(seed, options.nodes or founders, options.extreme_settings)
     settings = {"max_repairs": 100, "snapshot_count": rng.choice((2, 2, config.raft.snapshot_count))}
     settings["disposable_disks"] = random.Random(f"{seed}/disks").random() < 0.5
     config = config.model_copy(update={"raft": config.raft.model_copy(update=settings)})
+    timeout_ms = config.raft.election_timeout_ms
+    intervals = {name: rng.choice((3, 10)) * timeout_ms for name in ("scrub_interval_ms", "hash_check_interval_ms")}
+    config = config.model_copy(update={"storage": config.storage.model_copy(update=intervals)})
     # With all of its faults a cluster seldom has a leader for long enough, and repairs would begin only after them.
     spared = rng.sample(FAULT_KINDS, rng.choice((0, len(FAULT_KINDS) // 2, len(FAULT_KINDS) * 3 // 4)))
     fault_plan = choose_faults(seed, config, options, (*EXCLUDED_FAULTS, *(spared if options.faults is None else ())))
@@ -65,10 +76,14 @@ def run_repair_seed(seed: int, options: Options | None = None, *, show: Show | N
     world = World(seed, config, fault_plan, actor_factory, clients_max=options.clients or 3, show=show)
     world.think_us *= 2
     administrator = _add_administrator(world) if story == "members" else None
-    damage = DamageInjector(world, hits_majority=story == "majority")
     if not config.raft.disposable_disks:
         _allow_held_repairs(world)
     report = new_report(world, options)
+    if story == "wrong_value":
+        with reporting(world, report):
+            _run_with_wrong_value(world, options)
+        return report
+    damage = DamageInjector(world, hits_majority=story == "majority")
     with reporting(world, report):
         run_fault_phase(world, options)
         repair(world)
@@ -96,6 +111,17 @@ def _allow_held_repairs(world: World) -> None:
                 world.counts["repair_allowed"] += 1
                 request_change(leader, MemberChange(ChangeKind.ALLOW_REPAIR, member))
     world.at(world.now_us + world.config.raft.election_timeout_ms * 1000, _allow_held_repairs, world)
+
+
+def _run_with_wrong_value(world: World, options: Options) -> None:
+    """Clients can read the wrong value, so their answers are not checked."""
+    damage = DamageInjector(world, hits_majority=False, kinds=())
+    wrong_value = WrongValue(world, damage)
+    run_fault_phase(world, options)
+    repair(world)
+    if not world.run_until(world.now_us + time_limit_us(world, LIVE_WITHIN_TIMEOUTS), wrong_value.is_settled):
+        raise SimulationFailed("a wrong value is repaired or reported", "the stores differ, and there is no alarm")
+    _check_replacements(world, damage)
 
 
 def _add_administrator(world: World) -> Administrator:

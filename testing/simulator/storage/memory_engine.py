@@ -5,7 +5,7 @@ so that a power cut leaves the old one or the new one. Every row that is read or
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakSet
 
@@ -19,6 +19,8 @@ from testing.simulator.cpu import ROW_DELETE_US, ROW_LOOKUP_US, ROW_PUT_US, ROW_
 
 IMAGE = "image"
 _PARTIAL = "image.partial"
+UNREADABLE = b"\xffdamaged block of "
+"""A row that begins so stands for a block with a wrong checksum: it is copied with the files, and its reads fail."""
 
 
 class SimEngine:
@@ -53,7 +55,12 @@ class SimEngine:
         self._on_read(key)
         value = self._values.get(key)
         self._charge(ROW_LOOKUP_US, key, value)
-        return value
+        return None if value is None else _checked(key, value)
+
+    @property
+    def rows(self) -> Mapping[bytes, bytes]:
+        """All rows, for the checkers: to look at them costs no time, and meets no fault."""
+        return self._values
 
     def classify_error(self, error: Exception) -> Exception:
         """Return the error unchanged: this engine has no errors of its own."""
@@ -84,7 +91,7 @@ class SimEngine:
             place = bisect_left(pairs, (key, b""))
             pair = pairs[place] if place < len(pairs) else None
             self._charge(ROW_LOOKUP_US, key, pair[1] if pair else None)
-            return pair
+            return None if pair is None else (pair[0], _checked(*pair))
 
         return first_from
 
@@ -209,7 +216,7 @@ class _Scan:
         self._position += 1
         value = self._values[key]
         self._charge(ROW_SCAN_US, key, value)
-        return key, value
+        return key, _checked(key, value)
 
     def pin(self) -> None:
         """Copy the values that are still to be returned."""
@@ -219,6 +226,12 @@ class _Scan:
         self._keys = []
         self._values = {}
         self._position = 0
+
+
+def _checked(key: bytes, value: bytes) -> bytes:
+    if value.startswith(UNREADABLE):
+        raise StoreDamaged(f"the block with {key!r} has a wrong checksum")
+    return value
 
 
 def _parent(path: str) -> str:

@@ -4,6 +4,7 @@ import itertools
 import random
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from protocol.messages.gateway_applier import (
     ExportFailed,
     ExportSnapshot,
     ReadsServed,
+    StoreCompared,
     StoreProgressed,
 )
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, StopActor
@@ -43,6 +45,7 @@ from protocol.messages.raft_applier import (
     ServeReads,
     SnapshotBuilt,
     SnapshotInstalled,
+    StoreDamageFound,
     StoreFlushed,
     StoreOpened,
 )
@@ -81,8 +84,9 @@ NO_MARK = LogMark(Index(0), Term(0), b"", "")
 class Node:
     """An applier, with what the actor loop does for it."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, scrubs: bool = False) -> None:
         self.root = root
+        self._open_checkpoint = partial(RocksEngine, root, config=StorageConfig(), read_only=True) if scrubs else None
         self.now = Millis(1000)
         self.index = 0
         self.batch_number = 0
@@ -91,7 +95,14 @@ class Node:
 
     def _make(self) -> ApplierActor:
         identity = NodeIdentity(ClusterId(7), MEMBER, "n1", StoreId(1), Incarnation(1), ())
-        actor = ApplierActor(identity, PosixDisk(self.root), self._open_engine, CONFIG)
+        actor = ApplierActor(
+            identity,
+            PosixDisk(self.root),
+            self._open_engine,
+            CONFIG,
+            open_checkpoint=self._open_checkpoint,
+            unix_ms=lambda: self.now,
+        )
         assert actor.start(self.now) == []
         return actor
 
@@ -635,25 +646,100 @@ def test_applied_entries_are_reported_by_count_or_delay(node: Node) -> None:
     assert sent(effects, EntriesApplied) == [EntriesApplied(applied=Index(REPORT_ENTRIES + 2))]
 
 
-def test_corrupt_block_halts_the_node_fatally_and_names_the_file(node: Node, tmp_path: Path) -> None:
-    """The read is not answered, and a restart would not help."""
+def damage_a_block(node: Node, at: float = 1 / 3) -> Path:
+    """Write 300 keys, and start again after a byte of their table has changed."""
     node.apply(*(node.puts(b"%04d" % number) for number in range(300)))
     node.stop()
-    [table] = (tmp_path / "store").glob("*.sst")
+    [table] = (node.root / "store").glob("*.sst")
     data = bytearray(table.read_bytes())
-    data[len(data) // 3] ^= 0x55
+    data[int(len(data) * at)] ^= 0x55
     table.write_bytes(data)
     node.actor = node._make()
     node.open()
-    effects: list[Effect] = []
-    for number in range(300):
-        effects = node.read(ReadKind.RANGE, range_of(b"%04d" % number))
-        if not sent(effects, ReadsServed):
-            break
-    [halt] = [effect for effect in effects if isinstance(effect, Halt)]
-    assert (halt.failed, halt.fatal) == (True, True)
-    assert halt.reason.startswith("StoreDamaged: read failed: Corruption: block checksum mismatch")
-    assert table.name in halt.reason
+    return table
+
+
+def test_corrupt_block_fails_only_its_reads_and_is_reported_once_with_the_file(node: Node) -> None:
+    table = damage_a_block(node)
+    effects = [effect for number in range(300) for effect in node.read(ReadKind.RANGE, range_of(b"%04d" % number))]
+    assert {served.results[0][0] for served in sent(effects, ReadsServed)} == {ErrorCode.OK, ErrorCode.UNHEALTHY}
+    [found] = sent(effects, StoreDamageFound)
+    assert found.damage.is_usable
+    assert "block checksum mismatch" in found.damage.reason
+    assert table.name in found.damage.reason
+    assert sent(node.apply(node.puts(b"new")), CommandsApplied)
+
+
+def test_compaction_that_meets_a_corrupt_block_waits_and_entries_are_still_applied(node: Node) -> None:
+    damage_a_block(node, at=0.75)
+    node.apply(node.commands(CommandKind.COMPACT, CompactionRequest(revision=301).SerializeToString()))
+    [found] = sent(node.work(), StoreDamageFound)
+    assert found.damage.is_usable
+    assert sent(node.apply(node.puts(b"new")), CommandsApplied)
+
+
+@pytest.mark.parametrize("work", ["entry", "defragmentation"])
+def test_write_that_meets_a_corrupt_block_closes_the_store_until_a_snapshot_replaces_it(node: Node, work: str) -> None:
+    damage_a_block(node)
+    if work == "entry":
+        effects = node.apply(node.puts(*(b"%04d" % number for number in range(300))))
+    else:
+        node.apply(node.puts(b"0150x"))
+        effects = node.read(ReadKind.DEFRAGMENT, DefragmentRequest().SerializeToString())
+        while node.background:
+            effects += node.run_background()
+    assert not sent(effects, StoreDamageFound)[-1].damage.is_usable
+    assert node.apply(node.puts(b"dropped")) == []
+    assert sent(node.read(ReadKind.RANGE, range_of(b"0000")), ReadsServed)[0].results[0][0] == ErrorCode.UNHEALTHY
+    assert (node.root / "store" / "CURRENT").exists()
+    (node.root / "stage").mkdir()
+    RocksEngine(node.root, "stage/s", StorageConfig()).close()
+    [installed] = sent(node.turn(InstallSnapshot(stage="s", index=Index(0), term=Term(0))), SnapshotInstalled)
+    assert (node.root / installed.repair.kept / "store" / "CURRENT").exists()
+    node.index = 0
+    assert sent(node.apply(node.puts(b"new")), CommandsApplied)
+
+
+def test_store_that_differs_stays_closed_after_a_restart_and_one_that_is_too_old_is_not_used(node: Node) -> None:
+    node.apply(node.puts(b"a"))
+    assert node.turn(StoreCompared(number=Index(0), result="differs")) == [], "that was before this store"
+    assert sent(node.turn(StoreCompared(number=Index(1), result="differs")), StoreDamageFound)
+    node.stop()
+    node.actor = node._make()
+    assert node.turn(StoreCompared(number=Index(1), result="verified")) == [], "it was meant for the previous applier"
+    assert sent(node.open(), StoreOpened)[0].damage.cause == "differs"
+    (node.root / "store" / "DIFFERS").unlink()
+    assert sent(node.restart(), StoreOpened)[0].damage is None
+    assert sent(node.restart(LogMark(Index(2), Term(2), b"", "")), StoreOpened)[0].damage.cause == "store"
+
+
+def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of_the_cache(tmp_path: Path) -> None:
+    node = Node(tmp_path, scrubs=True)
+    day_ms = CONFIG.storage.scrub_interval_ms
+
+    def scrub() -> list[Effect]:
+        effects: list[Effect] = []
+        while not any(isinstance(each, RunInBackground) and each.label == "delete_checkpoint" for each in effects):
+            node.now = node.actor.deadline or node.now
+            woken = node.work()
+            effects += woken
+            node.background += [each for each in woken if isinstance(each, RunInBackground)]
+            while node.background:
+                effects += node.run_background()
+        return effects
+
+    node.open()
+    node.apply(*(node.puts(b"%04d" % number) for number in range(300)))
+    assert not sent(scrub(), StoreDamageFound)
+    finished = node.now
+    node.now = Millis(node.now + day_ms // 2)
+    node.restart()
+    assert node.actor.deadline == finished + day_ms
+    node.read(ReadKind.RANGE, RangeRequest(key=b"0", range_end=b"1").SerializeToString())
+    with next((tmp_path / "store").glob("*.sst")).open("r+b") as table:
+        table.write(b"damage")
+    assert sent(scrub(), StoreDamageFound)[0].damage.is_usable
+    node.stop()
 
 
 def test_defragmentation_runs_in_background_and_frees_space(node: Node) -> None:

@@ -12,12 +12,12 @@ from test_data_dir import config
 
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import DataDirectory, new_store_id
-from actors.supervisor.kept_data import MARK_FILE, read_mark, unshared_folders
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.errors import StartRefused
 from protocol.types import MemberId, StoreId
 from storage.engine.disk import Disk, PosixDisk
+from storage.kept_data import MARK_FILE, read_mark, unshared_folders
 from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk

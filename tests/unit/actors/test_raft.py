@@ -197,16 +197,14 @@ def test_start_reads_the_log_then_opens_the_store() -> None:
     assert [each.leader for each in driver.sent(gateway_raft.LeadershipChanged, "gateway")] == [NO_MEMBER]
 
 
-@pytest.mark.parametrize("applied", [2, 6], ids=["before the mark", "after the end of the log"])
-def test_store_that_does_not_match_the_log_halts_the_node_fatally(applied: int) -> None:
-    """The store's index must lie between the log's mark and its end."""
+def test_store_that_is_ahead_of_the_log_halts_the_node_fatally() -> None:
     driver = RaftDriver()
     mark = LogMark(Index(3), Term(1), founding_configuration(driver.initial_members).encode(), "")
-    driver.open((Entry(Term(1), Index(4), EntryKind.NOOP, b""),), mark, applied=Index(applied), term=Term(1))
+    driver.open((Entry(Term(1), Index(4), EntryKind.NOOP, b""),), mark, applied=Index(6), term=Term(1))
     (halt,) = driver.halts()
     assert halt.failed
     assert halt.fatal
-    assert f"applied {applied}" in halt.reason
+    assert "applied 6" in halt.reason
 
 
 def test_start_succeeds_when_the_whole_log_is_applied() -> None:

@@ -18,11 +18,13 @@ from actors.snapshot_transfer import (
     SnapshotSender,
 )
 from protocol import codec
+from protocol.errors import StoreDamaged
 from protocol.message import Message
 from protocol.messages import peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
-from storage.engine.engine import Engine
+from raft.configuration import Configuration
+from storage.engine.engine import Engine, Timings
 from storage.snapshot_dirs import STORE_DIR, partial_path, replace_store, snapshot_path, stage_path
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -33,6 +35,7 @@ CONTENT = {
     "empty": b"",
     "exact": random.Random(8).randbytes(2 * CHUNK_BYTES),
 }
+WHO = Configuration((LEADER,)).encode()
 CHUNKS = WINDOW_CHUNKS + 1 + 1 + 1 + 2
 
 
@@ -51,9 +54,11 @@ class Transfer:
             file = self.from_disk.open(f"{snapshot_path('s')}/{name}", create=True)
             file.write_at(0, data)
             file.sync()
-        arguments = {"to": FOLLOWER, "name": "s", "index": Index(70), "term": Term(4), "configuration": b"who"}
-        checkpoint = Mock(Engine, files=lambda: [f"{snapshot_path('s')}/{name}" for name in CONTENT])
-        self.sender = SnapshotSender(identity(LEADER), self.from_disk, lambda _path: checkpoint, dict(arguments))
+        arguments = {"to": FOLLOWER, "name": "s", "index": Index(70), "term": Term(4), "configuration": WHO}
+        files = [f"{snapshot_path('s')}/{name}" for name in CONTENT]
+        self.source, self.copy = (Mock(Engine, files=lambda: files, timings=Timings(lambda: 1.0)) for _ in range(2))
+        self.source.scan.return_value = self.copy.scan.return_value = ()
+        self.sender = SnapshotSender(identity(LEADER), self.from_disk, lambda _path: self.source, dict(arguments))
         self.sender.start(self.now)
         self.receiver: SnapshotReceiver | None = None
         self.staged: list[raft_applier.SnapshotStaged] = []
@@ -70,7 +75,9 @@ class Transfer:
     def accept(self, offer: peer.OfferSnapshot, **changes: Any) -> list[Message]:
         """Start a receiver for the offer, as raft does; return its messages."""
         offer = offer.model_copy(update=changes)
-        self.receiver = SnapshotReceiver(identity(FOLLOWER), self.to_disk, {**offer.model_dump(), "sender": LEADER})
+        self.receiver = SnapshotReceiver(
+            identity(FOLLOWER), self.to_disk, lambda _path: self.copy, {**offer.model_dump(), "sender": LEADER}
+        )
         assert self.receiver.start(self.now) == []
         return self._note(self.receiver.handle(offer, Source("raft"), self.now))
 
@@ -143,7 +150,7 @@ def test_snapshot_is_staged_despite_lost_duplicated_and_reordered_messages(seed:
         transfer.now = Millis(transfer.now + 600)
         to_receiver += messages_to_peer(transfer.sender.wake(transfer.now))
     assert transfer.staged == [
-        raft_applier.SnapshotStaged(stage="s", index=Index(70), term=Term(4), configuration=b"who", sender=LEADER)
+        raft_applier.SnapshotStaged(stage="s", index=Index(70), term=Term(4), configuration=WHO, sender=LEADER)
     ]
     transfer.to_disk.crash()
     assert transfer.stage() == CONTENT
@@ -256,3 +263,29 @@ def test_sender_ends_without_failure_when_its_snapshot_is_dropped() -> None:
     transfer.from_disk.remove_tree(snapshot_path("s"))
     effects = transfer.sender.handle(progress[0], Source("snapshot_receiver", FOLLOWER), transfer.now)
     assert Halt("done") in effects
+
+
+@pytest.mark.parametrize("is_at_source", [True, False])
+def test_damaged_block_is_not_staged_and_the_source_believes_only_its_own_files(is_at_source: bool) -> None:
+    transfer = Transfer()
+    transfer.copy.scan.side_effect = StoreDamaged("bad block")
+    transfer.source.scan.side_effect = StoreDamaged("bad block") if is_at_source else None
+    transfer.answer(transfer.deliver(chunks_of(transfer)))
+    assert (transfer.staged, transfer.to_disk.list("stage")) == ([], [])
+    told = [type(each.message) for each in transfer.sender.wake(transfer.now) if isinstance(each, Send)]
+    assert told == [*[raft_applier.CheckpointDamaged] * is_at_source, raft_applier.SnapshotSendEnded]
+
+
+def test_sender_waits_for_as_long_as_the_receiver_reads() -> None:
+    transfer = Transfer()
+    transfer.copy.scan.return_value = [(b"k", bytes(1 << 20))] * 100
+    transfer.answer(transfer.deliver(chunks_of(transfer)))
+    for _ in range(200):
+        transfer.now = Millis(transfer.now + 1000)
+        probes = messages_to_peer(transfer.sender.wake(transfer.now))
+        assert probes
+        transfer.answer(transfer.deliver(probes))
+    assert transfer.receiver is not None
+    assert not transfer.staged
+    while not transfer.staged:
+        transfer._note(transfer.receiver.wake(transfer.now))

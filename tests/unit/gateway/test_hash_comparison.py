@@ -5,7 +5,9 @@ from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress,
 from hypothesis import given
 from hypothesis import strategies as st
 
+from actors.gateway.actor import Gateway
 from actors.gateway.services.maintenance.corruption import HashComparison
+from actors.store_verdict import judge_store
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import (
     INCONSISTENT_STORE,
@@ -24,64 +26,52 @@ A, B, C = (MemberId(number) for number in (1, 2, 3))
 MINUTE_MS = 60_000
 
 
-def find_corrupt_members(
-    findings: list[tuple[MemberId, int]], voters: list[MemberId], number: int = 5
-) -> list[MemberId]:
-    """Return the corrupt members in the order in which they are found."""
-    comparison = HashComparison()
-    return [corrupt_members for each in findings for corrupt_members in comparison.add(Index(number), *each, voters)]
+def verdicts(hashes: dict[MemberId, tuple[int, MemberId]], voters: list[MemberId]) -> list[str]:
+    """Return what each member does after these hashes, each with the origin of its store."""
+    found = [compared(hashes).evidence(member, voters, may_repair=True) for member in hashes]
+    return ["keep" if evidence is None else judge_store(evidence).value for evidence in found]
 
 
-def test_member_that_differs_from_a_majority_is_corrupt() -> None:
-    """It is reported once, also if its hash comes last."""
-    assert find_corrupt_members([(A, 7), (B, 7), (C, 7)], [A, B, C]) == []
-    assert find_corrupt_members([(A, 7), (B, 8)], [A, B, C]) == []
-    assert find_corrupt_members([(A, 7), (B, 8), (C, 7)], [A, B, C]) == [B]
-    assert find_corrupt_members([(A, 7), (C, 7), (B, 8), (B, 8)], [A, B, C]) == [B]
+def compared(hashes: dict[MemberId, tuple[int, MemberId]]) -> HashComparison:
+    comparison = HashComparison(Index(5))
+    comparison.found = {member: MemberHash(Index(5), member, *each) for member, each in hashes.items()}
+    return comparison
 
 
-def test_corrupt_member_is_unknown_without_a_majority() -> None:
-    """This is reported when all voters have sent their hash."""
-    assert find_corrupt_members([(A, 1), (B, 2)], [A, B]) == [NO_MEMBER]
-    assert find_corrupt_members([(A, 1), (B, 2), (C, 3)], [A, B, C]) == [NO_MEMBER]
+@pytest.mark.parametrize(
+    ("hashes", "voters", "expected"),
+    [
+        ({A: (7, A), B: (7, B), C: (7, C)}, [A, B, C], "keep keep keep"),
+        ({A: (7, A), B: (8, B)}, [A, B, C], "keep keep"),
+        ({A: (7, A), B: (8, B), C: (7, C)}, [A, B, C], "keep replace keep"),
+        ({A: (7, NO_MEMBER), B: (8, NO_MEMBER), C: (7, NO_MEMBER)}, [A, B, C], "keep replace keep"),  # version 0.3
+        ({A: (7, A), B: (7, A), C: (8, C)}, [A, B, C], "dispute dispute dispute"),
+        ({A: (7, A), B: (8, A), C: (8, C)}, [A, B, C], "replace keep keep"),
+        ({A: (7, A), B: (8, B)}, [A], "dispute dispute"),
+        ({A: (INCONSISTENT_STORE, A)}, [A], "quarantine"),
+        ({A: (INCONSISTENT_STORE, A), B: (INCONSISTENT_STORE, A), C: (4, C)}, [A, B, C], "replace replace keep"),
+    ],
+)
+def test_copies_count_with_their_source(
+    hashes: dict[MemberId, tuple[int, MemberId]], voters: list[MemberId], expected: str
+) -> None:
+    assert verdicts(hashes, voters) == expected.split()
 
 
-def test_member_with_inconsistent_store_is_corrupt() -> None:
-    """Its hash does not count for a majority."""
-    assert find_corrupt_members([(A, INCONSISTENT_STORE)], [A]) == [A]
-    assert find_corrupt_members([(A, INCONSISTENT_STORE), (B, INCONSISTENT_STORE), (C, 4)], [A, B, C]) == [A, B]
-    assert find_corrupt_members([(A, INCONSISTENT_STORE), (B, 3), (C, 4)], [A, B, C]) == [A, NO_MEMBER]
+def test_copy_is_verified_by_another_witness_or_by_all_voters() -> None:
+    assert not compared({A: (7, A), B: (7, A)}).verifies(B, [A, B, C])
+    assert not compared({A: (7, A), B: (7, A), C: (8, C)}).verifies(B, [A, B, C])
+    assert compared({B: (7, A), C: (7, C)}).verifies(B, [A, B, C])
+    assert compared({A: (7, A), B: (7, A)}).verifies(B, [A, B])
 
 
-def test_learner_is_compared_with_the_voters() -> None:
-    """Its own hash does not count for a majority."""
-    assert find_corrupt_members([(A, 7), (B, 8)], [A]) == [B]
+@given(st.dictionaries(st.integers(1, 5), st.tuples(st.integers(-1, 2), st.integers(1, 5)), min_size=1))
+def test_some_member_always_keeps_its_store(hashes: dict[MemberId, tuple[int, MemberId]]) -> None:
+    assert set(verdicts(hashes, [MemberId(number) for number in range(1, 6)])) != {"replace"}
 
 
-def test_hashes_of_an_older_check_are_ignored() -> None:
-    """They cover another part of the history."""
-    comparison = HashComparison()
-    assert comparison.add(Index(9), A, 1, [A, B, C]) == []
-    assert comparison.add(Index(8), B, 2, [A, B, C]) == []
-    assert comparison.add(Index(9), C, 1, [A, B, C]) == [], "B would differ from the majority"
-    assert comparison.add(Index(10), B, 2, [A, B, C]) == []
-    assert comparison.add(Index(10), A, 2, [A, B, C]) == [], "so would C"
-    assert comparison.add(Index(10), C, 1, [A, B, C]) == [C]
-
-
-@given(st.lists(st.tuples(st.integers(1, 5), st.integers(-1, 2)), max_size=12))
-def test_member_that_agrees_with_a_majority_is_never_corrupt(findings: list[tuple[int, int]]) -> None:
-    voters = [MemberId(number) for number in range(1, 6)]
-    hashes = dict(findings)
-    corrupt_members = find_corrupt_members([(MemberId(member), hashes[member]) for member, _ in findings], voters)
-    assert len(set(corrupt_members)) == len(corrupt_members)
-    agreeing = [
-        value
-        for value in set(hashes.values())
-        if value != INCONSISTENT_STORE and list(hashes.values()).count(value) >= 3
-    ]
-    for member in corrupt_members:
-        assert member == NO_MEMBER or hashes[member] not in agreeing
+def log(gateway: Gateway, number: int, member: MemberId, crc: int) -> None:
+    tell(gateway, "applier", MemberHashLogged(hash=MemberHash(Index(number), member, crc)))
 
 
 def proposed(message: object) -> list[tuple[int, bytes]]:
@@ -97,8 +87,8 @@ def test_leader_starts_hash_checks_and_each_member_proposes_its_hash() -> None:
     assert turn(gateway, MINUTE_MS) == []
     lead(gateway, 2)
     ((kind, body),) = proposed(only_turn(gateway, 2 * MINUTE_MS))
-    assert (kind, decode_hash_check(body) > 1000) == (CommandKind.HASH_CHECK, True)
-    tell(gateway, "applier", HashComputed(number=Index(4), crc=77), 2 * MINUTE_MS)
+    assert (kind, decode_hash_check(body)) == (CommandKind.HASH_CHECK, 2000)
+    tell(gateway, "applier", HashComputed(hash=MemberHash(Index(4), ME, 77)), 2 * MINUTE_MS)
     ((kind, body),) = proposed(only_turn(gateway, 2 * MINUTE_MS + 100))
     assert (kind, decode_member_hash(body)) == (CommandKind.MEMBER_HASH, MemberHash(Index(4), ME, 77))
 
@@ -111,25 +101,27 @@ def test_hash_checks_take_half_a_second_whatever_a_revision_costs(revision_ms: f
     lead(gateway, 1)
     for minute in range(1, 6):
         ((_, body),) = proposed(only_turn(gateway, minute * MINUTE_MS))
-        took_ms = int(decode_hash_check(body) * revision_ms)
+        took_ms = int((decode_hash_check(body) or 0) * revision_ms)
         if took_ms < MINUTE_MS:
-            tell(gateway, "applier", HashComputed(number=Index(minute), crc=7), minute * MINUTE_MS + took_ms)
+            tell(gateway, "applier", HashComputed(hash=MemberHash(Index(minute), ME, 7)), minute * MINUTE_MS + took_ms)
             turn(gateway, minute * MINUTE_MS + took_ms)
         turn(gateway, (minute + 1) * MINUTE_MS - 1)
     assert decode_hash_check(body) == expected
 
 
-def test_alarm_is_raised_once_for_a_corrupt_member() -> None:
+def test_alarm_is_raised_once_and_only_for_hashes_of_the_same_check() -> None:
     gateway = make_core()
     lead(gateway, 1)
     progress(gateway, 5)
     assert len(MEMBERS) == 2
-    for member, crc in ((ME, 1), (OTHER, INCONSISTENT_STORE)):
-        tell(gateway, "applier", MemberHashLogged(number=Index(4), member=member, crc=crc))
+    log(gateway, 4, ME, 1)
+    log(gateway, 3, OTHER, 2)
+    assert turn(gateway) == []
+    log(gateway, 4, OTHER, 2)
     ((kind, body),) = proposed(only_turn(gateway))
     alarm = rpc.AlarmRequest.FromString(body)
-    assert (kind, alarm.memberID, alarm.alarm) == (CommandKind.ALARM, OTHER, rpc.CORRUPT)
-    tell(gateway, "applier", MemberHashLogged(number=Index(4), member=OTHER, crc=INCONSISTENT_STORE))
+    assert (kind, alarm.memberID, alarm.alarm) == (CommandKind.ALARM, NO_MEMBER, rpc.CORRUPT)
+    log(gateway, 4, OTHER, 2)
     assert turn(gateway) == []
 
 
@@ -137,3 +129,5 @@ def test_hash_check_entries_have_their_documented_bytes() -> None:
     """They are part of the log's format."""
     assert encode_hash_check(7) == bytes.fromhex("92 01 07")
     assert encode_member_hash(MemberHash(Index(9), MemberId(3), -1)) == bytes.fromhex("94 01 09 03 ff")
+    assert encode_hash_check(None) == bytes.fromhex("91 02")
+    assert encode_member_hash(MemberHash(Index(9), C, 5, A, True)) == bytes.fromhex("96 02 09 03 05 01 c3")

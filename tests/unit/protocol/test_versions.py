@@ -29,6 +29,7 @@ FORMATS = {
     "entry-time": entries.TIME_FORMAT_VERSION,
     "upkeep": entries.UPKEEP_FORMAT_VERSION,
     "hash-check": entries.HASH_CHECK_FORMAT_VERSION,
+    "store-origin": records.ORIGIN_FORMAT,
     "v2-command": v2.DIRECTORY_FORMAT_VERSION,
     "configuration": CONFIGURATION_FORMAT_VERSION,
 }

@@ -10,7 +10,6 @@ import pytest
 from typer.testing import CliRunner
 
 from actd.ctl.transfer import _Plan, _read
-from actors.supervisor.kept_data import MARK_FILE, Unshared, move_aside
 from actors.supervisor.repair import DATA
 from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
@@ -19,6 +18,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
+from storage.kept_data import MARK_FILE, Unshared, move_aside
 from storage.mvcc.store import MvccStore
 from storage.wal.writer import Wal, WalOwner
 from tools import unshared

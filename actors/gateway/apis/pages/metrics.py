@@ -138,6 +138,18 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_repair_waiting_info": Description(
         _G, "1 for each damaged member that has asked this one for a repair, with what it waits for.", from_start=False
     ),
+    "actd_store_damaged_info": Description(
+        _G, "1 while this member's store is damaged, with the cause and what its repair waits for.", from_start=False
+    ),
+    "actd_store_dispute_info": Description(
+        _G,
+        "1 for each member while it is unknown whose store is right, with its hash and the member whose copy it has.",
+        from_start=False,
+    ),
+    "actd_store_scrub_interval_seconds": Description(_G, "Interval at which the whole store is read; 0: never."),
+    "actd_store_scrub_timestamp_seconds": Description(
+        _G, "Unix time at which the whole store was last read without damage; 0: not yet."
+    ),
     "actd_unshared_writes_info": Description(
         _G,
         "1 for each folder with old data that can have writes which the cluster lacks. Alert if there is one.",

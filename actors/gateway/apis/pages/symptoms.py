@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Final
 
 from actors.runtime.actor import Sample
-from actors.supervisor.kept_data import unshared_folders
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
 from protocol.errors import DiskFailed
 from protocol.messages.lifecycle import MetricsReported
 from storage.engine.disk import PosixDisk
+from storage.kept_data import unshared_folders
 
 RECENT_MS: Final = 600_000
 LEADER_CHANGES_MAX: Final = 1000

@@ -1,24 +1,25 @@
-"""Finds corrupt members by periodic checks of the hashes of their stores.
+"""Compares the hashes of the members' stores: periodically in parts, and completely when a store has been copied.
 
-Members whose hash differs from that of a majority are corrupt. Without a majority it is unknown which are. A member
-whose own tables contradict each other reports `INCONSISTENT_STORE`, and is always corrupt.
+Every member compares the hashes in the log, and `actors.store_verdict` says what it does about its own store. A copy
+has the faults of its source, so both are one witness until the copy is verified: it has agreed with another witness on
+the whole history, or with every voter, so that nobody knows better. A member whose own tables contradict each other
+reports `INCONSISTENT_STORE`, and is no witness.
 
-Every member compares the hashes in the log. One that is corrupt halts for a repair, and the others go on. The alarm
-CORRUPT, which stops all writes, is for what cannot be repaired: the member's repairs are off, the others would have no
-quorum, or it is unknown who is right.
+The alarm CORRUPT, which stops all writes, is for what cannot be repaired: the member's repairs are off, or it is
+unknown who is right.
 """
 
-from collections import Counter
 from collections.abc import Sequence
-from typing import Final
+from functools import partial
+from typing import Final, Literal
 
 from actors.gateway.core.router import Core
 from actors.gateway.core.scheduler import Timer
-from actors.runtime.effects import Halt, Log
+from actors.runtime.effects import Log
+from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store
 from protocol.commands import CommandKind
-from protocol.damage import Damage
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
-from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, StoreProgressed
+from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, StoreCompared, StoreProgressed
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 
@@ -27,6 +28,11 @@ REVISIONS_MAX: Final = 50_000
 GROWTH_MAX: Final = 5
 """A check can be fast only because it has reached the end of the history, so the size grows in steps."""
 WANTED_MS: Final = 500
+REPEAT_MS_MAX: Final = 60_000
+REPEAT_FACTOR_MAX: Final = 20
+"""The pause between the complete checks of a copy doubles, up to the longer of a minute and this many times a check."""
+COMPUTING_MS_MAX: Final = 3_600_000
+DISPUTE_METRIC: Final = "actd_store_dispute_info"
 
 
 class HashCheckSize:
@@ -48,6 +54,10 @@ class HashCheckSize:
         self._began = now
         return self._revisions
 
+    def forget(self) -> None:
+        """Note that a complete check has taken the place of this one, whose time therefore says nothing."""
+        self._began = None
+
     def ended(self, now: Millis) -> None:
         """Note that this member has computed its hash."""
         if self._began is not None:
@@ -57,35 +67,52 @@ class HashCheckSize:
 
 
 class HashComparison:
-    """The members' hashes in the newest check."""
+    """The members' hashes in one check."""
 
-    def __init__(self) -> None:
-        self._number = Index(0)
-        self._found: dict[MemberId, int] = {}
-        self._reported: dict[MemberId, None] = {}
+    def __init__(self, number: Index) -> None:
+        self.number = number
+        self.found: dict[MemberId, MemberHash] = {}
+        self.is_settled = False
+        """Whether this member has acted on it."""
 
-    def add(self, number: Index, member: MemberId, crc: int, voters: Sequence[MemberId]) -> list[MemberId]:
-        """Add a member's hash; return newly found corrupt members, with `NO_MEMBER` if it is unknown which are."""
-        if number < self._number:
-            return []
-        if number > self._number:
-            self._number = number
-            self._found, self._reported = {}, {}
-        self._found[member] = crc
-        corrupt_members = [each for each in self._find_corrupt_members(voters) if each not in self._reported]
-        self._reported.update(dict.fromkeys(corrupt_members))
-        return corrupt_members
+    def sides(self) -> list[list[MemberHash]]:
+        """Return the hashes, grouped by their value; those of inconsistent stores are left out."""
+        sides: dict[int, list[MemberHash]] = {}
+        for _, each in sorted(self.found.items()):
+            if each.crc != INCONSISTENT_STORE:
+                sides.setdefault(each.crc, []).append(each)
+        return list(sides.values())
 
-    def _find_corrupt_members(self, voters: Sequence[MemberId]) -> list[MemberId]:
-        found = self._found
-        inconsistent = [member for member in sorted(found) if found[member] == INCONSISTENT_STORE]
-        hashes = Counter(found[member] for member in voters if member in found and found[member] != INCONSISTENT_STORE)
-        majority_hash, supporters = hashes.most_common(1)[0] if hashes else (0, 0)
-        if supporters > len(voters) // 2:
-            return [member for member in sorted(found) if found[member] != majority_hash]
-        if len(hashes) > 1 and sum(hashes.values()) + sum(member in inconsistent for member in voters) == len(voters):
-            return [*inconsistent, NO_MEMBER]
-        return inconsistent
+    def evidence(self, member: MemberId, voters: Sequence[MemberId], *, may_repair: bool) -> StoreEvidence | None:
+        """Return what speaks against the store of `member`; None if nothing does."""
+        own, sides = self.found.get(member), self.sides()
+        others = [side for side in sides if own not in side]
+        if own is None or (not others and own.crc != INCONSISTENT_STORE):
+            return None
+        against = max(others, key=_witnesses, default=[])
+        silent = sum(voter not in self.found for voter in voters)
+        return StoreEvidence(
+            StoreFault.INCONSISTENT if own.crc == INCONSISTENT_STORE else StoreFault.DIFFERS,
+            may_repair,
+            has_source=any(each.member in voters for each in against),
+            agreeing=sum(_witnesses(side) for side in sides if own in side),
+            against=_witnesses(against),
+            witnesses=_witnesses([each for side in sides for each in side]) + silent,
+            has_all_hashes=not silent,
+        )
+
+    def verifies(self, member: MemberId, voters: Sequence[MemberId]) -> bool:
+        """Return whether `member` agrees with another witness, or with all voters and nobody objects."""
+        side = next((side for side in self.sides() if self.found.get(member) in side), [])
+        return _witnesses(side) > 1 or (self.is_unopposed(member) and all(voter in self.found for voter in voters))
+
+    def is_unopposed(self, member: MemberId) -> bool:
+        sides = self.sides()
+        return len(sides) == 1 and self.found.get(member) in sides[0]
+
+
+def _witnesses(hashes: Sequence[MemberHash]) -> int:
+    return len({each.origin or each.member for each in hashes})
 
 
 def _ignore(_code: int, _body: bytes) -> None:
@@ -93,23 +120,33 @@ def _ignore(_code: int, _body: bytes) -> None:
 
 
 class HashChecks:
-    """Starts hash checks as the leader, proposes this member's hashes, and acts on those that differ."""
+    """Starts hash checks, proposes this member's hashes, and acts on those that differ."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._interval_ms = core.config.storage.hash_check_interval_ms
         self._alarms: tuple[tuple[int, MemberId], ...] = ()
         self._size = HashCheckSize()
-        self._comparison = HashComparison()
+        self._partial, self._complete = HashComparison(Index(0)), HashComparison(Index(0))
         self._timer = Timer(core.scheduler, self._begin)
+        self._copied_at: Index | None = None
+        self._copy_timer = Timer(core.scheduler, self._check_copy)
+        self._copy_began: Millis | None = None
+        """When this member has asked for the complete check whose hash it has not computed yet."""
+        self._copy_pause_ms = 0
         core.handlers.add(HashComputed, self._on_computed)
         core.handlers.add(MemberHashLogged, self._on_logged)
         core.on_progress.append(self._on_progress)
+        core.on_restart.append(lambda _message: self._on_copy(self._copied_at))
 
     def _on_progress(self, message: StoreProgressed) -> None:
+        if self._alarms and all(kind != rpc.CORRUPT for kind, _ in message.alarms):
+            self._show_dispute([])
         self._alarms = message.alarms
         if self._interval_ms and self._timer.due is None:
             self._timer.set(Millis(self._core.scheduler.now + self._interval_ms))
+        if message.copied_at != self._copied_at:
+            self._on_copy(message.copied_at)
 
     def _begin(self) -> None:
         core, now = self._core, self._core.scheduler.now
@@ -118,20 +155,81 @@ class HashChecks:
             core.propose(CommandKind.HASH_CHECK, encode_hash_check(self._size.begin(now)), _ignore)
 
     def _on_computed(self, message: HashComputed) -> None:
+        core, now = self._core, self._core.scheduler.now
+        if message.hash.is_complete:
+            self._size.forget()
+        self._size.ended(now)
+        if message.hash.is_complete and self._copy_began is not None:
+            took_ms, self._copy_began = now - self._copy_began, None
+            pause_ms = max(2 * self._copy_pause_ms, 2 * took_ms, core.config.raft.election_timeout_ms)
+            self._copy_pause_ms = min(pause_ms, max(REPEAT_MS_MAX, REPEAT_FACTOR_MAX * took_ms))
+            self._copy_timer.set(Millis(now + self._copy_pause_ms))
+        core.propose(CommandKind.MEMBER_HASH, encode_member_hash(message.hash), _ignore)
+
+    # --- a copied store ----------------------------------------------------------------------------
+
+    def _on_copy(self, copied_at: Index | None) -> None:
+        self._copied_at, self._copy_began, self._copy_pause_ms = copied_at, None, 0
+        self._copy_timer.set(None if copied_at is None else self._core.scheduler.now)
+
+    def _check_copy(self) -> None:
+        """Ask for a complete check. If only silent members are missing in the last one, do not wait for them."""
+        core, last = self._core, self._complete
+        if not last.is_settled and len(last.found) > 1 and last.is_unopposed(core.identity.member):
+            self._tell_applier(last, "unopposed")
+        now = self._copy_began = core.scheduler.now
+        self._copy_timer.set(Millis(now + COMPUTING_MS_MAX))
+        core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), partial(self._on_proposed, now))
+
+    def _on_proposed(self, began: Millis, code: int, _body: bytes) -> None:
         core = self._core
-        self._size.ended(core.scheduler.now)
-        finding = encode_member_hash(MemberHash(message.number, core.identity.member, message.crc))
-        core.propose(CommandKind.MEMBER_HASH, finding, _ignore)
+        if code and began == self._copy_began:
+            self._copy_timer.set(Millis(core.scheduler.now + 2 * core.config.raft.heartbeat_interval_ms))
+
+    # --- comparisons -------------------------------------------------------------------------------
 
     def _on_logged(self, message: MemberHashLogged) -> None:
+        core, logged = self._core, message.hash
+        if logged.is_complete and logged.number > self._complete.number:
+            self._complete = HashComparison(logged.number)
+        elif not logged.is_complete and logged.number > self._partial.number:
+            self._partial = HashComparison(logged.number)
+        comparison = self._complete if logged.is_complete else self._partial
+        if logged.number != comparison.number:
+            return
+        comparison.found[logged.member] = logged
+        own = core.identity.member
+        # A member that was added and has never started has no name, and no store.
+        voters = [view.member for view in core.members if not view.is_learner and view.name]
+        evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
+        verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence)
+        if verdict is not StoreVerdict.KEEP and not comparison.is_settled:
+            comparison.is_settled = True
+            self._act(comparison, verdict)
+        elif logged.is_complete and self._copied_at is not None and comparison.verifies(own, voters):
+            self._tell_applier(comparison, "verified")
+
+    def _act(self, comparison: HashComparison, verdict: StoreVerdict) -> None:
         core = self._core
-        voters = [view.member for view in core.members if not view.is_learner]
-        for member in self._comparison.add(message.number, message.member, message.crc, voters):
-            core.scheduler.effects.append(Log("critical", "store_corrupt", {"member": f"{member:x}"}))
-            is_own = member == core.identity.member
-            has_quorum = member != NO_MEMBER and len(set(voters) - {member}) > len(voters) // 2
-            if is_own and has_quorum and core.config.raft.max_repairs:
-                reason = f"the store of member {member:x} differs from the others in hash check {message.number}"
-                core.scheduler.effects.append(Halt(reason, failed=True, fatal=True, damage=Damage.DIFFERS))
-            elif (is_own if has_quorum else core.is_leader) and (rpc.CORRUPT, member) not in self._alarms:
+        member = NO_MEMBER if verdict is StoreVerdict.DISPUTE else core.identity.member
+        sides = [",".join(f"{each.member:x}" for each in side) for side in comparison.sides()]
+        fields: dict[str, object] = {"member": f"{member:x}", "check": comparison.number, "sides": sides}
+        core.scheduler.effects.append(Log("critical", "store_corrupt", fields))
+        if verdict is StoreVerdict.REPLACE:
+            self._tell_applier(comparison, "differs")
+        elif core.watermark.is_caught_up:  # otherwise this may be the replay of a dispute that is long settled
+            self._show_dispute(comparison.sides() if verdict is StoreVerdict.DISPUTE else [])
+            if (rpc.CORRUPT, member) not in self._alarms:
                 core.raise_alarm(rpc.CORRUPT, member, _ignore)
+
+    def _tell_applier(self, comparison: HashComparison, result: Literal["differs", "verified", "unopposed"]) -> None:
+        self._core.scheduler.send("applier", StoreCompared(number=comparison.number, result=result))
+
+    def _show_dispute(self, sides: list[list[MemberHash]]) -> None:
+        gauges = self._core.metrics.gauges
+        for key in [key for key in gauges if key.startswith(DISPUTE_METRIC)]:
+            del gauges[key]
+        for side in sides:
+            for each in side:
+                labels = f'member="{each.member:x}",hash="{each.crc:08x}",origin="{each.origin or each.member:x}"'
+                gauges[f"{DISPUTE_METRIC}{{{labels}}}"] = 1

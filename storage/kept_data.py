@@ -15,10 +15,13 @@ from typing import Final, NamedTuple
 
 from pydantic import TypeAdapter
 
+from protocol.damage import RepairStory
 from storage.engine.disk import Disk
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 
+STORIES_FILE: Final = "repairs.json"
+STORIES_MAX: Final = 100
 KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
 
@@ -32,6 +35,24 @@ class Unshared(NamedTuple):
     """The id of the data directory that the files are from; 0 if that was unreadable."""
     unix_s: int
     reason: str
+
+
+def note_story(disk: Disk, story: RepairStory) -> None:
+    """Add a repair to the file that lists them."""
+    stories = [each._asdict() for each in (*read_stories(disk), story)[-STORIES_MAX:]]
+    replace_json(disk, ".", STORIES_FILE, stories)
+
+
+def read_stories(disk: Disk) -> list[RepairStory]:
+    """Return the repairs of a node, oldest first; none if their file is damaged too."""
+    if not disk.exists(STORIES_FILE):
+        return []
+    with closing(disk.open(STORIES_FILE)) as file:
+        data = file.read_at(0, file.size())
+    try:
+        return TypeAdapter(list[RepairStory]).validate_json(data)
+    except ValueError:
+        return []
 
 
 def kept_folders(disk: Disk) -> dict[int, str]:

@@ -1,0 +1,55 @@
+"""What the applier knows to be wrong with its store, and how that store is kept when a snapshot replaces it.
+
+Damage to files is found again after a restart, so only the word of other members is written down.
+Invariant: a damaged store stays where it is until its verified replacement is on the disk.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from protocol.damage import Damage, RepairStory, StoreDamage
+from raft.settings import REPAIR_WINDOW_S
+from storage.engine.disk import Disk, read_file, write_file
+from storage.kept_data import move_aside, note_story, read_stories
+from storage.snapshot_dirs import STORE_DIR
+
+DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
+
+
+class OwnDamage:
+    """The worst damage that is known of the present store."""
+
+    def __init__(self, disk: Disk, max_repairs: int, unix_ms: Callable[[], int]) -> None:
+        self.known: StoreDamage | None = None
+        self._disk = disk
+        self._max_repairs = max_repairs
+        self._unix_ms = unix_ms
+
+    def note(self, cause: Damage, reason: str, *, is_usable: bool) -> StoreDamage | None:
+        """Return the damage, unless as much was known before."""
+        if self.known is not None and (is_usable or not self.known.is_usable):
+            return None
+        now_s = self._unix_ms() // 1000
+        repairs = sum([0 <= now_s - story.unix_s < REPAIR_WINDOW_S for story in read_stories(self._disk)])
+        self.known = StoreDamage(cause, reason, is_usable, may_repair=repairs < self._max_repairs)
+        return self.known
+
+    def remember_difference(self, reason: str) -> None:
+        write_file(self._disk, DIFFERS_FILE, reason.encode())
+
+    def earlier_difference(self) -> str | None:
+        """Return why the store was given up before this start; None if it was not."""
+        reason = read_file(self._disk, DIFFERS_FILE)
+        if reason is None:
+            return None
+        return f"{reason.decode(errors='replace')} (to use it all the same, remove the file {DIFFERS_FILE})"
+
+    def set_aside(self, *, is_worth_keeping: bool) -> RepairStory | None:
+        """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""
+        kept = move_aside(self._disk, (STORE_DIR,)) if is_worth_keeping else ""
+        known, self.known = self.known, None
+        if known is None:
+            return None
+        story = RepairStory(self._unix_ms() // 1000, known.cause.value, known.reason, 0, kept)
+        note_story(self._disk, story)
+        return story

@@ -1,0 +1,104 @@
+"""Reads a checkpoint of the whole store from time to time, so that damage is found while there are good copies.
+
+Invariant: the file with the time of the last scrub is in the store's directory, so it never speaks for another store.
+"""
+
+from collections.abc import Callable, Generator
+from typing import Final
+
+from actors.applier.maintenance import Checkpoints
+from actors.runtime.effects import Effect, Log
+from protocol.errors import DiskFailed
+from protocol.types import Millis
+from storage.engine.disk import Disk, read_file, write_file
+from storage.engine.engine import Engine
+from storage.scrub import scrub_slices
+from storage.snapshot_dirs import SCRUB_PREFIX, STORE_DIR, snapshot_path
+
+SCRUBBED_FILE: Final = f"{STORE_DIR}/SCRUBBED"
+DELAY_MS: Final = 600_000
+"""A scrub that is overdue begins this long after a start, when the member has caught up; or after one that failed."""
+SLICE_PERIOD_MS: Final = 5
+"""A slice takes a millisecond, so a scrub uses a fifth of a core and 50 MB a second at most."""
+
+
+class Scrub:
+    """The schedule of scrubs, and the one in progress."""
+
+    def __init__(
+        self,
+        interval_ms: int,
+        disk: Disk,
+        checkpoints: Checkpoints,
+        open_checkpoint: Callable[[str], Engine],
+        unix_ms: Callable[[], int],
+    ) -> None:
+        self.due: Millis | None = None
+        self.finished_unix_ms = 0
+        """When this store was last read to its end without damage; 0: never."""
+        self._interval_ms = interval_ms
+        self._disk = disk
+        self._checkpoints = checkpoints
+        self._open_checkpoint = open_checkpoint
+        self._unix_ms = unix_ms
+        self._count = 0
+        self._name = ""
+        self._slices: Generator[None, None, None] | None = None
+        self._now = Millis(0)
+        checkpoints.on_scrub_checkpoint = self._on_checkpoint
+
+    def store_received(self) -> None:
+        """Note that the receiver has read the whole store, before `store_opened`."""
+        write_file(self._disk, SCRUBBED_FILE, b"%d" % self._unix_ms())
+
+    def store_opened(self, now: Millis) -> None:
+        noted = read_file(self._disk, SCRUBBED_FILE) or b""
+        finished, unix_ms = int(noted) if noted.isdigit() and len(noted) < 20 else 0, self._unix_ms()
+        self.finished_unix_ms = finished if finished <= unix_ms else 0  # the clock was wrong then, or is now
+        self._plan(now, self.finished_unix_ms + self._interval_ms - unix_ms if self.finished_unix_ms else 0)
+
+    def _plan(self, now: Millis, wait_ms: int) -> None:
+        self.due = Millis(now + max(wait_ms, min(DELAY_MS, self._interval_ms))) if self._interval_ms else None
+
+    def stop(self) -> list[Effect]:
+        """Begin no further scrub of this store, and end the running one."""
+        self.due = None
+        slices, self._slices, name, self._name = self._slices, None, self._name, ""
+        if slices is None:
+            return []
+        slices.close()
+        return self._checkpoints.delete(name)
+
+    def on_damage(self) -> list[Effect]:
+        """Stop, and let the next start read the store soon, because the applier then has forgotten the damage."""
+        if self._disk.exists(SCRUBBED_FILE):
+            self._disk.remove(SCRUBBED_FILE)
+        return self.stop()
+
+    def advance(self, now: Millis) -> list[Effect]:
+        """Begin a scrub, or read its next slice. Raises `Corruption` for a damaged block."""
+        self._now = now
+        if self._slices is None:
+            self._count += 1
+            self.due, self._name = None, f"{SCRUB_PREFIX}{self._count}"
+            return [Log("info", "scrub_started", {}), *self._checkpoints.begin(self._name)]
+        self.due = Millis(now + SLICE_PERIOD_MS)
+        try:
+            if next(self._slices, True) is None:
+                return []
+            self.finished_unix_ms = self._unix_ms()
+            write_file(self._disk, SCRUBBED_FILE, b"%d" % self.finished_unix_ms)
+            log, wait_ms = Log("info", "scrub_finished", {}), self._interval_ms
+        except DiskFailed as error:
+            log, wait_ms = Log("error", "scrub_failed", {"reason": str(error)}), 0
+        effects = self.stop()
+        self._plan(now, wait_ms)
+        return [log, *effects]
+
+    def _on_checkpoint(self, name: str, has_failed: bool) -> list[Effect]:
+        if name == self._name and not has_failed:
+            self._slices, self.due = scrub_slices(self._open_checkpoint, snapshot_path(name)), self._now
+            return []
+        if name == self._name:
+            self._plan(self._now, 0)
+        return self._checkpoints.delete(name)

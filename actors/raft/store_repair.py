@@ -1,0 +1,127 @@
+"""The repair of a damaged store, while its member goes on voting (docs/decisions/0055).
+
+The member asks the leader for a snapshot with each reply to a heartbeat. A leader cannot ask itself, and must not send
+copies of its damage, so it hands the leadership to a voter with a whole store.
+
+Invariant: the new store is not older than the old one, which clients have seen. So a store that is still in use gets no
+more entries once the leader has begun to offer snapshots.
+"""
+
+from typing import Final
+
+from actors.raft.effects import ActorEffects
+from actors.raft.metrics import labels_text
+from actors.raft.repairs import Repairs
+from actors.runtime.effects import Halt, Log
+from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store
+from protocol.damage import StoreDamage
+from protocol.messages.raft_applier import SnapshotInstalled
+from protocol.types import NO_MEMBER, Millis, Term
+from raft.core import Raft
+
+PAUSE_ELECTION_TIMEOUTS: Final = 30
+"""How long a store in use waits for the next offer, at first. It doubles, because a large one takes long to offer."""
+RETRY_ELECTION_TIMEOUTS: Final = 2
+"""Time between the first two transfers of the leadership. It doubles, because the target may be damaged too."""
+DAMAGED_METRIC: Final = "actd_store_damaged_info"
+
+
+class StoreRepair:
+    """The damage of this member's store, from the applier's report to the installation of a snapshot."""
+
+    def __init__(self, actor: ActorEffects, repairs: Repairs) -> None:
+        self.damage: StoreDamage | None = None
+        self._actor = actor
+        self._repairs = repairs
+        self._paused_for = NO_MEMBER
+        """The leader for whose snapshot a usable store gets no entries."""
+        self._resume_at = Millis(0)
+        self._pauses = self._transfers = 0
+        self._led_term = Term(0)
+        self._transfer_at = Millis(0)
+
+    def on_damage(self, damage: StoreDamage, core: Raft, *, is_starting: bool = False) -> None:
+        self.damage = damage
+        core.elections.avoids_leadership = True
+        if not damage.is_usable:
+            core.lacks_store, self._paused_for = True, NO_MEMBER
+        if self._judge(damage, core, is_starting=is_starting) is not StoreVerdict.STOP:
+            fields: dict[str, object] = {"cause": damage.cause.value, "reason": damage.reason}
+            self._actor.emit(Log("error", "repair_needed", fields | {"waits_for": _waits_for(damage, core)}))
+
+    def _judge(self, damage: StoreDamage, core: Raft, *, is_starting: bool = False) -> StoreVerdict:
+        fault = StoreFault.UNREADABLE if damage.is_usable else StoreFault.UNUSABLE
+        verdict = judge_store(StoreEvidence(fault, damage.may_repair, _has_other_voters(core), is_starting))
+        core.wants_store = verdict is StoreVerdict.REPLACE
+        if verdict is StoreVerdict.STOP:
+            reason = f"{damage.reason}. Its repair would need {_waits_for(damage, core)}; see docs/repair.md"
+            self._actor.halt(Halt(reason, failed=True, fatal=True))
+        return verdict
+
+    def wake(self, core: Raft, *, is_receiving: bool) -> None:
+        """Follow changes of the members, end a pause that has been in vain, and hand over the leadership."""
+        if self.damage is None:
+            return
+        self._judge(self.damage, core)
+        if self._paused_for != NO_MEMBER:
+            is_late = core.now >= self._resume_at and not is_receiving
+            self._pauses += int(is_late)
+            if is_late or core.leader != self._paused_for:
+                self.resume(core)
+        if core.leading is None:
+            return
+        config = core.config
+        if core.term != self._led_term:  # replies to its heartbeats must first tell whose store is whole
+            self._led_term = core.term
+            self._transfer_at = max(self._transfer_at, Millis(core.now + 2 * config.heartbeat_interval_ms))
+        if core.now >= self._transfer_at and core.transfer.target == NO_MEMBER and core.transfer.start_to_whole():
+            wait_ms = RETRY_ELECTION_TIMEOUTS * config.election_timeout_ms << min(self._transfers, 8)
+            self._transfers, self._transfer_at = self._transfers + 1, Millis(core.now + wait_ms)
+            self._actor.log("damaged_leader_transfers", {"target": f"{core.transfer.target:x}"})
+
+    def pause(self, core: Raft) -> None:
+        """Apply no more entries, so that the leader's next snapshot is new enough."""
+        if self.damage is not None and self.damage.is_usable:
+            core.lacks_store, self._paused_for = True, core.leader
+            wait_ms = PAUSE_ELECTION_TIMEOUTS * core.config.election_timeout_ms << min(self._pauses, 8)
+            self._resume_at = Millis(core.now + wait_ms)
+
+    def resume(self, core: Raft) -> None:
+        if self._paused_for != NO_MEMBER:
+            core.lacks_store, self._paused_for = False, NO_MEMBER
+
+    def on_installed(self, message: SnapshotInstalled, core: Raft) -> None:
+        core.lacks_store = core.wants_store = False
+        core.is_unverified = message.is_copy
+        self.damage, self._paused_for, self._pauses, self._transfers = None, NO_MEMBER, 0, 0
+        if message.repair is not None:
+            self._repairs.on_store_replaced(message.repair)
+
+    def measure(self, core: Raft) -> None:
+        gauges = self._actor.metrics.gauges
+        for key in [key for key in gauges if key.startswith(DAMAGED_METRIC)]:
+            del gauges[key]
+        damage = self.damage
+        if damage is not None:
+            labels = labels_text(
+                cause=damage.cause.value,
+                reason=damage.reason,
+                usable=str(damage.is_usable).lower(),
+                repairs=str(core.wants_store).lower(),
+                waits_for=_waits_for(damage, core),
+            )
+            gauges[f"{DAMAGED_METRIC}{labels}"] = 1
+
+
+def _has_other_voters(core: Raft) -> bool:
+    return any(voter != core.member for voter in core.configuration.all_voters())
+
+
+def _waits_for(damage: StoreDamage, core: Raft) -> str:
+    if not _has_other_voters(core):
+        return "another voter, or a backup"
+    if not core.config.max_repairs:
+        return "a start with repairs, which are turned off (max-repairs is 0)"
+    if not damage.may_repair:
+        return "a check of its disk and memory, and a start without repairs.json: it was repaired too often in an hour"
+    return "a copy from a leader with a whole store"

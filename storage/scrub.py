@@ -1,0 +1,22 @@
+"""Reads a whole store, so that the engine checks the checksum of every block."""
+
+from collections.abc import Callable, Generator
+from contextlib import closing
+
+from storage.engine.engine import Engine, SliceBudget
+
+
+def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[None, None, None]:
+    """Read the checkpoint in `path`, in slices.
+
+    It gets an engine of its own, because the block cache of one that is in use would answer in place of the files.
+
+    Raises:
+        Corruption: a block is damaged.
+        DiskFailed: a file cannot be read.
+    """
+    with closing(open_engine(path)) as engine:
+        budget = SliceBudget(engine.timings)
+        for _, row in engine.scan(b"", b"\xff"):
+            if budget.is_spent_by(row):
+                yield

@@ -1,0 +1,147 @@
+"""Damaged and differing stores in the simulator: the cases that random runs seldom reach."""
+
+from collections.abc import Callable
+
+import pytest
+from test_sim_repair import run, started, wipe
+
+from protocol.protobuf.rpc_pb2 import CORRUPT
+from protocol.types import NO_MEMBER
+from storage.mvcc.records import KV, log_key, trailer
+from testing.simulator.cluster.node import SimNode
+from testing.simulator.cluster.world import World
+from testing.simulator.faults.damage import store_of
+from testing.simulator.faults.wrong_value import put_at
+from testing.simulator.storage.memory_engine import UNREADABLE
+
+pytestmark = pytest.mark.slow
+
+
+def cluster() -> tuple[World, SimNode, SimNode, SimNode]:
+    """Return three members, the leader first, with the key `cold` and logs that are cut."""
+    world = started(snapshot_count=1, snapshot_catchup_entries=0)
+    for key in (b"cold", b"a", b"b"):
+        put(world, key)
+    leader, second, third = sorted(world.nodes, key=lambda node: node is not world.leader())
+    return world, leader, second, third
+
+
+def put(world: World, key: bytes, until: Callable[[], bool] = lambda: False) -> None:
+    leader = world.leader()
+    assert leader is not None
+    put_at(leader, key)
+    world.run_until(world.now_us + 2_000_000, until)
+
+
+def damage(node: SimNode, key: bytes = b"cold") -> None:
+    store_of(node).engine.write([(KV + key, UNREADABLE)])
+
+
+def falsify(node: SimNode) -> None:
+    engine = store_of(node).engine
+    wrong = engine.rows[KV + b"cold"].replace(b"=100", b"=900")
+    engine.write([(KV + b"cold", wrong), (log_key(trailer(wrong).main, 0), wrong)])
+
+
+def is_right(node: SimNode) -> bool:
+    return store_of(node) is not None and b"balance=100" in store_of(node).engine.rows[KV + b"cold"]
+
+
+def voters(world: World) -> set[str]:
+    configuration = world.logs.configurations.committed[-1].configuration
+    return {node.name for node in world.nodes if node.member in configuration.voters}
+
+
+def test_copy_comes_from_another_member_if_the_leaders_store_is_damaged() -> None:
+    world, leader, wiped, whole = cluster()
+    member = leader.member
+    damage(leader)
+    wipe(wiped)
+    wiped.boot()
+    run(world, 20)
+    assert world.counts["log_snapshot_receive_failed"] == world.counts["log_damaged_leader_transfers"] == 1
+    assert world.leader() is whole
+    assert all(map(is_right, world.nodes))
+    assert (leader.member, len(voters(world))) == (member, 3)
+    assert leader.disk.list("damaged.1") == ["store"]
+
+
+def test_copy_does_not_outvote_the_right_member_and_is_not_promoted() -> None:
+    """Then the operator does what `doctor` says."""
+    world, leader, wiped, right = cluster()
+    falsify(leader)
+    wipe(wiped)
+    wiped.boot()
+    run(world, 130)
+    assert [is_right(node) for node in (leader, wiped, right)] == [False, False, True]
+    assert list(store_of(right).alarms.raised) == [(CORRUPT, NO_MEMBER)]
+    assert voters(world) == {leader.name, right.name}
+    for node in (leader, wiped):
+        node.lose_power("operator")
+        node.disk.remove_tree("store")
+        node.boot()
+        run(world, 15)
+    assert all(map(is_right, world.nodes))
+    assert len(voters(world)) == 3
+
+
+def test_verified_copy_is_a_witness() -> None:
+    world, leader, wiped, _ = cluster()
+    wipe(wiped)
+    wiped.boot()
+    run(world, 8)
+    assert len(voters(world)) == 3
+    falsify(leader)
+    run(world, 70)
+    assert all(map(is_right, world.nodes))
+    assert not store_of(leader).alarms.raised
+
+
+def test_copy_is_promoted_without_a_silent_witness_and_verified_when_that_returns() -> None:
+    world = started(size=5, snapshot_count=1, snapshot_catchup_entries=0)
+    put(world, b"cold")
+    silent, copy, *others = [node for node in world.nodes if node is not world.leader()]
+    silent.lose_power("down")
+    for node in (copy, *others):  # all that run then have copies of one store
+        node.lose_power("damage")
+        node.disk.remove_tree("store")
+    for node in (copy, *others):
+        node.boot()
+    run(world, 20)
+    wipe(copy)
+    copy.boot()
+    run(world, 15)
+    assert copy.name in voters(world)
+    assert store_of(copy).is_copy
+    silent.boot()
+    run(world, 70)
+    assert not any(store_of(node).is_copy for node in world.nodes)
+
+
+def test_member_that_cannot_apply_votes_and_even_leads_if_it_has_the_longest_log() -> None:
+    """Otherwise the two members that run would elect nobody."""
+    world, leader, damaged, behind = cluster()
+    damaged.kill_group("its cache has the key")
+    run(world, 3)
+    behind.lose_power("down")
+    damage(damaged)
+    put(world, b"cold", until=lambda: store_of(damaged) is None)
+    assert store_of(damaged) is None
+    leader.lose_power("down")
+    behind.boot()
+    run(world, 20)
+    assert world.leader() is behind
+    assert is_right(damaged)
+
+
+def test_members_that_all_have_other_damage_go_on_serving() -> None:
+    world, *nodes = cluster()
+    for node, key in zip(nodes, (b"cold", b"a", b"b"), strict=True):
+        damage(node, key)
+    run(world, 130)
+    elections = world.counts["log_leader_elected"]
+    put(world, b"later")
+    run(world, 60)
+    assert all(KV + b"later" in store_of(node).engine.rows for node in nodes)
+    assert (world.counts["log_repair_needed"], world.counts["log_repair_started"]) == (3, 0)
+    assert world.counts["log_leader_elected"] == elections
