@@ -183,9 +183,14 @@ class Configuration:
         """Return the removed members whose machines can still take their place."""
         return {member: record for member, record in self.returning.items() if record.peer_urls}
 
-    def with_awaited_at(self, member: MemberId, peer_urls: tuple[str, ...]) -> "Configuration":
-        """Return a copy in which an awaited member has these URLs. Without any, it stays out."""
-        return replace(self, returning={**self.returning, member: self.returning[member]._replace(peer_urls=peer_urls)})
+    def with_awaited(self, member: MemberId, record: MemberRecord) -> "Configuration":
+        """Return a copy with `record` for an awaited member. Without URLs, it stays out."""
+        return replace(self, returning={**self.returning, member: record})
+
+    def held(self) -> dict[MemberId, MemberRecord]:
+        """Return the members, also awaited ones, that a person must allow to start over on an empty directory."""
+        records = self.members | self.awaited()
+        return {member: record for member, record in records.items() if record.is_held and not record.is_allowed}
 
     def with_returning(self, before: "Configuration", lost: Collection[MemberId]) -> "Configuration":
         """Return a copy in which the members `lost` of the configuration `before` are removed, and can return."""

@@ -118,7 +118,10 @@ def propose_change(state: MemberState, change: MemberChange) -> ErrorCode:
         _propose(state, replace(configuration, is_held=change.kind == ChangeKind.HOLD_VERSION))
         return ErrorCode.OK
     if _is_about_awaited(state, change):
-        _propose(state, configuration.with_awaited_at(member, change.peer_urls))
+        record = configuration.returning[member]
+        is_allowing = change.kind == ChangeKind.ALLOW_REPAIR
+        record = record._replace(is_allowed=True) if is_allowing else record._replace(peer_urls=change.peer_urls)
+        _propose(state, configuration.with_awaited(member, record))
         return ErrorCode.OK
     if change.kind == ChangeKind.ADD:
         table[member] = MemberRecord("", change.peer_urls, (), NO_STORE, auto_promote=not change.is_learner)
@@ -285,8 +288,9 @@ def refusal(state: MemberState, change: MemberChange) -> ErrorCode:
 
 
 def _is_about_awaited(state: MemberState, change: MemberChange) -> bool:
-    """Whether the change moves or gives up a member that `actd recover` has removed. No quorum depends on it."""
-    return change.kind in (ChangeKind.REMOVE, ChangeKind.UPDATE) and change.member in state.configuration.awaited()
+    """Whether the change is about a member that `actd recover` has removed. No quorum depends on it."""
+    kinds = (ChangeKind.REMOVE, ChangeKind.UPDATE, ChangeKind.ALLOW_REPAIR)
+    return change.kind in kinds and change.member in state.configuration.awaited()
 
 
 def _is_too_new(state: MemberState, change: MemberChange) -> bool:

@@ -1,5 +1,6 @@
 """The command `repair allow` (docs/repair.md)."""
 
+import re
 from typing import Annotated
 
 import typer
@@ -18,9 +19,11 @@ app = typer.Typer(help="Decide about repairs that wait for a person.", no_args_i
 def allow(
     connection: Connection, member: Annotated[str, typer.Argument(metavar="MEMBER", help="name or id of a member")]
 ) -> None:
-    """Let a member start over on its empty directory, although another one has just lost its disk too."""
+    """Let a member start over on its empty directory, when its repair waits for a person."""
     with connection.client() as client:
-        request = HeldRepair(member=MemberId(find_member(client, member).id))
+        # A member that `actd recover` awaits is in no list, so its id is taken as it is.
+        is_id = re.fullmatch("[0-9a-f]{12,16}", member) and all(each.name != member for each in client.members())
+        request = HeldRepair(member=MemberId(int(member, 16) if is_id else find_member(client, member).id))
         with client.documents(ALLOW_REPAIR, request) as responses:
             next(responses)
     print_line(f"The repair of {member} goes on. `actdctl status` shows when it has finished.")

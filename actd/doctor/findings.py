@@ -209,6 +209,8 @@ def _awaited(reading: Reading) -> Iterator[Finding]:
         evidence = f"`actd recover` has removed it. {tolerance_text(reading)}"
         remedy = "Start it with its usual command, and it joins again. Only if its machine is gone for good:"
         steps = (f"etcdctl member remove {each['member']}",)
+        if each in reading.info("actd_repair_held_info"):
+            evidence += f" With an empty directory it waits for `actdctl repair allow {each['member']}`."
         yield Finding("not_returned", "warn", f"{each['name']} has not returned", evidence, remedy, steps)
 
 

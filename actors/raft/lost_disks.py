@@ -30,7 +30,10 @@ def disk_verdict(configuration: Configuration, member: MemberId, damage: str, *,
     """Return what the rule says about a repair of `member`. `is_disposable` is the setting `disposable_disks`.
 
     Only voters count: no quorum rests on a learner, and an operator has asked for the return of an awaited member.
+    But a recovery at another address holds all of those, because it can be a drill.
     """
+    if damage == Damage.EMPTY.value and member in configuration.returning and member in configuration.held():
+        return "hold"
     if damage != Damage.EMPTY.value or is_disposable or not configuration.is_voter(member):
         return "exempt"
     if configuration.version < V0_4:

@@ -16,6 +16,7 @@ from protocol.messages import peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls
+from protocol.versions import V0_4
 from raft.core import Raft
 from raft.membership import committed_configuration
 from raft.recovery import moved_urls
@@ -128,5 +129,9 @@ class Recovery:
         # A change that is half done counts: whom an operator was removing stays out, and a spare has swapped roles.
         final = old.leave_joint() if old.joint else old
         alone = alone.with_returning(final, [each for each in others if each in final.members])
+        # At another address this can be a drill, and a machine without data cannot tell it from its own cluster.
+        is_held = self._timelines.is_elsewhere(core) and old.version >= V0_4
+        for member, awaited in alone.awaited().items():
+            alone = alone.with_awaited(member, awaited._replace(is_held=is_held, is_allowed=False))
         self._timelines.speak(core)
         core.continue_alone(self._timelines.branch(core, alone), now)

@@ -130,7 +130,12 @@ class Repairs:
 
     def _hold(self, core: Raft, member: MemberId) -> str:
         """Note in the member table that a repair waits for a person, and return the text that says so."""
-        record = core.configuration.members[member]
+        record = core.configuration.members.get(member)
+        if record is None:
+            return (
+                "a person, because this cluster was recovered at another address, and may be a drill. If it is the "
+                f"right one, run `actdctl repair allow {member:x}` there"
+            )
         if not record.is_held:
             self._actor.log("repair_held", {"member": f"{member:x}"})
             membership.update_member(core, member, record._replace(is_held=True))
@@ -155,8 +160,8 @@ class Repairs:
         for member, record in committed.members.items():
             if record.has_lost_disk:
                 gauges[f"actd_repair_lost_disk_info{_member_labels(member, record)}"] = 1
-            if record.is_held and not record.is_allowed:
-                gauges[f"actd_repair_held_info{_member_labels(member, record)}"] = 1
+        for member, record in committed.held().items():
+            gauges[f"actd_repair_held_info{_member_labels(member, record)}"] = 1
         story = self._story
         if story is None:
             return

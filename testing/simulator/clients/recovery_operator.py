@@ -71,6 +71,10 @@ def choose(world: TimelineWorld, winner: Site) -> None:
     elif any(winner in quorum for quorum in world.quorums()):
         sites = [site for site in world.sites if site.core is not None and site.timeline not in (0, timeline)]
         world.given_up.update(site.timeline for site in sites)
+        for site in world.sites:
+            if site.core is None and site.departure and site.departure.timeline in world.given_up - {timeline}:
+                site.node.lose_power("restart")  # it waits for a cluster that is no more
+                site.node.boot()
     else:
         return
     for site in sites:
@@ -81,8 +85,13 @@ def choose(world: TimelineWorld, winner: Site) -> None:
 
 
 def add_missing(world: TimelineWorld, leader: Site) -> None:
-    """Run `etcdctl member add` for the first site that the cluster of `leader` neither has nor awaits."""
+    """Run `etcdctl member add` for the first site that the cluster of `leader` neither has nor awaits.
+
+    Also allow the repairs that wait for a person.
+    """
     configuration = world.logs.configurations.latest(leader.node.name)
+    for member in configuration.held():
+        request_change(leader.node, MemberChange(ChangeKind.ALLOW_REPAIR, member))
     known = [record.peer_urls for record in (configuration.members | configuration.returning).values()]
     if missing := [site.node.peer_urls for site in world.sites if site.node.peer_urls not in known]:
         member = member_id_of(list(missing[0]), str(world.now_us))

@@ -106,8 +106,8 @@ def _allow_held_repairs(world: World) -> None:
     """Be the person for whom a second lost disk waits, and look again after each election timeout."""
     leader = world.leader()
     for committed in world.logs.configurations.committed[-1:]:
-        for member, record in committed.configuration.members.items():
-            if leader is not None and record.is_held and not record.is_allowed:
+        for member in committed.configuration.held():
+            if leader is not None:
                 world.counts["repair_allowed"] += 1
                 request_change(leader, MemberChange(ChangeKind.ALLOW_REPAIR, member))
     world.at(world.now_us + world.config.raft.election_timeout_ms * 1000, _allow_held_repairs, world)

@@ -12,7 +12,7 @@ from protocol.errors import ErrorCode
 from testing.simulator.clients.recovery_operator import add_missing, choose, recover
 from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.site import Site
-from testing.simulator.cluster.timeline_world import NOBODY_JOINS_A_COPY, TimelineWorld
+from testing.simulator.cluster.timeline_world import TimelineWorld
 from testing.simulator.faults.accidents import ACCIDENTS, Accidents
 from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.runs.failures import SimulationFailed
@@ -76,9 +76,6 @@ def run_timeline_seed(
         _end_faults(world)
         _reunite(world)
         report.live_after_us = world.now_us - healed_us
-    if report.failure is not None and report.failure.rule == NOBODY_JOINS_A_COPY:
-        report.known_failures[report.failure.rule] = report.failure.text
-        report.failure, report.counts["known_failure"] = None, 1
     return report
 
 
@@ -131,11 +128,17 @@ def _reunite(world: TimelineWorld) -> None:
             else:
                 for pause in recover(world, rng.choice(world.sites)):
                     world.run_until(world.now_us + int(pause * world.timeout_us))
-    acknowledged, call = set(world.acknowledged), world.put(world.sites[0])
-    world.run_until(until_us, lambda: call is None or call.end is not None)
-    if call is None or call.code != ErrorCode.OK:
+    acknowledged = set(world.acknowledged)
+    # The pause of a process can outlast the faults, and the first put.
+    if not any(_is_served(world) for _ in range(3)):
         raise SimulationFailed("serves writes after faults end", _describe(world))
     world.check_ledger(world.sites[0], acknowledged)
+
+
+def _is_served(world: TimelineWorld) -> bool:
+    call = world.put(world.sites[0])
+    world.run_until(world.now_us + 3 * world.timeout_us, lambda: call is not None and call.end is not None)
+    return call is not None and call.end is not None and call.code == ErrorCode.OK
 
 
 def _is_whole(world: TimelineWorld) -> bool:
