@@ -137,7 +137,7 @@ class Timelines:
         if core.log.last.index > 0 and is_member and (timeline.is_named or own == NO_TIMELINE):
             own = timeline.id
         if own != self.own:
-            self.own = own
+            self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
@@ -261,6 +261,9 @@ class Timelines:
             return  # a fork is another cluster on purpose
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         is_proven = is_vouched or store_proof in report.proofs
+        if is_proven and core.log.last.index == 0:  # it sends no tickets yet, and has nothing to lose
+            known = {url for urls in self._addresses.addresses(core).values() for url in urls}
+            is_vouched = not known.isdisjoint(report.peer_urls)
         rival = self.rivals.get(report.timeline) or self._meet(core, report, comparison, now, is_proven=is_proven)
         if rival is None or (not is_proven and (rival.is_vouched or rival.is_removed)):
             return
@@ -424,6 +427,8 @@ class Timelines:
 def _shared_until(core: Raft, comparison: Comparison) -> Index:
     """Return the index up to which the other history has every entry of this log that can be committed."""
     relation, ours, theirs = comparison
+    if not membership.committed_configuration(core).lineage[-1].is_named:
+        return Index(0)  # every cluster that these flags have founded begins so
     if any(each.first != each.branch.index for each in ours):  # a restore from a file has begun a new log
         return ours[0].first if len(ours) == 1 and not theirs else Index(0)
     has_branch = relation is Relation.IS_CONTINUED or any(core.log.holds(each.branch) for each in theirs[:1])
