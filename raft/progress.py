@@ -144,6 +144,8 @@ class Progress:
 
     def _enter(self, state: ProgressState, next_index: Index) -> None:
         self.state = state
+        # Its last reply to a heartbeat can be from before the snapshot.
+        self.is_unverified = self.is_unverified or state is ProgressState.SNAPSHOT
         self.next_index = next_index
         self.inflight.clear()
         self.inflight_bytes = 0
