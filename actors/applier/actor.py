@@ -354,7 +354,8 @@ class ApplierActor:
         return [
             BulkWork(self._reads.has_work, self._advance_reads, is_upkeep=False),
             BulkWork(self._v2_waits.has_work, self._v2_waits.advance, is_upkeep=False),
-            BulkWork(lambda _store: hash_checks.busy, hash_checks.advance, is_upkeep=True),
+            # A compaction waits for the check, which can be one of the whole history.
+            BulkWork(lambda _store: hash_checks.busy, hash_checks.advance, is_upkeep=True, is_behind=_is_compacting),
             BulkWork(self._may_compact, self._advance_compaction, is_upkeep=True, is_behind=self._is_walk_behind),
         ]
 
@@ -897,3 +898,7 @@ class ApplierActor:
             fields["cause"] = "".join(format_exception(error.__cause__))  # a bug: show where
         unusable = Log("critical", "store_unusable", fields)
         return [unusable, Halt(reason, failed=True, fatal=True)]
+
+
+def _is_compacting(store: MvccStore) -> bool:
+    return store.compacting

@@ -75,7 +75,8 @@ class ProductionActorFactory:
         if request.helper == "snapshot_exporter":
             return SnapshotExporter(open_engine)
         assert request.helper == "snapshot_receiver", f"unknown helper {request.helper}"
-        return SnapshotReceiver(identity, node.faulty_disk, open_engine, request.arguments)
+        # Its reading is not charged: runs slow this process down as a stand-in for a slow network.
+        return SnapshotReceiver(identity, node.faulty_disk, partial(SimEngine, node.faulty_disk), request.arguments)
 
     def submit(self, connection: Connection, call: Call) -> None:
         connection.submit(call.id, GATEWAY_METHODS[call.request.method], call.request.body, call.timeout_ms)
