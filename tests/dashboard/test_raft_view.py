@@ -141,12 +141,14 @@ def test_recorded_run_is_replayed_step_by_step(page: Page, tmp_path: Path) -> No
     page.evaluate(f"{position}.value = {int(elected['at']) - 1}; {position}.dispatchEvent(new Event('input'))")
     page.wait_for(f"!{LEADER}")
 
+    elections = "document.querySelector('.elections').innerText"
+
     def has_leader_after_step() -> bool:
         page.click("button", "Step")
-        return bool(page.evaluate(LEADER))
+        # The role and the election are two records, and others can lie between them.
+        return bool(page.evaluate(f"{LEADER} && {elections}.includes('was elected')"))
 
     wait_until(has_leader_after_step, START_S, "a step shows the first leader")
-    page.wait_for_text("was elected", ".elections")
     page.screenshot(Path(os.environ.get("ACTD_SCREENSHOTS", tmp_path), "replay.png"))
     assert page.evaluate("document.querySelector(\"button[aria-label^='Kill']\")") is None
     page.click("button", "Back to the cluster")

@@ -291,7 +291,7 @@ def test_patroni_promotes_the_replica_only_when_the_primary_dies(site: Site, clu
     """Settings that one server stores reach the other one. The promoted replica has all rows."""
     if subprocess.run([*OWN_MACHINE, "true"], check=False).returncode:
         pytest.skip(NO_NAMESPACES)
-    programs = Path(program("initdb")).parent
+    programs = Path(program("initdb")).resolve().parent
     variables = {"PYTHONPATH": str(python_packages("patroni")), "PATH": f"{programs}:{os.environ['PATH']}"}
     primary, primary_api = site.ports[5432], site.ports[8008]
     replica, replica_api = free_ports(2)
