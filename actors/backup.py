@@ -224,7 +224,7 @@ class BackupActor:
                 entries, self._end, self._resumed = [], last, last.index
             entries += more
             is_copied = bool(entries) and entries[0].index <= self._copied
-            if is_copied or len(entries) > IDLE_ENTRIES_MAX or not all(map(_is_hash_check, more)):
+            if is_copied or len(entries) > IDLE_ENTRIES_MAX or not all(map(is_hash_check, more)):
                 write = partial(self._archive.write_log, self._generation, entries, last)
                 while (yield from self._attempt("log", _call(write))) is None:
                     yield self._pace.log_ms
@@ -444,7 +444,7 @@ def _step_by_step(steps: Iterator[None], check: Callable[[], None] = lambda: Non
         check()
 
 
-def _is_hash_check(entry: Entry) -> bool:
+def is_hash_check(entry: Entry) -> bool:
     """Whether an entry only compares the members' stores, which an idle cluster does too."""
     return entry.kind == EntryKind.COMMANDS and all(
         kind == CommandKind.AS_NODE and body[:1] in _HASH_CHECKS for kind, body in decode_batch(entry.data).commands

@@ -397,6 +397,7 @@ class RaftActor(ActorEffects):
             self.store_repair.on_damage(opened.damage, core, is_starting=True)
         self.removal.on_start(core, now)
         self.timelines.on_start(core, now)
+        self.repairs.measure(core)  # a short repair ends before the next measurement
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
 
     def _time_for_entry(self, now: Millis) -> int | None:

@@ -203,9 +203,7 @@ class Repair:
         return story
 
 
-def ask_for_repair(
-    repair: Repair, listeners: Sequence[Address], tls: PeerTls, config: RaftConfig, report: Callable[[str], None]
-) -> None:
+def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:
     """Ask until the repair is granted, however long that takes. `report` is told what the node waits for.
 
     Raises:

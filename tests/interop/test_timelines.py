@@ -1,8 +1,10 @@
 """Copies, recoveries and empty members beside a cluster of real nodes, and the procedures of docs/timelines.md."""
 
 import json
+import re
 import shutil
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -130,8 +132,10 @@ def test_majority_that_has_gone_on_beside_a_recovery_stays_until_a_person_choose
     for number in range(5):
         etcdctl(majority[0].endpoint, "put", "side", f"old {number}")
     start(alone)
-    wait_until(lambda: "has 5 writes, and the second 1" in finding(majority[0], "two_timelines"), 120)
-    assert "has 1 writes, and the second 5" in finding(alone, "two_timelines")
+    shown = partial(finding, majority[0], "two_timelines")
+    counts = re.compile(r"of m1, .* has 1 writes, and the second 5|of m1 at .* has 5 writes, and the second 1")
+    wait_until(lambda: counts.search(shown()), 120, shown)
+    assert counts.search(finding(alone, "two_timelines"))
 
     majority[0].stop()
     wait_until(lambda: majority[1].log.count("election_started") > 8, 120)
@@ -144,6 +148,10 @@ def test_majority_that_has_gone_on_beside_a_recovery_stays_until_a_person_choose
     status, output = actd("timeline", "keep", timeline_of(alone)["timeline"], majority[0].data, "--yes")
     assert (status, "Clients lose 5 writes" in output) == (0, True), output
     assert [get(member, "side") for member in majority] == [b"recovered"] * 2
+    assert finding(majority[0], "unshared_writes")
+    export = majority[0].data.with_name("unshared.jsonl")
+    status, output = actd("unshared", "export", majority[0].data / "damaged.1", export)
+    assert (status, "keys with a value: 1," in output, '"old 4"' in export.read_text()) == (0, True, True), output
     assert "this cluster: recovery" in actd("timeline", "show", majority[1].data)[1]
 
 

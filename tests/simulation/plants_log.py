@@ -216,7 +216,7 @@ class _AnyChecksum:
 
 @planted("a damaged snapshot chunk that is accepted", SNAPSHOTS, {"no actor halts", "no actor raises"})
 def accepts_damaged_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Received files are not compared with their checksums."""
+    """Received files are not compared with their checksums, and their blocks are not read."""
     accept = SnapshotReceiver._accept
 
     def accept_any_checksum(self: SnapshotReceiver, offer: OfferSnapshot) -> None:
@@ -224,3 +224,4 @@ def accepts_damaged_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
         self._files = tuple((name, size, cast("int", _AnyChecksum())) for name, size, _ in self._files)
 
     monkeypatch.setattr(SnapshotReceiver, "_accept", accept_any_checksum)
+    monkeypatch.setattr(SnapshotReceiver, "_read", lambda self, _slices, now: self._finish(now))

@@ -68,7 +68,7 @@ def test_clocks_that_jump_do_not_end_the_hour() -> None:
     first, second, _ = world.nodes
     lose_disk(first)
     for node in world.nodes:
-        node._wall_clock_error_ms += 365 * 86_400_000
+        node.wall_clock_error_ms += 365 * 86_400_000
     run(world, 6)
     lose_disk(second)
     assert world.counts["repair_new_identity"] == 1

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from actors.backup import BackupActor, Pace
+from actors.backup import BackupActor, Pace, is_hash_check
 from actors.runtime.actor import Actor
 from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target
@@ -130,7 +130,11 @@ class BackupRun:
         quiet_us = QUIET_TIMEOUTS * world.config.raft.election_timeout_ms * 1000
         end_us = world.now_us + time_limit_us(world, LIVE_WITHIN_TIMEOUTS)
         while True:
-            has_all = world.logs.committed.last in self.bucket.restorable()
+            # The hash checks at the end of the log wait for the next write, and each copied store causes one.
+            last = needed = world.logs.committed.last
+            while is_hash_check(world.logs.committed.entries[needed]):
+                needed -= 1
+            has_all = any(index in self.bucket.restorable() for index in range(needed, last + 1))
             if has_all and world.now_us - self.bucket.changed_us > quiet_us:
                 break
             if world.now_us > end_us:

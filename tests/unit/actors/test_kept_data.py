@@ -15,7 +15,8 @@ from actors.supervisor.data_dir import DataDirectory, new_store_id
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.errors import StartRefused
-from protocol.types import MemberId, StoreId
+from protocol.timeline import NO_TIMELINE
+from protocol.types import ClusterId, MemberId, StoreId
 from storage.engine.disk import Disk, PosixDisk
 from storage.kept_data import MARK_FILE, read_mark, unshared_folders
 from testing.simulator.runs.failures import PowerCut
@@ -26,7 +27,7 @@ from tools import unshared
 
 def granted(store: int, unshared_after: int | None) -> Repair:
     damaged = Damaged(Damage.REMOVED, "why", unshared_after)
-    repair = Repair(damaged, (MemberId(1), StoreId(store)), new_store_id(), (), ())
+    repair = Repair(damaged, (MemberId(1), StoreId(store)), new_store_id(), (), (), (ClusterId(1), NO_TIMELINE))
     repair.is_granted, repair.joined = True, JoinedCluster(config().founding(), config().founding().member_id("n1"))
     return repair
 

@@ -19,6 +19,7 @@ from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.configuration import founding_configuration
 from raft.progress import ProgressState
+from raft.roles import Role
 
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
 STORES = {N1: StoreId(101), N2: StoreId(102), N3: StoreId(103)}
@@ -100,6 +101,8 @@ class RaftDriver:
         self.wait()
         core = self.actor.core
         assert core is not None
+        while core.role is Role.FOLLOWER:
+            self.wait()
         requested_term = Term(core.term + 1)
         self.turn(
             peer.RequestVoteReply(term=core.term, requested_term=requested_term, granted=True, pre_vote=True),

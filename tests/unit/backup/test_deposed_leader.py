@@ -41,7 +41,7 @@ class Leader:
     def run(self, duration_ms: int, *messages: Message) -> list[Effect]:
         """Give it the messages, and run turns for so long or until it halts. Return their effects."""
         actor, effects, end = self._actor, [], self._now + duration_ms
-        self._mailbox += messages
+        self._mailbox[:0] = messages
         while self._now < end and not any(isinstance(effect, Halt) for effect in effects):
             self._now = Millis(self._now + SOON_MS)
             received, self._mailbox = self._mailbox, []

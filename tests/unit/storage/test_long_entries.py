@@ -36,10 +36,10 @@ class WatchedEngine(SimEngine):
 
     def __init__(self) -> None:
         super().__init__(SimDisk(random.Random(0)), "store")
-        self.rows = self.unreported = self.unreported_max = self.written_max = 0
+        self.read_rows = self.unreported = self.unreported_max = self.written_max = 0
         self.written_bytes_max = 0
         self.on_progress = self._report
-        self.timings.clock = lambda: self.rows / 1000
+        self.timings.clock = lambda: self.read_rows / 1000
 
     def _report(self) -> None:
         self.unreported_max = max(self.unreported_max, self.unreported)
@@ -47,7 +47,7 @@ class WatchedEngine(SimEngine):
 
     def _count(self, rows: Iterator[Any]) -> Iterator[Any]:
         for row in rows:
-            self.rows += 1
+            self.read_rows += 1
             self.unreported += 1
             yield row
 
@@ -79,7 +79,7 @@ class Store:
         self._do(CommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=LEASE, TTL=60))
         puts = [rpc.PutRequest(key=b"k%05d" % number, value=b"%d" % number, lease=LEASE) for number in range(KEYS)]
         self._do(CommandKind.PUT, *puts)
-        self.engine.rows = self.engine.written_max = self.engine.unreported_max = 0
+        self.engine.read_rows = self.engine.written_max = self.engine.unreported_max = 0
 
     def _open(self) -> MvccStore:
         return MvccStore(self.engine, CLUSTER, MEMBER, pending_bytes_max=PENDING_BYTES_MAX)
@@ -167,7 +167,7 @@ def test_long_work_reports_progress_and_writes_in_parts(name: str) -> None:
     store = Store()
     LONG[name](store)
     store.engine.on_progress()
-    assert store.engine.rows >= KEYS
+    assert store.engine.read_rows >= KEYS
     assert store.engine.unreported_max <= 3 * PROGRESS_ROWS
     assert store.engine.written_max <= ROWS_PER_DELETION * (PENDING_BYTES_MAX // DELETION_BYTES) + PROGRESS_ROWS
 
@@ -195,7 +195,7 @@ def test_compares_read_each_pair_once_per_field(kind: str) -> None:
     answer = store.txn(nested(rpc.TxnRequest(compare=compares), 3))
     assert answer.responses[2].response_txn.responses[2].response_txn.succeeded
     fields = len({each.target for each in COMPARES})
-    assert store.engine.rows <= SCANNED_PAIRS_MIN + (1 + fields) * KEYS
+    assert store.engine.read_rows <= SCANNED_PAIRS_MIN + (1 + fields) * KEYS
 
 
 def test_long_ranges_of_txn_are_not_read_while_it_is_applied() -> None:
@@ -205,7 +205,7 @@ def test_long_ranges_of_txn_are_not_read_while_it_is_applied() -> None:
     operations = [rpc.RequestOp(request_range=everything)] * 100
     operations.append(rpc.RequestOp(request_put=rpc.PutRequest(key=b"after")))
     assert store.apply(CommandKind.TXN, rpc.TxnRequest(success=operations)) == [(ErrorCode.QUEUED, b"")]
-    assert store.engine.rows <= 10_000
+    assert store.engine.read_rows <= 10_000
     assert store.store.keys.total == KEYS + 1
 
 
@@ -241,4 +241,4 @@ def test_repeated_deletion_scans_its_range_once() -> None:
     store = Store()
     answer = store.txn(DELETIONS)
     assert [each.response_delete_range.deleted for each in answer.responses] == [KEYS] + [0] * 49
-    assert store.engine.rows <= KEYS
+    assert store.engine.read_rows <= KEYS
