@@ -48,6 +48,8 @@ ASK_INTERVAL_MS: Final = 200
 REPORT_INTERVAL_S: Final = 30.0
 SUCCESSOR_REPORTS: Final = 3
 """So many reports of a later timeline, without a sign of the node's own between them, let the node ask that one."""
+DEPARTURE_PATIENCE_S: Final = 10.0
+"""A node that leaves its timeline gives that up if the other one is silent for so long: it may have left too."""
 CONTACTS_MAX: Final = 64
 BY_HAND: Final = "docs/repair.md says what to do by hand"
 
@@ -81,6 +83,8 @@ class Repair:
         self.waits_for = "an answer of the other members"
         self.is_granted = False
         self.has_met_members = False
+        self.replies = 0
+        """The number of answers from a timeline that may repair the node."""
         self.joined: JoinedCluster | None = None
         """The new identity; None if the node keeps the old one."""
         self._member, self._old_store = old
@@ -160,6 +164,7 @@ class Repair:
             self._successors[report.timeline] = later[0].commit
 
     def _on_reply(self, header: PeerHeader, reply: peer.RepairReply) -> None:
+        self.replies += 1
         shared_until = self._successors.get(header.timeline)
         if shared_until is None and (reply.ticket or not reply.reason):  # the node's own timeline has a leader
             self._reports, self._successors = 0, {}
@@ -203,8 +208,12 @@ class Repair:
         return story
 
 
-def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:
+def ask_for_repair(
+    repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None], *, is_leaving: bool
+) -> None:
     """Ask until the repair is granted, however long that takes. `report` is told what the node waits for.
+
+    A node that `is_leaving` a timeline with whole data returns without a grant after `DEPARTURE_PATIENCE_S` of silence.
 
     Raises:
         StartRefused: the cluster refuses, or there is no other member.
@@ -212,9 +221,14 @@ def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, r
     with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as port:
         links: dict[str, PushSocket] = {}
         ask_at, reported_at = time.monotonic(), dict[str, float]()
-        began = ask_at
+        began = replied_at = ask_at
+        replies = 0
         while not repair.is_granted:
             now = time.monotonic()
+            if repair.replies > replies:
+                replies, replied_at = repair.replies, now
+            if is_leaving and now - replied_at >= DEPARTURE_PATIENCE_S:
+                return
             if not repair.contacts and not repair.has_met_members and now - began >= 2 * LISTEN_MS / 1000:
                 raise StartRefused(f"{repair.damaged}. No other member is known that could repair it; {BY_HAND}")
             if now >= reported_at.get(repair.waits_for, now - REPORT_INTERVAL_S) + REPORT_INTERVAL_S:

@@ -167,15 +167,18 @@ class Supervisor:
         repair = Repair(damaged, (member, directory.store), new_store_id(), node.peer_urls, contacts, history)
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
-        tls = self._peer_tls()
+        tls, is_leaving = self._peer_tls(), departure.timeline != directory.memory.timeline
 
         def ask() -> bytes:
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
-            ask_for_repair(repair, node.peer_listeners, tls, report)
+            ask_for_repair(repair, node.peer_listeners, tls, report, is_leaving=is_leaving)
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
-            return json.dumps([joined, damaged.unshared_after]).encode()
+            return json.dumps([repair.is_granted, joined, damaged.unshared_after]).encode()
 
-        joined, damaged.unshared_after = json.loads(run_in_child_process(ask, lambda: self._stopping))
+        is_granted, joined, damaged.unshared_after = json.loads(run_in_child_process(ask, lambda: self._stopping))
+        if not is_granted:
+            self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")
+            return
         repair.is_granted, repair.joined = True, JoinedCluster.unpack(joined) if joined else None
         story = directory.repair(repair)
         replaced = f"{story.replaced:x}" if story.replaced else ""

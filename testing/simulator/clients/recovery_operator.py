@@ -73,7 +73,7 @@ def choose(world: TimelineWorld, winner: Site) -> None:
         world.given_up.update(site.timeline for site in sites)
         for site in world.sites:
             if site.core is None and site.departure and site.departure.timeline in world.given_up - {timeline}:
-                site.node.lose_power("restart")  # it waits for a cluster that is no more
+                site.node.lose_power("restart")  # as its supervisor does after `DEPARTURE_PATIENCE_S`
                 site.node.boot()
     else:
         return
