@@ -52,13 +52,16 @@ def force_new_cluster(
         alone = latest.alone(directory.member, (first.members | latest.members)[directory.member])
         origin = Origin.FORK if fork else Origin.FORCE
         # With the flag left on, a fork can have got members of its own.
-        is_repeated = latest.lineage[-1].origin == origin and (fork or len(latest.members) == 1)
+        is_forced = latest.lineage[-1].origin == Origin.FORCE and len(latest.members) == 1
+        is_repeated = any(each.origin == Origin.FORK for each in latest.lineage) if fork else is_forced
         if fork and (wal.last_index == 0 or latest.version < V0_4):
             raise StartRefused(f"{path}: has no timeline yet; copy a member of a cluster that has version 0.4 or later")
         own_urls, record = config.node(name).peer_urls, alone.members[directory.member]
-        if fork and not (is_repeated or directory.memory.is_copy or moved_urls(record, own_urls) != record.peer_urls):
+        is_elsewhere = moved_urls(record, own_urls) != record.peer_urls
+        if fork and not (is_repeated or directory.memory.is_copy or is_elsewhere):
             raise StartRefused(f"{path}: seems to be the member itself, at its own address; fork a copy of it")
-        if wal.last_index == 0 or (is_repeated and not directory.memory.is_copy):
+        # New inodes at the same address are a move to another volume, and must not split the cluster.
+        if wal.last_index == 0 or (is_repeated and not (directory.memory.is_copy and is_elsewhere)):
             alone = latest  # without data it would serve an empty store
         else:
             if fork:

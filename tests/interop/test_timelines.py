@@ -89,6 +89,7 @@ def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_b
         copy.await_line("this cluster is a fork")
         forked = timeline_of(copy)
         copy.stop()
+        shutil.copytree(copy.data.rename(tmp_path / "former volume"), copy.data)
         start(copy)
         assert (timeline_of(copy), forked["origin"], copy.value()) == (forked, "fork", "drill")
         assert [member.value() for member in (first, *others)] == ["data"] * 3
@@ -153,6 +154,27 @@ def test_majority_that_has_gone_on_beside_a_recovery_stays_until_a_person_choose
     status, output = actd("unshared", "export", majority[0].data / "damaged.1", export)
     assert (status, "keys with a value: 1," in output, '"old 4"' in export.read_text()) == (0, True, True), output
     assert "this cluster: recovery" in actd("timeline", "show", majority[1].data)[1]
+
+
+@pytest.mark.long
+def test_members_stay_if_the_timeline_that_they_leave_for_is_gone(running: Running) -> None:
+    alone, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
+    for member in majority:
+        member.kill()
+    recover(alone)
+    alone.kill()
+    start(*majority)
+    etcdctl(majority[0].endpoint, "put", "side", "old")
+    start(alone)
+    wait_until(lambda: "serving" in str(labels_of("actd_timeline_other_info", majority[0].endpoint)), 120)
+    majority[1].await_line("other_timeline")
+    recovered = timeline_of(alone)["timeline"]
+    alone.kill()  # a rival is remembered for ten election timeouts
+    status, output = actd("timeline", "keep", recovered, majority[0].data, "--yes")
+    assert status == 0, output
+    for member in majority:
+        member.await_line("departure_given_up")
+    assert [get(member, "side") for member in majority] == [b"old"] * 2
 
 
 @pytest.mark.long
