@@ -78,6 +78,13 @@ def table_of(states: States) -> Configuration:
     return configuration_of(newest(states.values()))
 
 
+def member_directory(data_dir: Path | None) -> Path | None:
+    """Return the directory with a member's identity, given it or the one above it; None if there is none."""
+    data_dir = data_dir or default_directory()
+    candidates = (data_dir, NodeDirectory(data_dir).data, data_dir / NESTED_DIR)
+    return next((place for place in candidates if (place / IDENTITY_FILE).exists()), None)
+
+
 @contextmanager
 def connected(data_dir: Path | None, peer_urls: dict[str, tuple[str, ...]]) -> Iterator[Node]:
     """Return a context with the node that runs on `data_dir`. It also asks members at `peer_urls`, by their names.
@@ -86,9 +93,8 @@ def connected(data_dir: Path | None, peer_urls: dict[str, tuple[str, ...]]) -> I
         ActdError: there is none.
     """
     data_dir = data_dir or default_directory()
-    candidates = (data_dir, NodeDirectory(data_dir).data, data_dir / NESTED_DIR)
-    places = [place for place in candidates if (place / IDENTITY_FILE).exists()]
-    if not places:
+    place = member_directory(data_dir)
+    if place is None:
         raise ConfigError(f"{data_dir}: has no member's data; run this on a member that has, with its data directory")
-    with closing(control.connect(places[0])) as link:
+    with closing(control.connect(place)) as link:
         yield Node(link, peer_urls)

@@ -82,7 +82,8 @@ def keep(
 
 def plan_text(rival: RivalView | None, states: States) -> str:
     names = ", ".join(sorted(state.name for state in states.values()))
-    silent = sorted(record.name for member, record in table_of(states).members.items() if member not in states)
+    absent = {record.name for member, record in table_of(states).members.items() if member not in states}
+    silent = sorted(absent - {rival.member} if rival is not None else absent)
     rest = f"\nNo answer from {', '.join(silent)}: repeat this there if they return." if silent else ""
     if rival is None:
         return f"\n{names} will serve this timeline again, beside the other one.{rest}"

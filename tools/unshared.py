@@ -37,8 +37,9 @@ from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR, Replay
 from tools.command import Command
 from tools.inspect.show_wal import read_log
+from tools.local_node import DataDir, member_directory
+from tools.pki.directory import default_directory
 from tools.snapshot import copy_store
-from tools.takeover.new_directory import node_directory
 
 app = Command("unshared", __doc__)
 Folder = Annotated[Path, typer.Argument(help="a folder that `actd unshared list` or `actdctl doctor` names")]
@@ -184,9 +185,9 @@ def _require_marked(folder: Path) -> None:
 
 
 @app.command("list")
-def list_(data_dir: Annotated[Path, typer.Argument(help="data directory of a member")]) -> None:
+def list_(data_dir: DataDir = None) -> None:
     """Name the folders with writes that the cluster lacks, and say why they were moved aside."""
-    directory = node_directory(data_dir)
+    directory = member_directory(data_dir) or data_dir or default_directory()
     disk = PosixDisk(directory)
     folders = unshared_folders(disk)
     if not folders and not (directory / IDENTITY_FILE).exists():

@@ -95,6 +95,9 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         found += [*_slow_disk(member, old), *_unshared(member), *_scrub(member, now.time)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
+    if any(finding.kind == "two_timelines" and finding.severity == "bad" for finding in found):
+        # Members of the other timeline look like these, and the remedies are wrong for them.
+        found = [finding for finding in found if finding.kind not in ("not_returned", "two_clusters", "behind")]
     return sorted(found, key=lambda finding: finding.severity != "bad")
 
 
@@ -244,7 +247,7 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
             f"{other['their_writes']}."
         )
         remedy = (
-            "Stop the other one if it is a drill. Or choose one, on a member of the side that is to give up its data:"
+            "If one of them is a drill, stop it. Or choose one, on a member of the side that is to give up its data:"
         )
         steps = ("actd timeline keep TIMELINE",)
         is_split = other["state"] == "serving" and other["address"] == "member"
