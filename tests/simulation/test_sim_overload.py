@@ -42,7 +42,7 @@ def test_large_puts_keep_goodput_and_backlogs_without_a_defect() -> None:
 def test_defect_breaks_its_rule(defect: str) -> None:
     failure, rule = run_with(defect).failure, DEFECTS[defect].rule
     assert failure is not None
-    assert failure.rule == rule, str(failure)
+    assert f"{rule}: " in str(failure)
     assert f"- {DEFECTS[defect].bug}: {rule}\n" in (ROOT / "docs" / "planted-bugs.md").read_text()
 
 

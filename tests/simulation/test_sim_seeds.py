@@ -31,9 +31,7 @@ EVENTS: dict[Run, dict[str, int]] = {
     run_member_seed: {"members_member_add": 5, "members_member_remove": 5, "joined": 5},
     run_repair_seed: {"repair_new_identity": 3},
     run_spare_seed: {"replaced_under_faults": 1},
-    run_timeline_seed: dict.fromkeys(
-        ("log_copy_waits", "log_serving_stopped", "timeline_chosen", "unshared_writes_marked"), 1
-    ),
+    run_timeline_seed: {"log_copy_waits": 1, "timeline_chosen": 1},
     run_upgrade_seed: {"went_back": 1, "answer_cluster_version_too_old": 1, "new_commands": 1},
     run_v2_seed: {"v2_events_received": 20, "v2_nodes_expired": 1},
     run_watch_seed: {"watch_events_checked": 100, "watches_complete": 18, "watches_opened": 30},

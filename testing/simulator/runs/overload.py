@@ -314,7 +314,7 @@ def run_overload_seed(
         report.stages = [scenario.run_stage(load, capacity) for load in loads]
         broken = broken_rules(report.stages, capacity)
         if broken and not WORKLOADS[name].is_known_to_fail:
-            raise broken[0]
+            raise SimulationFailed(broken[0].rule, "; ".join([broken[0].text, *map(str, broken[1:])]))
         report.known_failures = {each.rule: each.text for each in broken}
         scenario.recover(report)
         converge(world, report)
