@@ -87,6 +87,12 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     rest = f"\nNo answer from {', '.join(silent)}: repeat this there if they return." if silent else ""
     if rival is None:
         return f"\n{names} will serve this timeline again, beside the other one.{rest}"
+    missing = [state for state in states.values() if set(state.peer_urls).isdisjoint(rival.places)]
+    if missing:
+        rest += f"\nThat cluster has no place for some. They wait until you add them at {rival.member}, one by one:"
+        rest += "".join(
+            f"\n  etcdctl member add {each.name} --peer-urls={','.join(each.peer_urls)}" for each in missing
+        )
     return (
         f"\n{names} will stop serving, move their data aside and join {rival.member}. Clients lose "
         f"{rival.own_writes} writes, which can be exported afterwards.{rest}"

@@ -237,6 +237,7 @@ class Timelines:
             has_leader=_has_leader(core),
             age_ms=age_ms if timeline.origin == Origin.FOUNDING else COUNT_MAX,
             addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
+            expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
             writes=tuple([(key, _counted(rival.writes)) for key, rival in self.rivals.items()]),
             ticket=ticket,
             proofs=tuple([_proof(secret, self.own, urls) for secret in secrets if secret]),
@@ -395,7 +396,9 @@ class Timelines:
         if rival is not None:
             rival.writes.advance(core.log)
             self._act(core, rival, decide(Evidence(is_chosen=True)), Damage.REMOVED)
-        elif timeline == self.own:
+        elif timeline != self.own:
+            self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
+        else:
             kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for])
             kept.pop(NO_TIMELINE, None)
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
@@ -420,7 +423,7 @@ class Timelines:
         own = labels_text(timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state)
         gauges[f"actd_timeline_info{own}"] = 1
         for view in self.views():
-            labels = labels_text(**{name: str(value) for name, value in view._asdict().items()})
+            labels = labels_text(**{name: value for name, value in view._asdict().items() if isinstance(value, str)})
             gauges[f"actd_timeline_other_info{labels}"] = 1
 
 
@@ -466,4 +469,5 @@ def _view(rival: Rival) -> recovery.RivalView:
         their_writes=_writes_text(rival.their_writes),
         state="serving" if report.has_leader else "waiting",
         address="member" if rival.is_vouched else "other",
+        places=(*report.addresses, *report.expected),
     )

@@ -244,4 +244,9 @@ def ask_for_repair(
                     links[url].send([pack_packet(ANONYMOUS_HEADER, [repair.request])])
             sockets.wait(JOIN_POLL_MS)
             for packet in port.take():
-                repair.receive(packet)
+                try:
+                    repair.receive(packet)
+                except StartRefused as refused:
+                    if not is_leaving:
+                        raise
+                    repair.waits_for = f"a person: {refused}"  # a restart would serve the abandoned timeline again

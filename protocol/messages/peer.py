@@ -340,10 +340,10 @@ Urls = Annotated[tuple[Annotated[str, Field(max_length=500)], ...], Field(max_le
 class TimelineReport(Message):
     """A member tells whoever is at an address its history; the packet header has zeros for cluster and member.
 
-    `addresses` are those of its members that have run, also the awaited ones. `age_ms` is that of a cluster that was
-    founded empty, and otherwise the largest number. `ticket` is a secret that the sender tells only the addresses in
-    its member table. `proofs` shows the tickets that it has got and the data directories that its log has, `removed`
-    those that may return (`actors.raft.timelines`).
+    `addresses` are those of its members that have run, also the awaited ones, and `expected` those of the others.
+    `age_ms` is that of a cluster that was founded empty, and otherwise the largest number. `ticket` is a secret that
+    the sender tells only the addresses in its member table. `proofs` shows the tickets that it has got and the data
+    directories that its log has, `removed` those that may return (`actors.raft.timelines`).
     """
 
     cluster: ClusterId
@@ -355,6 +355,7 @@ class TimelineReport(Message):
     has_leader: bool
     age_ms: Count
     addresses: Urls
+    expected: Urls
     writes: tuple[tuple[TimelineId, Writes], ...]
     ticket: Count
     proofs: tuple[bytes, ...]

@@ -34,6 +34,8 @@ class RivalView(NamedTuple):
     """`serving`, or `waiting` without a leader."""
     address: str
     """`member` if it answers at the address of one of this cluster's members, or else `other`."""
+    places: tuple[str, ...]
+    """The peer URLs at which it would take a member."""
 
 
 class Circumstances(LocalMessage):

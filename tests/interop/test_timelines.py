@@ -157,6 +157,27 @@ def test_majority_that_has_gone_on_beside_a_recovery_stays_until_a_person_choose
 
 
 @pytest.mark.long
+def test_forced_timeline_is_joined_by_each_member_when_it_is_added_there(running: Running) -> None:
+    forced, *majority = running(3, *QUICK)
+    forced.stop()
+    forced.arguments.append("--force-new-cluster")
+    start(forced)
+    etcdctl(forced.endpoint, "put", "side", "forced")
+    wait_until(
+        lambda: "serving" in str([labels_of("actd_timeline_other_info", each.endpoint) for each in majority]), 120
+    )
+    leader = next(each for each in majority if labels_of("actd_timeline_other_info", each.endpoint))
+    status, output = actd("timeline", "keep", timeline_of(forced)["timeline"], leader.data, "--yes")
+    assert (status, output.count("etcdctl member add")) == (0, 2), output
+    for member in majority:
+        member.await_line("Add it again")
+    for member in majority:
+        etcdctl(forced.endpoint, "member", "add", member.name, f"--peer-urls={member.peer_url}")
+        member.await_line("repair_finished")
+        assert get(member, "side") == b"forced"
+
+
+@pytest.mark.long
 def test_members_stay_if_the_timeline_that_they_leave_for_is_gone(running: Running) -> None:
     alone, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
     for member in majority:
