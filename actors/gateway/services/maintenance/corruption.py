@@ -159,7 +159,8 @@ class HashChecks:
         if message.hash.is_complete:
             self._size.forget()
         self._size.ended(now)
-        if message.hash.is_complete and self._copy_began is not None:
+        # No other check ends while a complete one runs, so then that has failed, and is repeated too.
+        if self._copy_began is not None:
             took_ms, self._copy_began = now - self._copy_began, None
             pause_ms = max(2 * self._copy_pause_ms, 2 * took_ms, core.config.raft.election_timeout_ms)
             self._copy_pause_ms = min(pause_ms, max(REPEAT_MS_MAX, REPEAT_FACTOR_MAX * took_ms))
