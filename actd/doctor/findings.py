@@ -95,9 +95,6 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         found += [*_slow_disk(member, old), *_unshared(member), *_scrub(member, now.time)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
-    if any(finding.kind == "two_timelines" and finding.severity == "bad" for finding in found):
-        # Members of the other timeline look like these, and the remedies are wrong for them.
-        found = [finding for finding in found if finding.kind not in ("not_returned", "two_clusters", "behind")]
     return sorted(found, key=lambda finding: finding.severity != "bad")
 
 
