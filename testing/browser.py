@@ -18,6 +18,10 @@ ARROWS: Final = {"ArrowLeft": 37, "ArrowUp": 38, "ArrowRight": 39, "ArrowDown": 
 CHROMIUM: Final = shutil.which("chromium")
 
 
+class Navigated(AssertionError):
+    """The page was replaced while it ran a command."""
+
+
 class Browser:
     """One process of Chromium without a window. Commands wait for their results."""
 
@@ -59,6 +63,8 @@ class Browser:
         while True:
             message = self._receive(give_up_at, method)
             if message.get("id") == number:
+                if "navigated" in message.get("error", {}).get("message", ""):
+                    raise Navigated(method)
                 assert "error" not in message, f"{method}: {message['error']}"
                 result: dict[str, Any] = message["result"]
                 return result
@@ -122,11 +128,12 @@ class Page:
         return result["result"].get("value")
 
     def wait_for(self, condition: str) -> None:
-        """Return once an expression is true."""
+        """Return once an expression is true, also if the page is replaced meanwhile."""
         give_up_at = time.monotonic() + WAIT_S
         while time.monotonic() < give_up_at:
-            if self.evaluate(f"Boolean({condition})"):
-                return
+            with contextlib.suppress(Navigated):
+                if self.evaluate(f"Boolean({condition})"):
+                    return
             select.select([], [], [], 0.05)
         shown = self.evaluate("document.body.innerText")
         raise AssertionError(f"not within {WAIT_S} s: {condition}\n{shown}\n{self.errors()}")
