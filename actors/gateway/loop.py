@@ -89,6 +89,8 @@ class GatewayLoop(BaseActorLoop):
             loop.add_signal_handler(signal.SIGINT, lambda: None)
             loop.add_reader(self._supervisor_link.fileno(), self.dispatcher.run_core, self._on_supervisor_link)
         if self._links is not None:
+            if self._supervisor_link is not None:
+                self._links.sockets.watch(self._supervisor_link.fileno())
             loop.add_reader(self._links.sockets.fileno(), self.dispatcher.run_core, self._on_links)
         try:
             self._perform(self.core.start(self.dispatcher.now_ms()))
@@ -147,7 +149,8 @@ class GatewayLoop(BaseActorLoop):
     def _on_links(self) -> None:
         """Read messages of other actors; the loop calls again for the rest, after other sockets."""
         assert self._links is not None, "only a gateway with links reads them"
-        self._links.sockets.wait(0)
+        if self._links.sockets.wait(0):
+            self._on_supervisor_link()  # first: it announces a new actor before that actor sends
         received = self._receive_packets()
         if not received:
             return
@@ -186,6 +189,9 @@ class GatewayLoop(BaseActorLoop):
         return REPORTING_ACTORS
 
     def _on_supervisor_link(self) -> None:
+        while self._received:  # they can be from an actor whose successor is announced now
+            source, message = self._received.popleft()
+            self._handle_message(message, source, self.dispatcher.now_ms())
         try:
             stop = self._receive_supervisor(self.dispatcher.now_ms())
         except SupervisorGone:

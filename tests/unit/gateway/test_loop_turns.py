@@ -438,6 +438,8 @@ def test_restarted_actor_is_connected_and_reported_to_the_core(sockets: SocketPo
         assert codec.decode(body) == progressed(9)
         raft.stage("gateway", codec.encode(progressed(1)))
         raft.flush()
+        while not node.asyncio_loop.is_closed():  # its own handshake may not have ended yet
+            theirs.wait(10)
 
     partner = threading.Thread(target=listen)
     partner.start()
@@ -447,6 +449,38 @@ def test_restarted_actor_is_connected_and_reported_to_the_core(sockets: SocketPo
     partner.join(TIMEOUT_S)
     assert halt.reason == "reported"
     assert node.core.received[0] == ("supervisor", started)
+    theirs.close()
+    supervisor.close()
+    own.close()
+
+
+def test_announcement_of_an_actor_is_handled_before_its_messages_if_both_wait(sockets: SocketPoller) -> None:
+    """As after a pause. A late announcement of raft makes the core forget the leader that raft has named."""
+    supervisor, own = SupervisorLink.pair()
+    node = Node(links_of(sockets, "gateway", 1, "raft"), own)
+    theirs = SocketPoller()
+    raft = links_of(theirs, "raft", 2, "gateway")
+    started = lifecycle.ActorStarted(actor="raft", incarnation=Incarnation(2))
+
+    def send(number: int) -> None:
+        raft.stage("gateway", codec.encode(progressed(number)))
+        raft.flush()
+
+    def connect() -> None:
+        theirs.wait(0)
+        if not node.core.received:
+            node.asyncio_loop.call_soon(connect)
+
+    def on_message(_message: Message) -> list[Effect]:
+        if len(node.core.received) == 1:
+            send(2)
+            supervisor.send(started)
+        return [Halt("done")] * (len(node.core.received) == 3)
+
+    node.core.on_message = on_message
+    node.run(lambda: send(1), connect)
+
+    assert [message for _, message in node.core.received] == [progressed(1), started, progressed(2)]
     theirs.close()
     supervisor.close()
     own.close()
