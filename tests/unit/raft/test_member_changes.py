@@ -385,6 +385,14 @@ def test_leader_that_has_heard_from_no_quorum_removes_no_voter() -> None:
     assert members.configuration().voters == (1, 2, 3)
 
 
+def test_voter_with_the_only_whole_store_is_not_removed() -> None:
+    members = Members(2)
+    members.cluster.core(2).wants_store = True
+    members.cluster.advance(500)
+    assert members.ask(remove(1)) is ErrorCode.UNHEALTHY
+    assert members.ask(remove(2)) is ErrorCode.OK
+
+
 def test_cluster_without_quorum_can_change_without_strict_checks() -> None:
     """Only the last voter cannot be removed."""
     members = Members(3, strict_reconfig_check=False)
