@@ -41,6 +41,9 @@ ROOT_ONLY_KINDS: Final = frozenset({"flood", "stalled_watcher"})
 _COMPACT: Final = "etcdctl compaction --physical $(actdctl status --json | grep -o '\"revision\": [0-9]*' | cut -c13-)"
 _DEFRAG: Final = "etcdctl defrag --cluster"
 _TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or see docs/timelines.md."
+_SPLIT_KINDS: Final = frozenset({"down", "not_returned", "behind", "cut_off", "broken_link", "no_leader"})
+"""What a member of another timeline looks like."""
+_IF_SPLIT: Final = "If the two timelines are the cause, only the choice between them helps. If not: "
 _OWN_STATES: Final = {
     "withdrawn": (
         "has stopped for an older timeline",
@@ -75,7 +78,10 @@ class Finding(NamedTuple):
 
 
 def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | None]) -> list[Finding]:
-    """Return the problems of `now`, the worst first. `before` is some seconds older, or the same if there is none."""
+    """Return the problems of `now`: two timelines first, since they can explain the rest, then the worst.
+
+    `before` is some seconds older, or the same if there is none.
+    """
     if not now.answering:
         reasons = [f"{each.name}: {each.error}" for each in now.members] or [str(now.error)]
         remedy = "Check the endpoints and the network, and start the members that do not run."
@@ -95,7 +101,9 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         found += [*_slow_disk(member, old), *_unshared(member), *_scrub(member, now.time)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
-    return sorted(found, key=lambda finding: finding.severity != "bad")
+    if any(finding.kind == "two_timelines" for finding in found):
+        found = [each._replace(remedy=_IF_SPLIT + each.remedy) if each.kind in _SPLIT_KINDS else each for each in found]
+    return sorted(found, key=lambda finding: (finding.kind != "two_timelines", finding.severity != "bad"))
 
 
 def _passing(reading: Reading) -> Iterator[Finding]:
@@ -383,10 +391,15 @@ def _dispute(reading: Reading, hashes: list[dict[str, str]]) -> Finding:
 
 def _damage(reading: Reading) -> Iterator[Finding]:
     damaged = {each.id: (each, labels) for each in reading.members for labels in each.labels("actd_store_damaged_info")}
-    if damaged and all(each.id in damaged for each in reading.voters):
+    repairs = [(each.id, labels) for each in reading.members for labels in each.labels("actd_repair_info")]
+    empty = {member for member, labels in repairs if labels["state"] == "catching_up" and labels["replaced"]}
+    if damaged and all(each.id in damaged or each.id in empty for each in reading.voters):
         evidence = "The logs are whole, but no voter has a whole store to copy. "
         evidence += " ".join(f"{each.name}: {labels['reason'].rstrip('.')}." for each, labels in damaged.values())
-        remedy = "Keep the data directories, and restore the backup (docs/backup.md):"
+        remedy = (
+            "Keep the data directories: members that `actd recover` has removed can have an older whole store, also in "
+            "a folder damaged.N. Or restore the backup (docs/backup.md):"
+        )
         steps = ("actd backup list URL", "actd restore --help")
         yield Finding("stores_damaged", "bad", "Every member's store is damaged", evidence, remedy, steps)
         return

@@ -167,6 +167,19 @@ def test_other_timeline_is_one_finding_with_the_point_and_the_writes_of_both(add
     assert "after entry 8. Since then the first has 82 writes, and the second at least 3" in found.evidence
 
 
+def test_two_timelines_come_first_and_qualify_the_advice_about_a_missing_member() -> None:
+    lines = (
+        'actd_timeline_info{timeline="aa",origin="founding",state="active"} 1;'
+        'actd_timeline_other_info{timeline="bb",origin="restore",member="n3",peer_urls="u",parted_at="8",'
+        'own_writes="1",their_writes="0",state="waiting",address="member"} 1;'
+        'actd_repair_awaited_info{member="4",name="n4"} 1'
+    )
+    reading = Reading(NOW, (member(1, lines), member(2, lines), member(3, lines)))
+    first, second = diagnose(reading, reading, lambda _name: None)
+    assert (first.kind, second.kind) == ("two_timelines", "not_returned")
+    assert second.remedy.startswith("If the two timelines")
+
+
 def test_status_shows_spares_and_the_story_of_repairs() -> None:
     leader = 'actd_spare_info{member="3"} 1;actd_repair_waiting_info{member="4",cause="log",waits_for="its turn"} 1'
     repaired = f'actd_repair_info{{cause="empty",state="done",replaced="ab",reason="no data",kept="/d"}} {NOW}'
@@ -214,6 +227,8 @@ def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -
     reading = Reading(NOW, tuple(member(number, damaged()) for number in (1, 2, 3)))
     (finding,) = diagnose(reading, reading, lambda _name: None)
     assert (finding.kind, "backup" in finding.remedy) == ("stores_damaged", True)
+    empty = f'actd_repair_info{{cause="removed",state="catching_up",replaced="ab",reason="",kept="/d"}} {NOW}'
+    assert "stores_damaged" in kinds(member(1, damaged()), member(2, empty))
 
 
 def test_dispute_says_who_agrees_with_whom() -> None:
