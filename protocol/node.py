@@ -56,6 +56,8 @@ class Memory(NamedTuple):
     """The older timeline because of which this member serves nothing."""
     is_copy: bool = False
     """The directory was copied, and has had no leader since."""
+    has_caught_up: bool = False
+    """The member has had the cluster's data. Until then its directory is no substitute for what a repair has kept."""
 
 
 class NodeIdentity(NamedTuple):

@@ -106,8 +106,10 @@ def _new_folder(disk: Disk) -> str:
     return folder
 
 
-def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None) -> str:
+def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None, *, supersedes: bool = True) -> str:
     """Move these files into a folder beside them, and return its name; "" if none of them exists or was moved before.
+
+    If their data `supersedes` that of earlier repairs, the older folders without a mark or other parts are deleted.
 
     Raises:
         DiskFailed: a disk error.
@@ -120,7 +122,7 @@ def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None) -
         disk.rename(name, f"{kept}/{name}")
         disk.sync_dir(kept)
         disk.sync_dir(".")
-    for folder in kept_folders(disk).values():
+    for folder in kept_folders(disk).values() if supersedes else ():
         is_superseded = folder != kept and {WAL_DIR, STORE_DIR}.intersection(disk.list(folder)).issubset(present)
         if is_superseded and not _is_marked(disk, folder):
             disk.remove_tree(folder)

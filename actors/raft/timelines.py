@@ -142,7 +142,12 @@ class Timelines:
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
             self._has_had_leader = True
-        self._remember(self.memory._replace(timeline=own, is_copy=self.memory.is_copy and not self._has_had_leader))
+        has_joined = core.commit > 0 and core.member in committed.members and not committed.is_joining(core.member)
+        is_copy, has_caught_up = (
+            self.memory.is_copy and not self._has_had_leader,
+            self.memory.has_caught_up or has_joined,
+        )
+        self._remember(self.memory._replace(timeline=own, is_copy=is_copy, has_caught_up=has_caught_up))
         self._update_gate(core)
 
     def branch(self, core: Raft, configuration: Configuration) -> Configuration:

@@ -374,25 +374,25 @@ class DataDirectory:
             raise
 
     def repair(self, repair: Repair) -> RepairStory:
-        """Move the old data aside after the cluster has granted a repair, and store the new identity if there is one.
+        """Move the old data aside after the cluster has granted a repair, and store the new identity.
 
         Raises:
             StartRefused: the directory cannot be written.
         """
+        joined, disk = repair.joined, PosixDisk(self.path)
+        assert joined is not None, "the repair was granted"
         try:
-            if repair.joined is not None:
-                # First, because after a crash in between only this timeline can repair what is left.
-                write_timeline(self.path, repair.joined.timeline)
-                self._move_linked_log(repair.unshared(PosixDisk(self.path), int(time.time())))
-            story = repair.set_aside(PosixDisk(self.path), int(time.time()))
-            if repair.joined is not None:
-                if story.kept and (self.path / IDENTITY_FILE).exists():
-                    shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
-                self.founding, self.member, self.store = repair.joined.founding, repair.joined.member, repair.store
-                self._incarnation, self._was_replaced, self._loss = 0, True, None
-                self.memory = Memory(repair.joined.timeline)
-                self._link_log()
-                self._write()
+            # First, because after a crash in between only this timeline can repair what is left.
+            write_timeline(self.path, joined.timeline)
+            self._move_linked_log(repair.unshared(disk, int(time.time())))
+            story = repair.set_aside(disk, int(time.time()), supersedes=self.memory.has_caught_up)
+            if story.kept and (self.path / IDENTITY_FILE).exists():
+                shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
+            self.founding, self.member, self.store = joined.founding, joined.member, repair.store
+            self._incarnation, self._was_replaced, self._loss = 0, True, None
+            self.memory = Memory(joined.timeline)
+            self._link_log()
+            self._write()
         except (OSError, DiskFailed) as error:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
         return story
@@ -408,7 +408,7 @@ class DataDirectory:
                 (kept / WAL_DIR).unlink(missing_ok=True)
                 (kept / WAL_DIR).symlink_to(log.parent / mark_folder(disk, names, mark) / log.name)
                 PosixDisk(kept).sync_dir(".")
-            move_aside(disk, names, mark)
+            move_aside(disk, names, mark, supersedes=self.memory.has_caught_up)
         for name in (WAL_DIR, PARTIAL_DIR):
             if (self.path / name).is_symlink():
                 (self.path / name).unlink()
@@ -468,7 +468,7 @@ class DataDirectory:
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
             met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = self._place not in ([], self._inodes())
-            remembered = (self.memory.timeline, met, kept, sum(withdrawn), is_copy)
+            remembered = (self.memory.timeline, met, kept, sum(withdrawn), is_copy, bool(known.get("has_caught_up")))
             self.memory = TypeAdapter(Memory).validate_python(remembered)
             self._is_version_checked = known.get("oldest_version") == OLDEST
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
@@ -558,6 +558,7 @@ class DataDirectory:
                 "peers": self.peers,
                 "place": self._place,
                 "is_fork": self.is_fork,
+                "has_caught_up": memory.has_caught_up,
                 "lost": self._loss and (self._loss.damage, str(self._loss)),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},
                 "founders": [

@@ -18,6 +18,10 @@ STOP_CHECK_MS: Final = 200
 _PR_SET_PDEATHSIG: Final = 1
 
 
+class Stopped(StartRefused):
+    """The node was told to stop before its actors ran."""
+
+
 def die_with_parent(parent: int, number: int) -> None:
     """Have the kernel send signal `number` to this process when its parent dies. Exit if the parent is already dead."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
@@ -29,7 +33,8 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
     """Run `work` in a child process and return its result.
 
     Raises:
-        StartRefused: `work` failed, or `stopping` returned True.
+        Stopped: `stopping` returned True.
+        StartRefused: `work` failed.
     """
     parent, (read_end, write_end) = os.getpid(), os.pipe()
     pid = os.fork()
@@ -60,7 +65,9 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
     if result[:1] == b"2":
         damage, _, reason = result[1:].decode(errors="replace").partition(" ")
         raise Damaged(Damage(damage), reason)
-    raise StartRefused(result[1:].decode(errors="replace") or "stopped before the start was complete")
+    if not result and stopping():
+        raise Stopped("stopped before the start was complete")
+    raise StartRefused(result[1:].decode(errors="replace") or "a process of the start was killed")
 
 
 def _read_result(read_end: int, stopping: Callable[[], bool]) -> bytes:

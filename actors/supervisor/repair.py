@@ -10,6 +10,7 @@ Invariant: without the leader's consent no file changes. `storage.kept_data` say
 """
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from typing import Final
@@ -25,7 +26,7 @@ from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same
-from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, StoreId
+from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
 from storage.engine.disk import Disk
@@ -51,6 +52,7 @@ SUCCESSOR_REPORTS: Final = 3
 DEPARTURE_PATIENCE_S: Final = 10.0
 """A node that leaves its timeline gives that up if the other one is silent for so long: it may have left too."""
 CONTACTS_MAX: Final = 64
+TICKETS_MAX: Final = 4
 BY_HAND: Final = "docs/repair.md says what to do by hand"
 
 
@@ -65,6 +67,8 @@ class Repair:
         peer_urls: tuple[str, ...],
         contacts: Iterable[str],
         history: tuple[ClusterId, TimelineId],
+        *,
+        is_leaving: bool = False,
     ) -> None:
         """Create the question of a node.
 
@@ -75,21 +79,22 @@ class Repair:
             peer_urls: its own.
             contacts: those of the members that its flags and its directory name.
             history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
+            is_leaving: its data is whole, but of another timeline than that one.
         """
         self.damaged = damaged
         self.store = store
         self.contacts: list[str] = []
         """The peer URLs to send `request` to; answers add to them."""
         self.waits_for = "an answer of the other members"
-        self.is_granted = False
         self.has_met_members = False
-        self.replies = 0
-        """The number of answers from a timeline that may repair the node."""
         self.joined: JoinedCluster | None = None
-        """The new identity; None if the node keeps the old one."""
+        """The new identity, once the repair is granted."""
+        self._is_leaving = is_leaving
+        self._answered_s: float | None = None
+        """When `has_given_up` was first called after the last answer."""
         self._member, self._old_store = old
         self._peer_urls = peer_urls
-        self._ticket = b""
+        self._tickets: deque[bytes] = deque(maxlen=TICKETS_MAX)
         self._cluster, self._timeline = history
         self._reports = 0
         self._successors: dict[int, int] = {}
@@ -107,14 +112,21 @@ class Repair:
                 f"{recent[-1].reason}. Check its disk and memory; then remove {STORIES_FILE} from its data directory"
             )
 
-    @property
-    def request(self) -> bytes:
+    def has_given_up(self, now_s: float) -> bool:
+        """Return whether a node that is leaving goes back to its own timeline. Call it regularly."""
+        if self._answered_s is None:
+            self._answered_s = now_s
+        return self._is_leaving and now_s - self._answered_s >= DEPARTURE_PATIENCE_S
+
+    def next_request(self) -> bytes:
+        """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""
+        self._tickets.rotate()
         request = peer.RepairRequest(
             peer_urls=self._peer_urls,
             member=self._member,
             damage=self.damaged.damage.value,
             store=self.store,
-            ticket=self._ticket,
+            ticket=self._tickets[0] if self._tickets else b"",
             old_store=self._old_store,
         )
         return codec.encode(request)
@@ -134,7 +146,7 @@ class Repair:
                     if isinstance(message, peer.TimelineReport):
                         self.has_met_members |= message.cluster == self._cluster
                         self._on_report(message)
-                    elif self.is_granted or not (is_own or header.timeline in self._successors):
+                    elif self.joined is not None or not (is_own or header.timeline in self._successors):
                         continue
                     elif isinstance(message, peer.RepairReply) and message.store == self.store:
                         self._on_reply(header, message)
@@ -152,7 +164,7 @@ class Repair:
         A node with data asks only at the addresses that it knows, where a recovered copy is not.
         """
         is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(report.addresses)
-        if not report.has_leader or not is_listed or self.is_granted or report.timeline == self._timeline:
+        if not report.has_leader or not is_listed or report.timeline == self._timeline:
             return
         later = [each for at, each in enumerate(report.lineage[1:]) if report.lineage[at].id == self._timeline]
         self._reports += self._timeline == NO_TIMELINE or bool(later)
@@ -164,19 +176,24 @@ class Repair:
             self._successors[report.timeline] = later[0].commit
 
     def _on_reply(self, header: PeerHeader, reply: peer.RepairReply) -> None:
-        self.replies += 1
+        self._answered_s = None
         shared_until = self._successors.get(header.timeline)
-        if shared_until is None and (reply.ticket or not reply.reason):  # the node's own timeline has a leader
+        # Without data it has no timeline of its own. If it found this one by a report, that can be a drill.
+        is_found = self._timeline == NO_TIMELINE and self._reports >= SUCCESSOR_REPORTS
+        if shared_until is None and not is_found and (reply.ticket or not reply.reason):  # its timeline has a leader
             self._reports, self._successors = 0, {}
         if reply.verdict == "refused":
-            raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
+            if not self._is_leaving:
+                raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
+            self.waits_for = f"a person: {reply.reason}"  # a restart would serve the abandoned timeline again
+            return
         self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
-        self._ticket = reply.ticket or self._ticket
+        if reply.ticket and reply.ticket not in self._tickets:
+            self._tickets.append(reply.ticket)
         self.waits_for = reply.reason or self.waits_for
-        self.is_granted = reply.verdict != "wait"
         if reply.verdict == "replaced":
             self.joined = JoinedCluster.from_reply(header, reply.members)
-            if self.damaged.unshared_after is None:
+            if self.damaged.unshared_after is None and not self._is_leaving:
                 self.damaged.unshared_after = shared_until
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
@@ -188,32 +205,27 @@ class Repair:
 
         An attempt that a crash has interrupted counts too: this one may only have found that the log is missing.
         """
-        folder = unfinished_folder(disk, self._old_store, DATA) if self.joined is not None else ""
+        folder = unfinished_folder(disk, self._old_store, DATA)
         earlier, after = read_mark(disk, folder) if folder else None, self.damaged.unshared_after
         if after is None or (earlier is not None and earlier.after <= after):
             return earlier
         return Unshared(after, self._old_store, unix_s, str(self.damaged))
 
-    def set_aside(self, disk: Disk, unix_s: int) -> RepairStory:
-        """Move the old data aside, and note the repair. The caller then stores the new identity, if there is one.
+    def set_aside(self, disk: Disk, unix_s: int, *, supersedes: bool) -> RepairStory:
+        """Move the old data aside as `move_aside` does, and note the repair. The caller then stores the new identity.
 
         Raises:
             DiskFailed: a disk error.
         """
-        assert self.is_granted, "without a quorum everything stays where it is"
-        kept = move_aside(disk, DATA if self.joined is not None else (STORE_DIR,), self.unshared(disk, unix_s))
-        replaced = self._member if self.joined is not None else NO_MEMBER
-        story = RepairStory(unix_s, self.damaged.damage.value, str(self.damaged), replaced, kept)
+        assert self.joined is not None, "without a quorum everything stays where it is"
+        kept = move_aside(disk, DATA, self.unshared(disk, unix_s), supersedes=supersedes)
+        story = RepairStory(unix_s, self.damaged.damage.value, str(self.damaged), self._member, kept)
         note_story(disk, story)
         return story
 
 
-def ask_for_repair(
-    repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None], *, is_leaving: bool
-) -> None:
-    """Ask until the repair is granted, however long that takes. `report` is told what the node waits for.
-
-    A node that `is_leaving` a timeline with whole data returns without a grant after `DEPARTURE_PATIENCE_S` of silence.
+def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:
+    """Ask until the repair is granted or given up, however long that takes. `report` is told what the node waits for.
 
     Raises:
         StartRefused: the cluster refuses, or there is no other member.
@@ -221,32 +233,21 @@ def ask_for_repair(
     with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as port:
         links: dict[str, PushSocket] = {}
         ask_at, reported_at = time.monotonic(), dict[str, float]()
-        began = replied_at = ask_at
-        replies = 0
-        while not repair.is_granted:
-            now = time.monotonic()
-            if repair.replies > replies:
-                replies, replied_at = repair.replies, now
-            if is_leaving and now - replied_at >= DEPARTURE_PATIENCE_S:
-                return
+        began = ask_at
+        while repair.joined is None and not repair.has_given_up(now := time.monotonic()):
             if not repair.contacts and not repair.has_met_members and now - began >= 2 * LISTEN_MS / 1000:
                 raise StartRefused(f"{repair.damaged}. No other member is known that could repair it; {BY_HAND}")
             if now >= reported_at.get(repair.waits_for, now - REPORT_INTERVAL_S) + REPORT_INTERVAL_S:
                 reported_at[repair.waits_for] = now
                 report(repair.waits_for)
             if now >= ask_at:
-                ask_at = now + ASK_INTERVAL_MS / 1000
+                ask_at, request = now + ASK_INTERVAL_MS / 1000, pack_packet(ANONYMOUS_HEADER, [repair.next_request()])
                 for url in repair.contacts:
                     if url not in links:
                         links[url] = PushSocket(
                             sockets, parse_url(url).peer_connect(), 1, RETRY_MS, connect_to=tls.connect
                         )
-                    links[url].send([pack_packet(ANONYMOUS_HEADER, [repair.request])])
+                    links[url].send([request])
             sockets.wait(JOIN_POLL_MS)
             for packet in port.take():
-                try:
-                    repair.receive(packet)
-                except StartRefused as refused:
-                    if not is_leaving:
-                        raise
-                    repair.waits_for = f"a person: {refused}"  # a restart would serve the abandoned timeline again
+                repair.receive(packet)

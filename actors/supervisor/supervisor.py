@@ -36,7 +36,7 @@ from actors.supervisor.children import (
 from actors.supervisor.control import ControlSocket
 from actors.supervisor.data_dir import TIMELINE_FILE, DataDirectory, new_store_id, write_timeline
 from actors.supervisor.link import SupervisorGone, SupervisorLink
-from actors.supervisor.process import EXIT_FAILED, run_in_child_process
+from actors.supervisor.process import EXIT_FAILED, Stopped, run_in_child_process
 from actors.supervisor.repair import Repair, ask_for_repair
 from actors.supervisor.watchdog import PAUSE_S_MIN, STALLED_S_MIN
 from actors.tls.certificates import is_self_signed, make_peer_certificate
@@ -118,6 +118,8 @@ class Supervisor:
             self._catch_signals()
             while (damaged := self._run_actors()) is not None:
                 self._repair(damaged)
+        except Stopped:
+            pass
         except (StartRefused, DiskFailed) as error:
             self._failure = str(error)
         except Exception as error:  # noqa: BLE001 - the actors must be stopped in order
@@ -163,23 +165,24 @@ class Supervisor:
         departure, self._departure = self._departure or Departure(directory.memory.timeline, (), None), None
         contacts = [url for urls in (departure.peer_urls, directory.peers, *flags, *initial) for url in urls]
         member = directory.member if directory.store != NO_STORE else NO_MEMBER
-        history = (directory.founding.cluster, departure.timeline)
-        repair = Repair(damaged, (member, directory.store), new_store_id(), node.peer_urls, contacts, history)
+        old, history = (member, directory.store), (directory.founding.cluster, departure.timeline)
+        is_leaving = departure.timeline != directory.memory.timeline
+        repair = Repair(damaged, old, new_store_id(), node.peer_urls, contacts, history, is_leaving=is_leaving)
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
-        tls, is_leaving = self._peer_tls(), departure.timeline != directory.memory.timeline
+        tls = self._peer_tls()
 
         def ask() -> bytes:
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
-            ask_for_repair(repair, node.peer_listeners, tls, report, is_leaving=is_leaving)
+            ask_for_repair(repair, node.peer_listeners, tls, report)
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
-            return json.dumps([repair.is_granted, joined, damaged.unshared_after]).encode()
+            return json.dumps([joined, damaged.unshared_after]).encode()
 
-        is_granted, joined, damaged.unshared_after = json.loads(run_in_child_process(ask, lambda: self._stopping))
-        if not is_granted:
+        joined, damaged.unshared_after = json.loads(run_in_child_process(ask, lambda: self._stopping))
+        if not joined:
             self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")
             return
-        repair.is_granted, repair.joined = True, JoinedCluster.unpack(joined) if joined else None
+        repair.joined = JoinedCluster.unpack(joined)
         story = directory.repair(repair)
         replaced = f"{story.replaced:x}" if story.replaced else ""
         self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)

@@ -284,8 +284,8 @@ RepairVerdict = Literal["wait", "keep", "replaced", "refused"]
 class RepairReply(Message):
     """The answer to the `RepairRequest` with this `store`. It goes to the address of the member in the packet header.
 
-    "wait": ask again; `reason` says for what. "keep": only replace the store. "replaced": start without data as the
-    member in the header. "refused": stop, for `reason`.
+    "wait": ask again; `reason` says for what. "keep": only replace the store (for 0.3). "replaced": start without data
+    as the member in the header. "refused": stop, for `reason`.
     """
 
     store: StoreId

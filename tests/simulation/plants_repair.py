@@ -10,7 +10,6 @@ from actors import snapshot_transfer
 from actors.gateway.services.maintenance import corruption
 from actors.raft import repairs
 from actors.raft.repairs import Repairs
-from protocol.messages.peer import RepairRequest
 from storage.wal.writer import Wal
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.faults.wrong_value import RULE
@@ -38,20 +37,11 @@ class Damaged:
 
 
 DAMAGED = Damaged()
-FORGETS = {"persisted is recovered", "full tolerance returns"}
 
 
 @planted("a log that has lost its end passes for a torn write", DAMAGED, "persisted is recovered")
 def ignores_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Wal, "_check_end", lambda *_arguments: None)
-
-
-@planted("a member whose log is damaged keeps its identity", DAMAGED, FORGETS)
-def keeps_identity_without_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    def decide(self: Repairs, core: Any, committed: Any, member: Any, request: RepairRequest, **ticket: bool) -> Any:
-        return DECIDE(self, core, committed, member, request.model_copy(update={"damage": "store"}), **ticket)
-
-    monkeypatch.setattr(Repairs, "_decide", decide)
 
 
 @planted(

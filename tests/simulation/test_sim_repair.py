@@ -85,7 +85,7 @@ def test_member_that_answers_is_not_replaced_even_with_the_ticket() -> None:
 
     world.peers.receive = receive  # type: ignore[method-assign, assignment]
     for _ in range(8):
-        deliver(leader, ANONYMOUS_HEADER, repair.request)
+        deliver(leader, ANONYMOUS_HEADER, repair.next_request())
         run(world, 1)
     assert "may be alive elsewhere" in repair.waits_for
     assert world.counts["log_member_replaced"] == 0
@@ -180,3 +180,19 @@ def test_older_copy_is_deleted_only_for_a_newer_one_with_all_its_parts() -> None
             disk.make_dir(name)
         move_aside(disk, ("wal", "store"))
         assert disk.list("") == [f"damaged.{number}" for number in left]
+
+
+def test_only_a_member_that_has_caught_up_may_supersede_older_copies() -> None:
+    """After a recovery on a damaged store a returning member never catches up, and its old folder is the whole one."""
+    world = started()
+    node = next(node for node in world.nodes if node is not world.leader())
+    assert node.memory.has_caught_up
+    node.lose_power("wipe")
+    node.disk.replace_files({})
+    node.self_repair = repair = SelfRepair(world, node, {node.member})
+    repair.has_identity = False
+    node.boot()
+    assert world.run_until(world.now_us + 20 * SECOND_US, lambda: world.counts["repair_new_identity"] > 0)
+    assert not node.memory.has_caught_up
+    assert world.run_until(world.now_us + 20 * SECOND_US, lambda: node.memory.has_caught_up)
+    assert node.member in world.logs.configurations.committed[-1].configuration.voters

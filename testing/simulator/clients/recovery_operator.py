@@ -71,11 +71,6 @@ def choose(world: TimelineWorld, winner: Site) -> None:
     elif any(winner in quorum for quorum in world.quorums()):
         sites = [site for site in world.sites if site.core is not None and site.timeline not in (0, timeline)]
         world.given_up.update(site.timeline for site in sites)
-        for site in world.sites:
-            is_waiting = site.node.powered and site.core is None
-            if is_waiting and site.departure and site.departure.timeline in world.given_up - {timeline}:
-                site.node.lose_power("restart")  # as its supervisor does after `DEPARTURE_PATIENCE_S`
-                site.node.boot()
     else:
         return
     for site in sites:

@@ -56,6 +56,8 @@ class Repairer(Protocol):
 
     def on_halt(self, damaged: Damaged, departure: Departure | None, *, is_stopping: bool) -> None: ...
 
+    def is_beyond_repair(self) -> bool: ...
+
     def last_story(self) -> RepairStory | None: ...
 
     def would_break_promise(self, effect: SendPeer) -> bool: ...
@@ -329,6 +331,9 @@ class SimNode(Host):
             self.self_repair.on_halt(
                 Damaged(halt.damage, halt.reason), halt.departure, is_stopping=bool(self._stopping)
             )
+            return
+        if halt.fatal and halt.failed and self.self_repair is not None and self.self_repair.is_beyond_repair():
+            self.lose_power("beyond_repair")
             return
         if halt.failed and not self.is_failure_expected(process.name):
             raise SimulationFailed("no actor halts", f"{process!r}: {halt.reason}")

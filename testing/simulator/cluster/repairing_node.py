@@ -75,6 +75,12 @@ class SelfRepair:
         self._world.on_gateway_down(node)
         self._ask(damaged)
 
+    def is_beyond_repair(self) -> bool:
+        """Return whether a fault has hit the member, and an administrator has removed all other voters."""
+        node = self._node
+        is_alone = self._world.logs.configurations.latest(node.name).voters == (node.member,)
+        return is_alone and node.member in self._damaged_members
+
     def _ask(self, damaged: Damaged | None) -> None:
         self._node.joining_node = RepairingNode(self._world, self._node, self, damaged)
         self._node.joining_node.ask()
@@ -136,7 +142,11 @@ class RepairingNode:
         old = (node.member, node.store) if self._owner.has_identity else (NO_MEMBER, NO_STORE)
         store, departure = StoreId(node.rng.getrandbits(62) | 1), self._owner.departure
         timeline = departure.timeline if departure else node.memory.timeline if node.disk.list("") else NO_TIMELINE
-        return Repair(damaged, old, store, node.reachable_peer_urls, self._contacts, (self._world.cluster, timeline))
+        history, is_leaving = (
+            (self._world.cluster, timeline),
+            departure is not None and timeline != node.memory.timeline,
+        )
+        return Repair(damaged, old, store, node.reachable_peer_urls, self._contacts, history, is_leaving=is_leaving)
 
     def ask(self) -> None:
         node, world, repair = self._node, self._world, self._repair
@@ -147,8 +157,9 @@ class RepairingNode:
             raise SimulationFailed("no cluster starts empty", f"{node.name} has lost its disk, and starts")
         # An operator keeps the flags current.
         contacts = [each.reachable_peer_urls[0] for each in world.nodes]
+        request = self._inquiry.request if repair is None else repair.next_request()
         for url in contacts:
-            world.peers.ask_to_join(node, url, (ANONYMOUS_HEADER, (repair or self._inquiry).request))
+            world.peers.ask_to_join(node, url, (ANONYMOUS_HEADER, request))
         world.at(world.now_us + ASK_INTERVAL_MS * 1000, self.ask)
 
     def receive(self, head: bytes, body: bytes) -> None:
@@ -162,30 +173,30 @@ class RepairingNode:
             self._world.note(node.name, "supervisor", f"refused:{refused}")
             node.lose_power("refused")
             return
-        if self._repair is not None and self._repair.is_granted:
+        if self._repair is not None and self._repair.joined is not None:
             node.joining_node = None
-            self._set_aside(self._repair)
+            self._set_aside(self._repair, self._repair.joined)
 
-    def _set_aside(self, repair: Repair) -> None:
+    def _set_aside(self, repair: Repair, joined: JoinedCluster) -> None:
         node, world = self._node, self._world
         self._owner.has_had_log |= node.disk.exists(WAL_DIR)
         if world.faults_active and node.rng.random() < CUT_CHANCE:
             node.faulty_disk.cut_power_after(node.rng.randrange(25))
-        if repair.joined is not None:
-            node.memory = node.memory._replace(timeline=repair.joined.timeline)
+        node.memory = node.memory._replace(timeline=joined.timeline)
         try:
-            repair.set_aside(node.faulty_disk, world.now_us // 1_000_000)
+            repair.set_aside(node.faulty_disk, world.now_us // 1_000_000, supersedes=node.memory.has_caught_up)
         except (PowerCut, DiskFailed):
             world.counts["repair_interrupted"] += 1
             node.lose_power("mid_repair")
             return
-        world.at(world.now_us + 1 + node.faulty_disk.take_waited_us(), self._start, repair, node.boot_count)
+        world.at(
+            world.now_us + 1 + node.faulty_disk.take_waited_us(), self._start, joined, repair.store, node.boot_count
+        )
 
-    def _start(self, repair: Repair, boot_count: int) -> None:
+    def _start(self, joined: JoinedCluster, store: StoreId, boot_count: int) -> None:
         """Start the actors after the identity was written to disk."""
         node = self._node
         if node.powered and node.boot_count == boot_count:
-            self._world.counts["repair_new_identity" if repair.joined is not None else "repair_kept_identity"] += 1
-            if repair.joined is not None:
-                self._owner.become(repair.joined, repair.store, NodeLogs())
+            self._world.counts["repair_new_identity"] += 1
+            self._owner.become(joined, store, NodeLogs())
             node.start_actors()

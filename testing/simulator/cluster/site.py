@@ -106,6 +106,9 @@ class Site(SelfRepair):
     def begins_at_boot(self) -> bool:
         return self.is_away or super().begins_at_boot() or bool(self.node.processes)
 
+    def is_beyond_repair(self) -> bool:
+        return False  # no store is damaged in these runs
+
     def on_halt(self, damaged: Damaged, departure: Departure | None, *, is_stopping: bool) -> None:
         self.observer.on_giving_up(self, damaged, departure)
         self.peer_urls = departure.peer_urls if departure is not None else self.peer_urls
@@ -140,7 +143,12 @@ class _Questions(RepairingNode):
         if node.joining_node is not self:
             return
         if self._repair is not None:
-            contacts, request = self._repair.contacts, self._repair.request
+            if self._repair.has_given_up(world.now_us / 1e6):
+                world.note(node.name, "supervisor", "departure_given_up")
+                node.joining_node = site.departure = None
+                node.start_actors()
+                return
+            contacts, request = self._repair.contacts, self._repair.next_request()
         elif site.joins:
             contacts, request = self._contacts, encode(JoinRequest(peer_urls=node.peer_urls))
         elif self._has_founded():
@@ -186,6 +194,6 @@ class _Questions(RepairingNode):
         self._site.become(joined, StoreId(node.rng.getrandbits(62) | 1), NodeLogs())
         node.start_actors()
 
-    def _set_aside(self, repair: Repair) -> None:
+    def _set_aside(self, repair: Repair, joined: JoinedCluster) -> None:
         self._site.observer.on_setting_aside(self._site, repair)
-        super()._set_aside(repair)
+        super()._set_aside(repair, joined)

@@ -218,7 +218,7 @@ class TimelineWorld(World):
 
     def on_setting_aside(self, site: Site, repair: Repair) -> None:
         """Check that data is marked if it has acknowledged writes that the cluster of the repair lacks."""
-        assert repair.joined is not None, "no store is damaged in these runs"
+        assert repair.joined is not None, "the repair was granted"
         if site in self.copies:
             raise SimulationFailed(COPY_STAYS_OUT, f"{site.node.name} joins as {repair.joined.member:x}")
         _, origin = self.began.get(repair.joined.timeline, (0, site))

@@ -125,9 +125,12 @@ def _reunite(world: TimelineWorld) -> None:
                 winner = min(leaders, key=lambda site: site.timeline)
                 choose(world, winner)
                 add_missing(world, winner)
-            else:
-                for pause in recover(world, rng.choice(world.sites)):
+            elif running := [site for site in world.sites if site.core is not None and site.core.log.last.index]:
+                for pause in recover(world, rng.choice(running)):
                     world.run_until(world.now_us + int(pause * world.timeout_us))
+            elif world.copies and not any(site.timeline for site in world.sites):
+                world.counts["only_copies_have_data"] += 1  # they keep the empty machines from founding a cluster
+                return
     acknowledged = set(world.acknowledged)
     # The pause of a process can outlast the faults, and the first put.
     if not any(_is_served(world) for _ in range(3)):

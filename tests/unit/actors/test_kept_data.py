@@ -28,7 +28,7 @@ from tools import unshared
 def granted(store: int, unshared_after: int | None) -> Repair:
     damaged = Damaged(Damage.REMOVED, "why", unshared_after)
     repair = Repair(damaged, (MemberId(1), StoreId(store)), new_store_id(), (), (), (ClusterId(1), NO_TIMELINE))
-    repair.is_granted, repair.joined = True, JoinedCluster(config().founding(), config().founding().member_id("n1"))
+    repair.joined = JoinedCluster(config().founding(), config().founding().member_id("n1"))
     return repair
 
 
@@ -48,10 +48,10 @@ def test_power_cut_at_each_step_leaves_log_and_store_in_one_marked_folder(seed: 
         faulty.cut_power_after(operations)
         is_finished = False
         with suppress(PowerCut):
-            is_finished = granted(5, 7).set_aside(faulty, 0) is not None
+            is_finished = granted(5, 7).set_aside(faulty, 0, supersedes=True) is not None
         disk.crash()
         is_untouched = disk.exists("wal") and disk.exists("store")
-        story = granted(5, 7 if is_untouched else None).set_aside(disk, 0)
+        story = granted(5, 7 if is_untouched else None).set_aside(disk, 0, supersedes=True)
         assert unshared_folders(disk) == [story.kept]
         assert {"wal", "store"} <= set(disk.list(story.kept))
         assert read_mark(disk, story.kept) == (7, 5, 0, "why")
@@ -64,7 +64,7 @@ def test_later_repairs_keep_marked_folders_and_do_not_inherit_their_mark() -> No
     disk = SimDisk(random.Random(0))
     for store, after in ((5, 7), (6, 0), (5, None), (8, None)):
         fill(disk)
-        granted(store, after).set_aside(disk, 0)
+        granted(store, after).set_aside(disk, 0, supersedes=True)
         if after == 0:
             disk.flip_bit(f"damaged.2/{MARK_FILE}", 0)
     assert disk.list("") == ["damaged.1", "damaged.2", "damaged.4", "repairs.json"]
@@ -77,12 +77,13 @@ def opened(path: Path) -> DataDirectory:
     return DataDirectory(path / "data", plain.model_copy(update={"nodes": (node,)}), "n1")
 
 
-def repair_with_wal_dir(path: Path, after: int | None, *, syncs: int = 1000) -> bool:
+def repair_with_wal_dir(path: Path, after: int | None, *, syncs: int = 1000, has_caught_up: bool = False) -> bool:
     """Start the member and repair it; return False if the sync after `syncs` others has interrupted that."""
     with closing(opened(path)) as directory:
         try:
             directory.open()
             directory.next_incarnation()
+            directory.remember(directory.memory._replace(has_caught_up=has_caught_up))
             (directory.path / "store").mkdir(exist_ok=True)
         except Damaged:
             after = None
@@ -92,6 +93,13 @@ def repair_with_wal_dir(path: Path, after: int | None, *, syncs: int = 1000) -> 
             except StartRefused:
                 return False
     return True
+
+
+def test_data_of_a_member_that_has_never_caught_up_supersedes_no_folder(tmp_path: Path) -> None:
+    for has_caught_up, left in ((True, [1]), (False, [1, 2]), (True, [3])):
+        assert repair_with_wal_dir(tmp_path, None, has_caught_up=has_caught_up)
+        for place in ("data", "ssd"):
+            assert sorted(int(each.suffix[1:]) for each in (tmp_path / place).rglob("damaged.*")) == left
 
 
 def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path: Path) -> None:
@@ -104,7 +112,7 @@ def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path
         if not is_finished and not (path / "data" / "repairs.json").exists():
             assert repair_with_wal_dir(path, 7)
         for _ in range(3):
-            assert repair_with_wal_dir(path, None)
+            assert repair_with_wal_dir(path, None, has_caught_up=True)
         (folder,) = (path / "data" / name for name in unshared_folders(PosixDisk(path / "data")))
         assert ((folder / "wal").stat().st_ino, (folder / "store").is_dir()) == (first, True)
         if is_finished:
@@ -112,7 +120,7 @@ def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path
     log = (folder / "wal").resolve()
     unshared.dismiss(folder)
     assert (unshared_folders(PosixDisk(path / "data")), log.is_dir(), (folder / "store").is_dir()) == ([], True, True)
-    assert repair_with_wal_dir(path, None)
+    assert repair_with_wal_dir(path, None, has_caught_up=True)
     assert (log.exists(), folder.exists()) == (False, False)
 
 
