@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -265,7 +266,25 @@ class _ReadsLocally(ProductionActorFactory):
 
 
 PAUSES = Nodes(rates={"partition": 1.0, "clock_skew": 1.0})
-STALLS = Nodes(rates={"partition": 1.0, "clock_stall": 1.5, "clock_skew": 1.0}, on_world=with_busy_clients())
+
+
+def stall_a_leader_that_is_cut_off(world: World) -> None:
+    """Its clock nearly stops, so it does not notice that no quorum answers."""
+
+    def stall() -> None:
+        if (leader := world.leader()) is not None and world.faults_active:
+            leader.clock.set(rate=1, unreliable_us=3 * timeout_us)
+            world.at(world.now_us + 3 * timeout_us, leader.clock.set)
+            for other, bulk in product(world.nodes, (False, True)):
+                world.network.cut(other.link, leader.link, bulk=bulk)
+                world.network.cut(leader.link, other.link, bulk=bulk)
+
+    timeout_us = world.config.raft.election_timeout_ms * 1000
+    with_busy_clients()(world)
+    world.at(world.now_us + 2 * timeout_us, stall)
+
+
+STALLS = Nodes(on_world=stall_a_leader_that_is_cut_off)
 LAGS = Nodes(
     rates={"bulk_cut": 0.8},
     network=replace(BAD_NETWORK, delay_us_mean=60_000, loss=0.0, duplicate=0.5, late=0.4, late_us_max=1_000_000),

@@ -24,13 +24,15 @@ class Mode:
 
     name: str
     run_seed: Callable[[int, Options], Report]
+    voters: int = 3
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         assert actor_factory is None, "these runs have their own actor factory"
-        return self.run_seed(seed, Options(nodes=3, clients=2, faults=frozenset({"partition"})))
+        return self.run_seed(seed, Options(nodes=self.voters, clients=1, faults=frozenset({"partition"})))
 
 
 UPGRADES = Mode("nodes of two releases", run_upgrade_seed)
+ONE_VOTER = replace(UPGRADES, voters=1)
 SPARES = Mode("nodes with spares", run_spare_seed)
 UNREADABLE = "nobody gets what it cannot read"
 
@@ -40,7 +42,7 @@ def proposes_new_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Core, "_version_allows", lambda *_: True)
 
 
-@planted("a version raised while a learner is old", UPGRADES, UNREADABLE)
+@planted("a version raised while a learner is old", ONE_VOTER, UNREADABLE)
 def raises_without_learners(monkeypatch: pytest.MonkeyPatch) -> None:
     def next_version(state: MemberState, leading: LeaderState) -> Version | None:
         voters = {member: each for member, each in leading.progress.items() if state.configuration.is_voter(member)}
