@@ -147,6 +147,8 @@ class Timelines:
             self.memory.is_copy and not self._has_had_leader,
             self.memory.has_caught_up or has_joined,
         )
+        if has_caught_up != self.memory.has_caught_up:
+            self.rivals = {}  # they were compared with a part of the lineage
         self._remember(self.memory._replace(timeline=own, is_copy=is_copy, has_caught_up=has_caught_up))
         self._update_gate(core)
 
@@ -259,10 +261,14 @@ class Timelines:
             self._actor.halt(halt_for_loss(core))  # it has started before the cluster that it would have heard now
         if may_be_same(report.timeline, self.own):
             return
-        # A member that catches up does not have the lineage of its timeline yet.
-        if [each.id for each in report.lineage[-1:]] != [report.timeline] or not may_be_same(lineage[-1].id, self.own):
+        # A member that catches up does not have the lineage of its timeline yet. If it has lost its leader, it may
+        # never get that, and an operator must be able to choose another timeline.
+        has_lineage = may_be_same(lineage[-1].id, self.own)
+        if [each.id for each in report.lineage[-1:]] != [report.timeline] or (not has_lineage and _has_leader(core)):
             return
-        comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
+        comparison = Comparison(Relation.UNRELATED)
+        if has_lineage:
+            comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
         if any(each.origin == Origin.FORK for each in {*lineage}.symmetric_difference(report.lineage)):
             return  # a fork is another cluster on purpose
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs

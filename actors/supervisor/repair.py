@@ -54,6 +54,11 @@ DEPARTURE_PATIENCE_S: Final = 10.0
 CONTACTS_MAX: Final = 64
 TICKETS_MAX: Final = 4
 BY_HAND: Final = "docs/repair.md says what to do by hand"
+NO_ANSWER: Final = "an answer of the other members"
+ONLY_OTHER_TIMELINE: Final = (
+    f"{NO_ANSWER}. Only a cluster of another timeline asks for this address. If that is the right one, stop this node, "
+    "move its data directory away, and start it again"
+)
 
 
 class Repair:
@@ -85,7 +90,7 @@ class Repair:
         self.store = store
         self.contacts: list[str] = []
         """The peer URLs to send `request` to; answers add to them."""
-        self.waits_for = "an answer of the other members"
+        self.waits_for = NO_ANSWER
         self.has_met_members = False
         self.joined: JoinedCluster | None = None
         """The new identity, once the repair is granted."""
@@ -167,6 +172,8 @@ class Repair:
         if not report.has_leader or not is_listed or report.timeline == self._timeline:
             return
         later = [each for at, each in enumerate(report.lineage[1:]) if report.lineage[at].id == self._timeline]
+        if self._timeline != NO_TIMELINE and not later and self.waits_for == NO_ANSWER:
+            self.waits_for = ONLY_OTHER_TIMELINE
         self._reports += self._timeline == NO_TIMELINE or bool(later)
         if self._reports < SUCCESSOR_REPORTS:
             return

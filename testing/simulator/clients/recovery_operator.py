@@ -6,13 +6,14 @@ A command is a `Script`, so that it takes virtual time and anything can happen b
 from collections.abc import Iterator
 
 from actors.runtime.actor import Source
+from actors.supervisor.repair import ONLY_OTHER_TIMELINE
 from protocol.codec import encode
 from protocol.message import Message
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.messages.peer import LogState
 from protocol.messages.recovery import ChooseTimeline, Circumstances, RecoverCluster, SurveyMembers, UseAddresses
 from protocol.node import member_id_of
-from protocol.timeline import TimelineId
+from protocol.timeline import NO_TIMELINE, TimelineId
 from protocol.types import MemberId
 from raft.recovery import RecoveryRefused, Restart, make_plan
 from testing.simulator.clients.operator import request_change
@@ -64,13 +65,24 @@ def recover(world: TimelineWorld, site: Site) -> Script:
 
 
 def choose(world: TimelineWorld, winner: Site) -> None:
-    """Run `actd timeline keep` with the timeline of `winner`: there if it has withdrawn, else at all other sites."""
+    """Run `actd timeline keep` with the timeline of `winner`: there if it has withdrawn, else at all other sites.
+
+    A site that waits for a repair by another timeline is treated as its log says.
+    """
     timeline = TimelineId(winner.timeline)
     if winner.node.memory.withdrawn_for:
         sites = [winner]
     elif any(winner in quorum for quorum in world.quorums()):
-        sites = [site for site in world.sites if site.core is not None and site.timeline not in (0, timeline)]
-        world.given_up.update(site.timeline for site in sites)
+        others = [site for site in world.sites if site.node.memory.timeline not in (NO_TIMELINE, timeline)]
+        sites = [site for site in others if site.core is not None]
+        world.given_up.update(site.node.memory.timeline for site in sites)
+        for site in others:
+            if site.waits_for == ONLY_OTHER_TIMELINE:
+                world.note(site.node.name, "operator", "moves_directory_away")
+                world.counts["directory_moved_away"] += 1
+                world.excused |= world.keys_of(site)
+                site.replace_directory(None)
+                site.come_back()
     else:
         return
     for site in sites:

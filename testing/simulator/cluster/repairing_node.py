@@ -133,7 +133,7 @@ class RepairingNode:
         machines = tuple(InitialMember(each.member, each.name, each.reachable_peer_urls, ()) for each in world.nodes)
         self._contacts = [each.peer_urls[0] for each in machines if each.name != node.name]
         self._inquiry = Inquiry(InitialCluster(world.cluster, machines), node.member)
-        self._repair = self._begin(damaged) if damaged is not None else None
+        self.repair = self._begin(damaged) if damaged is not None else None
 
     def _begin(self, damaged: Damaged) -> Repair:
         node = self._node
@@ -149,7 +149,7 @@ class RepairingNode:
         return Repair(damaged, old, store, node.reachable_peer_urls, self._contacts, history, is_leaving=is_leaving)
 
     def ask(self) -> None:
-        node, world, repair = self._node, self._world, self._repair
+        node, world, repair = self._node, self._world, self.repair
         if node.joining_node is not self:
             return
         # Every machine counts as reachable, as for `InquiringNode`.
@@ -166,16 +166,16 @@ class RepairingNode:
         """Handle a packet that arrives at the machine's peer port."""
         node = self._node
         try:
-            (self._repair or self._inquiry).receive(pack_packet(head, [body]))
+            (self.repair or self._inquiry).receive(pack_packet(head, [body]))
         except Damaged as damaged:
-            self._repair = self._begin(damaged)
+            self.repair = self._begin(damaged)
         except StartRefused as refused:
             self._world.note(node.name, "supervisor", f"refused:{refused}")
             node.lose_power("refused")
             return
-        if self._repair is not None and self._repair.joined is not None:
+        if self.repair is not None and self.repair.joined is not None:
             node.joining_node = None
-            self._set_aside(self._repair, self._repair.joined)
+            self._set_aside(self.repair, self.repair.joined)
 
     def _set_aside(self, repair: Repair, joined: JoinedCluster) -> None:
         node, world = self._node, self._world

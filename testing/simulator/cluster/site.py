@@ -68,6 +68,12 @@ class Site(SelfRepair):
         """That of its log, as last read or written; 0 if it has none."""
         return timeline_of(self._world.logs.configurations.latest(self.node.name)) if self.has_identity else 0
 
+    @property
+    def waits_for(self) -> str:
+        """What its log says that its repair waits for; "" if it asks for none."""
+        questions = self.node.joining_node
+        return questions.repair.waits_for if isinstance(questions, _Questions) and questions.repair else ""
+
     def reach(self, url: str) -> Reach:
         """Return what it finds when it connects to a peer URL."""
         other = self._world.peers.node_at(url)
@@ -135,20 +141,20 @@ class _Questions(RepairingNode):
             self._contacts += [url for each in node.initial_members for url in each.peer_urls]
         if damaged is None and site.has_met and len(site.flags.initial_members) == 1:
             damaged = Damaged(Damage.EMPTY, site.has_met)
-        self._repair = self._begin(damaged) if damaged is not None else None
+        self.repair = self._begin(damaged) if damaged is not None else None
         self._inquiry = Inquiry(site.flags, site.flags.member_id(node.name), listens=True, has_met=site.has_met)
 
     def ask(self) -> None:
         node, world, site = self._node, self._world, self._site
         if node.joining_node is not self:
             return
-        if self._repair is not None:
-            if self._repair.has_given_up(world.now_us / 1e6):
+        if self.repair is not None:
+            if self.repair.has_given_up(world.now_us / 1e6):
                 world.note(node.name, "supervisor", "departure_given_up")
                 node.joining_node = site.departure = None
                 node.start_actors()
                 return
-            contacts, request = self._repair.contacts, self._repair.next_request()
+            contacts, request = self.repair.contacts, self.repair.next_request()
         elif site.joins:
             contacts, request = self._contacts, encode(JoinRequest(peer_urls=node.peer_urls))
         elif self._has_founded():
@@ -173,7 +179,7 @@ class _Questions(RepairingNode):
         return True
 
     def receive(self, head: bytes, body: bytes) -> None:
-        if self._repair is not None:
+        if self.repair is not None:
             super().receive(head, body)
             return
         try:
@@ -183,7 +189,7 @@ class _Questions(RepairingNode):
                 self._start_as(joined)
         except Damaged as damaged:
             self._site.has_met = str(damaged)
-            self._repair = self._begin(damaged)
+            self.repair = self._begin(damaged)
         except ClusterStarted as refused:
             self._site.has_met = str(refused)
             self._node.lose_power("refused")

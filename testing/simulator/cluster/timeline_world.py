@@ -201,7 +201,7 @@ class TimelineWorld(World):
 
     def on_giving_up(self, site: Site, damaged: Damaged, departure: Departure | None) -> None:
         """Check a site that halts for a repair."""
-        if site.timeline in self.given_up or self.is_newborn(site):
+        if site.node.memory.timeline in self.given_up or self.is_newborn(site):
             return
         if any(site in quorum for quorum in self.quorums()):
             raise SimulationFailed(QUORUM_STAYS, f"{site.node.name} belongs to a working quorum, and halts: {damaged}")

@@ -128,14 +128,20 @@ def _reunite(world: TimelineWorld) -> None:
             elif running := [site for site in world.sites if site.core is not None and site.core.log.last.index]:
                 for pause in recover(world, rng.choice(running)):
                     world.run_until(world.now_us + int(pause * world.timeout_us))
-            elif world.copies and not any(site.timeline for site in world.sites):
-                world.counts["only_copies_have_data"] += 1  # they keep the empty machines from founding a cluster
+            elif _knows_of_lost_cluster(world):
+                world.counts["all_data_lost"] += 1
                 return
     acknowledged = set(world.acknowledged)
     # The pause of a process can outlast the faults, and the first put.
     if not any(_is_served(world) for _ in range(3)):
         raise SimulationFailed("serves writes after faults end", _describe(world))
     world.check_ledger(world.sites[0], acknowledged)
+
+
+def _knows_of_lost_cluster(world: TimelineWorld) -> bool:
+    """Return whether no site has data, and a copy or a memory of the cluster keeps them from founding a new one."""
+    is_remembered = bool(world.copies) or any(site.has_met for site in world.sites)
+    return is_remembered and not any(site.timeline for site in world.sites)
 
 
 def _is_served(world: TimelineWorld) -> bool:

@@ -1,0 +1,35 @@
+"""Stories with several clusters that the seeds of `--timelines` have found, and have only once in a thousand."""
+
+import pytest
+from seeds import run_until
+
+from storage.wal.reader import WAL_DIR
+from testing.simulator.clients.recovery_operator import Script, recover
+from testing.simulator.faults.accidents import ACCIDENTS, Accidents
+from testing.simulator.runs.options import Options
+from testing.simulator.runs.timelines import run_timeline_seed
+
+
+@pytest.mark.parametrize(("is_damaged", "remedy"), [(False, "timeline_chosen"), (True, "directory_moved_away")])
+def test_member_whose_new_timeline_ends_before_it_has_a_log_can_return(
+    monkeypatch: pytest.MonkeyPatch, is_damaged: bool, remedy: str
+) -> None:
+    def follow_a_recovery_that_is_lost(accidents: Accidents) -> Script:
+        world = accidents._world
+        *_, follower, survivor = world.sites
+        former = follower.node.member
+        next(accidents._cut_off([follower, survivor], 0))
+        yield 2
+        yield from recover(world, survivor)
+        while follower.node.member == former:
+            yield 0.001
+        world.excused |= world.keys_of(survivor)
+        survivor.replace_directory(None)
+        if is_damaged:
+            follower.node.lose_power("script")
+            follower.node.disk.remove_tree(WAL_DIR)
+            follower.has_had_log = True
+
+    monkeypatch.setitem(ACCIDENTS, "story", follow_a_recovery_that_is_lost)
+    options = Options(nodes=5, faults=frozenset())
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), **{remedy: 1})
