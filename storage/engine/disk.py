@@ -296,7 +296,7 @@ class PosixDisk:
         full = self.root / path
         try:
             linked = [Path(entry.path).resolve().parent for entry in os.scandir(full) if entry.is_symlink()]
-            for directory in (full, *linked):
+            for directory in (full, *filter(Path.exists, linked)):  # a link can lead to a volume that is lost
                 descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
                     self._system.fsync(descriptor)

@@ -132,3 +132,7 @@ def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:
     with closing(opened(tmp_path)) as directory, pytest.raises(Damaged) as raised:
         directory.open()
     assert raised.value.damage is Damage.EMPTY
+    assert repair_with_wal_dir(tmp_path, None)
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+    assert (tmp_path / "data" / "wal").resolve(strict=True).is_relative_to(tmp_path / "ssd")
