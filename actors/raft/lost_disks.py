@@ -14,6 +14,7 @@ member answers again, so neither applies to a later loss.
 from typing import Final, Literal
 
 from protocol.damage import Damage
+from protocol.messages.peer import RepairRequest
 from protocol.types import MemberId, Millis
 from protocol.versions import V0_4
 from raft import membership
@@ -26,15 +27,21 @@ DiskVerdict = Literal["exempt", "count", "hold"]
 WINDOW_MS: Final = REPAIR_WINDOW_S * 1000
 
 
-def disk_verdict(configuration: Configuration, member: MemberId, damage: str, *, is_disposable: bool) -> DiskVerdict:
+def disk_verdict(
+    configuration: Configuration, member: MemberId, request: RepairRequest, *, is_disposable: bool
+) -> DiskVerdict:
     """Return what the rule says about a repair of `member`. `is_disposable` is the setting `disposable_disks`.
 
+    An older directory counts as an empty one: below a mount point there can be either.
     Only voters count: no quorum rests on a learner, and an operator has asked for the return of an awaited member.
     But a recovery at another address holds all of those, because it can be a drill.
     """
+    damage = request.damage
+    is_predecessor = damage == Damage.REMOVED.value and request.member in configuration.returning
+    is_lost = damage in (Damage.EMPTY.value, Damage.OUTDATED.value) or is_predecessor
     if damage == Damage.EMPTY.value and member in configuration.returning and member in configuration.held():
         return "hold"
-    if damage != Damage.EMPTY.value or is_disposable or not configuration.is_voter(member):
+    if not is_lost or is_disposable or not configuration.is_voter(member):
         return "exempt"
     if configuration.version < V0_4:
         return "exempt"  # the table cannot store the mark

@@ -108,7 +108,7 @@ class Repairs:
         waits_for = _obstacle(core, member) if has_ticket else "the leader's check of its address"
         if waits_for:
             return "wait", waits_for
-        disk = disk_verdict(committed, member, request.damage, is_disposable=core.config.disposable_disks)
+        disk = disk_verdict(committed, member, request, is_disposable=core.config.disposable_disks)
         if disk == "hold":
             return "wait", self._hold(core, member)
         count = sum(urls == record.peer_urls for _, urls in self._replaced)

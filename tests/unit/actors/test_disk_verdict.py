@@ -7,6 +7,7 @@ import pytest
 
 from actors.raft.lost_disks import disk_verdict
 from protocol.damage import Damage
+from protocol.messages.peer import RepairRequest
 from protocol.types import MemberId, StoreId
 from protocol.versions import V0_3
 from raft.configuration import Configuration, MemberRecord
@@ -25,6 +26,10 @@ def cluster(own: str = "", other: str = "") -> Configuration:
     return Configuration((ME, OTHER, THIRD), learners=(LEARNER,), members=members, returning=returning)
 
 
+def request(damage: Damage, old: MemberId = ME) -> RepairRequest:
+    return RepairRequest(peer_urls=(), member=old, damage=damage.value, store=StoreId(9), ticket=b"")
+
+
 SECOND = cluster(other="has_lost_disk")
 CASES = {
     "the first lost disk": (cluster(), ME, "count"),
@@ -41,14 +46,15 @@ CASES = {
 
 
 @pytest.mark.parametrize(("configuration", "member", "expected"), CASES.values(), ids=CASES)
-def test_verdict_on_an_empty_directory(configuration: Configuration, member: MemberId, expected: str) -> None:
-    assert disk_verdict(configuration, member, "empty", is_disposable=False) == expected
-    assert disk_verdict(configuration, member, "empty", is_disposable=True) == "exempt"
+def test_verdict_on_an_empty_or_older_directory(configuration: Configuration, member: MemberId, expected: str) -> None:
+    for each in (request(Damage.EMPTY), request(Damage.OUTDATED), request(Damage.REMOVED, AWAITED)):
+        assert disk_verdict(configuration, member, each, is_disposable=False) == expected
+        assert disk_verdict(configuration, member, each, is_disposable=True) == "exempt"
 
 
-@pytest.mark.parametrize("damage", [each for each in Damage if each is not Damage.EMPTY])
+@pytest.mark.parametrize("damage", sorted(set(Damage) - {Damage.EMPTY, Damage.OUTDATED}))
 def test_other_damage_is_never_held(damage: Damage) -> None:
-    assert disk_verdict(cluster("is_held", "has_lost_disk"), ME, damage.value, is_disposable=False) == "exempt"
+    assert disk_verdict(cluster("is_held", "has_lost_disk"), ME, request(damage), is_disposable=False) == "exempt"
 
 
 def test_records_without_marks_have_only_the_fields_of_release_0_3() -> None:
