@@ -286,6 +286,10 @@ class PeerFault(ActdError):
     """Data from outside is malformed or impossible: drop it, count it, log it, continue."""
 
 
+class LogsDiverged(PeerFault):
+    """A member contradicts what this one has committed: a directory was rolled back or cloned, and both went on."""
+
+
 class MalformedMessage(ValueError):
     """The bytes are not a protobuf message of the expected type."""
 

@@ -8,7 +8,7 @@ nothing.
 from typing import Final
 
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
-from protocol.errors import EntriesLost, PeerFault
+from protocol.errors import EntriesLost, LogsDiverged, PeerFault
 from protocol.messages.peer import (
     AppendEntries,
     AppendEntriesReply,
@@ -62,25 +62,37 @@ def _check_rare(entry: Entry, newest_version: Version) -> None:
 
 
 def check_against_committed(state: MemberState, message: AppendEntries) -> None:
-    """Refuse a message that contradicts an entry committed here: no elected leader sends one.
+    """Refuse a message that contradicts a committed entry, or has other data at a position: no leader sends one.
 
-    Source: thesis, section 3.6.
+    Source: thesis, sections 3.5 and 3.6.
     """
     term, index = message.previous
-    commit = state.commit
-    if index > commit or message.term < state.term:
+    log = state.log
+    if (index > state.commit and index >= log.last.index) or message.term < state.term:
         return
     _check_same(state, index, term)
-    for entry in message.entries if index < commit else ():
-        if entry.index > commit:
+    for entry in message.entries:
+        if entry.index > log.last.index:
             return
         _check_same(state, entry.index, entry.term)
+        is_held = entry.index > log.mark.index and log.holds(entry.position)
+        if is_held and log.between(entry.index, entry.index)[0].data != entry.data:
+            raise LogsDiverged(f"entry {entry.index} of term {entry.term} would get other data")
 
 
 def _check_same(state: MemberState, index: Index, term: Term) -> None:
     existing_term = state.log.term_at(index)
-    if existing_term is not None and existing_term != term:
-        raise PeerFault(f"committed entry {index} of term {existing_term} would become one of term {term}")
+    if index <= state.commit and existing_term is not None and existing_term != term:
+        raise LogsDiverged(f"committed entry {index} of term {existing_term} would become one of term {term}")
+
+
+def _check_election(state: MemberState, sender: MemberId, term: Term) -> None:
+    """Refuse a new leader that cannot have been elected in the history of this log."""
+    if state.leading is not None and term == state.term:
+        raise LogsDiverged(f"{sender:x} claims to lead term {term}, which {state.member:x} leads")
+    has_our_vote = term == state.term and state.voted_for == sender
+    if state.configuration.all_voters() == (state.member,) and term > state.log.last.term and not has_our_vote:
+        raise LogsDiverged(f"{sender:x} leads term {term} without the vote of the only voter")
 
 
 def acknowledge(state: MemberState, matched: Index) -> None:
@@ -107,8 +119,8 @@ class Follower:
             stale_term_reply = AppendEntriesReply(term=state.term, matched=Index(0), rejected=True, conflict=LOG_START)
             state.send(sender, stale_term_reply)
             return False
-        if state.leading is not None and message.term == state.term:
-            raise PeerFault(f"{sender:x} claims to lead term {state.term}, which {state.member:x} leads")
+        if sender != state.leader or message.term > state.term:
+            _check_election(state, sender, message.term)
         self._elections.follow(sender, message.term)
         return True
 

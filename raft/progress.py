@@ -135,7 +135,8 @@ class Progress:
             self._enter(ProgressState.SNAPSHOT, self.next_index)
             self.sent_at = now
             return
-        self.next_index = Index(max(min(at, meeting.index + 1), self.matched + 1))
+        # The entry in which the logs meet is sent too: after a rollback two leaders can have written in one term.
+        self.next_index = Index(max(min(at, max(meeting.index, log.first_index)), self.matched + 1))
         self.probe_sent = False
 
     def probe_again(self) -> None:

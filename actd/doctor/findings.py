@@ -41,9 +41,10 @@ ROOT_ONLY_KINDS: Final = frozenset({"flood", "stalled_watcher"})
 _COMPACT: Final = "etcdctl compaction --physical $(actdctl status --json | grep -o '\"revision\": [0-9]*' | cut -c13-)"
 _DEFRAG: Final = "etcdctl defrag --cluster"
 _TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or see docs/timelines.md."
+_CAUSES: Final = frozenset({"two_timelines", "diverged"})
 _SPLIT_KINDS: Final = frozenset({"down", "not_returned", "behind", "cut_off", "broken_link", "no_leader"})
 """What a member of another timeline looks like."""
-_IF_SPLIT: Final = "If the two timelines are the cause, only the choice between them helps. If not: "
+_IF_SPLIT: Final = "If the two histories are the cause, only the choice between them helps. If not: "
 _OWN_STATES: Final = {
     "withdrawn": (
         "has stopped for an older timeline",
@@ -52,8 +53,8 @@ _OWN_STATES: Final = {
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
     "copy": (
-        "is a copy at another address",
-        "Its directory was copied, and the original may still run, so it takes no part.",
+        "is not at its member's address",
+        "It can be a copy whose original still runs, so it takes no part.",
         "For a drill, start it with --fork. If the member has moved here:",
         ("etcdctl member update ID --peer-urls URL",),
     ),
@@ -78,7 +79,7 @@ class Finding(NamedTuple):
 
 
 def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | None]) -> list[Finding]:
-    """Return the problems of `now`: two timelines first, since they can explain the rest, then the worst.
+    """Return the problems of `now`: two histories first, since they can explain the rest, then the worst.
 
     `before` is some seconds older, or the same if there is none.
     """
@@ -91,6 +92,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         *_absent(now),
         *_awaited(now),
         *_timelines(now),
+        *_diverged(now),
         *(finding for finding in _passing(now) if finding.title in earlier),
     ]
     found += [*_lost_disks(now), *_damage(now)]
@@ -101,9 +103,9 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         found += [*_slow_disk(member, old), *_unshared(member), *_scrub(member, now.time)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
-    if any(finding.kind == "two_timelines" for finding in found):
+    if any(finding.kind in _CAUSES for finding in found):
         found = [each._replace(remedy=_IF_SPLIT + each.remedy) if each.kind in _SPLIT_KINDS else each for each in found]
-    return sorted(found, key=lambda finding: (finding.kind != "two_timelines", finding.severity != "bad"))
+    return sorted(found, key=lambda finding: (finding.kind not in _CAUSES, finding.severity != "bad"))
 
 
 def _passing(reading: Reading) -> Iterator[Finding]:
@@ -177,8 +179,8 @@ def _absent(reading: Reading) -> Iterator[Finding]:
 
 def _held(member: MemberReading, reading: Reading) -> Finding:
     evidence = (
-        "It has started with an empty directory within an hour after another member did, so their volumes are probably "
-        f"not mounted. {tolerance_text(reading)}"
+        "It has started with an empty or older directory within an hour after another member did, so their volumes are "
+        f"probably not mounted. {tolerance_text(reading)}"
     )
     remedy = (
         "Stop no other member. Mount its volume, and restart it. If you replace disks on purpose, start all members "
@@ -190,10 +192,10 @@ def _held(member: MemberReading, reading: Reading) -> Finding:
 
 def _lost_disks(reading: Reading) -> Iterator[Finding]:
     for each in reading.info("actd_repair_lost_disk_info"):
-        evidence = "It has started with an empty directory, and gets the data from the others."
+        evidence = "It has started with an empty or older directory, and gets the data from the others."
         remedy = (
-            "If you have not replaced its disk, check that its volume is mounted. For an hour, the next member with an "
-            "empty directory waits for you; then this finding ends."
+            "If you have not replaced its disk, check that its volume is mounted. For an hour, the next such member "
+            "waits for you; then this finding ends."
         )
         yield Finding("lost_disk", "warn", f"{each['name']} has lost its disk", evidence, remedy)
 
@@ -228,6 +230,24 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
             evidence = f"It is member {each.id}, which has a leader and is not in the member list of the others."
             title = f"{each.member.client_urls[0]} is another cluster"
             yield Finding("two_clusters", "bad", title, evidence, _TWO_CLUSTERS)
+    serving = [each for each in reading.answering if each.has_leader]
+    names = {own["timeline"]: each.name for each in serving for own in each.labels("actd_timeline_info")}
+    if len(names) > 1 and not reading.info("actd_timeline_other_info"):
+        evidence = f"They serve different timelines: {', '.join(f'{name} {id_}' for id_, name in names.items())}."
+        yield Finding("two_clusters", "bad", "The members are of different clusters", evidence, _TWO_CLUSTERS)
+
+
+def _diverged(reading: Reading) -> Iterator[Finding]:
+    for member in [*reading.answering, *reading.strangers]:
+        for each in member.labels("actd_log_diverged_info")[:1]:
+            evidence = f"It ignores member {each['member']}: {each['reason']}. Both can have acknowledged writes."
+            remedy = (
+                "A directory was rolled back or cloned. Decide which side is right, and stop the other one. Save its "
+                "data as below, move its directories away, and start it again. Restart the member that has "
+                "this finding in any case."
+            )
+            title = f"{member.name} has another history than a member"
+            yield Finding("diverged", "bad", title, evidence, remedy, ("actd snapshot DATA_DIR FILE",))
 
 
 def _timelines(reading: Reading) -> Iterator[Finding]:

@@ -18,7 +18,7 @@ from typing import Final
 from actors.raft import metrics
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
-from actors.raft.lost_data import halt_for_loss
+from actors.raft.lost_data import Divergence, halt_for_loss
 from actors.raft.lost_disks import LostDisks
 from actors.raft.members import MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
@@ -36,7 +36,15 @@ from config.cluster import RaftConfig
 from protocol import codec
 from protocol.damage import Damage
 from protocol.entries import Entry
-from protocol.errors import Corruption, EntriesLost, ErrorCode, InvariantViolation, PeerFault, UnsupportedVersion
+from protocol.errors import (
+    Corruption,
+    EntriesLost,
+    ErrorCode,
+    InvariantViolation,
+    LogsDiverged,
+    PeerFault,
+    UnsupportedVersion,
+)
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
 from protocol.messages.gateway_raft import BatchCommitted
@@ -177,6 +185,7 @@ class RaftActor(ActorEffects):
         self.backup = BackupFeed(self)
         self.health = NodeHealth(self, self.store_repair)
         self.lost_disks = LostDisks()
+        self.divergence = Divergence(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal)
         self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs)
         self._trace = RaftTrace(identity)
@@ -333,6 +342,7 @@ class RaftActor(ActorEffects):
             self.store_repair.measure(self.core)
             self.backup.measure(self.core)
             self.timelines.measure(self.core)
+            self.divergence.measure(self.core)
 
     def check_invariants(self) -> None:
         if self.core is not None:
@@ -397,6 +407,8 @@ class RaftActor(ActorEffects):
             self.store_repair.on_damage(opened.damage, core, is_starting=True)
         self.removal.on_start(core, now)
         self.timelines.on_start(core, now)
+        self.divergence.on_start(core, now)
+        self.recovery.on_start(core, now)
         self.repairs.measure(core)  # a short repair ends before the next measurement
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
 
@@ -435,9 +447,11 @@ class RaftActor(ActorEffects):
         record = core.configuration.members.get(source.member)
         # This cheap check is for the hot path: a member that sends from the data directory it is bound to.
         known = record is not None and record.store == source.store and source.store != NO_STORE
-        if not known and not self.admission.admits(core, message, source, now):
+        if source.member in self.divergence.reasons:
             return
         try:
+            if not known and not self.admission.admits(core, message, source, now):
+                return
             if isinstance(message, peer.PeerMessage):
                 if CHECKS.has(message):
                     CHECKS.of(message)(message, source.member)
@@ -466,6 +480,8 @@ class RaftActor(ActorEffects):
                 self.admission.on_fault(source.member, PeerFault(f"{message.kind} is not for raft"), now)
         except PeerFault as error:
             self.admission.on_fault(source.member, error, now)
+            if isinstance(error, LogsDiverged):
+                self.divergence.note(core, source.member, message, error, self.timelines.own)
         except EntriesLost as lost:
             self.halt(halt_for_loss(core, lost))
 

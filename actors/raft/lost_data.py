@@ -2,13 +2,28 @@
 
 A member that has forgotten votes or entries must not vote: it could help to elect a leader without committed entries.
 So it halts for a repair if its directory is empty or an older copy.
+
+An older copy that has a quorum, such as an only voter, goes on without being told. Then one timeline has two histories,
+each with acknowledged writes. They never mix, and a person chooses.
 """
 
-from actors.runtime.effects import Halt
-from protocol.damage import Damage
-from protocol.errors import EntriesLost
-from protocol.types import MemberId
+from typing import Final
+
+from actors.raft.effects import ActorEffects
+from actors.raft.metrics import labels_text
+from actors.raft.verdict import Evidence, Verdict, decide
+from actors.runtime.effects import Halt, Log
+from protocol.damage import Damage, Departure
+from protocol.errors import EntriesLost, LogsDiverged
+from protocol.message import Message
+from protocol.messages.peer import ClusterDescription
+from protocol.timeline import TimelineId
+from protocol.types import MemberId, Millis
 from raft.core import Raft
+
+STARTING_ELECTION_TIMEOUTS: Final = 10
+"""A rollback takes effect at a start, and the members that know better speak within this time."""
+DIVERGED_MAX: Final = 16
 
 
 def empty_directory(member: MemberId) -> str:
@@ -28,3 +43,38 @@ def halt_for_loss(core: Raft, lost: EntriesLost | None = None) -> Halt:
         return Halt(empty_directory(core.member), failed=True, fatal=True, damage=Damage.EMPTY)
     reason = f"member {core.member:x} runs on an older copy of its data directory: {lost}"
     return Halt(reason, failed=True, fatal=True, damage=Damage.OUTDATED)
+
+
+class Divergence:
+    """The members whose logs contradict this one. Raft hears nothing more of them until it restarts."""
+
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
+        self.reasons: dict[MemberId, str] = {}
+        self._starting_until = Millis(0)
+
+    def on_start(self, core: Raft, now: Millis) -> None:
+        self._starting_until = Millis(now + STARTING_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+
+    def note(self, core: Raft, sender: MemberId, message: Message, diverged: LogsDiverged, own: TimelineId) -> None:
+        """Report the contradiction in a message; halt if it shows that this directory is the older one."""
+        is_only_voter = core.configuration.all_voters() == (core.member,)
+        evidence = Evidence(has_quorum=True, is_outgrown=is_only_voter and core.now < self._starting_until)
+        if decide(evidence) is Verdict.LEAVE:
+            views = message.members if isinstance(message, ClusterDescription) else ()
+            # Nothing tells at which of its starts the directory was rolled back, so all its writes are marked.
+            departure = Departure(own, tuple([url for view in views for url in view.peer_urls]), 0)
+            reason = f"member {core.member:x} runs on an older copy of its data directory: {diverged}"
+            self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.OUTDATED, departure=departure))
+        elif len(self.reasons) < DIVERGED_MAX:
+            self.reasons[sender] = str(diverged)
+            self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(diverged)}))
+
+    def measure(self, core: Raft) -> None:
+        gauges = self._actor.metrics.gauges
+        for member, reason in self.reasons.items():
+            key = f"actd_log_diverged_info{labels_text(member=f'{member:x}', reason=reason)}"
+            if member in core.configuration.removed:
+                gauges.pop(key, None)
+            else:
+                gauges[key] = 1

@@ -39,7 +39,7 @@ from actors.runtime.effects import Log, Send, UpdatePeers
 from protocol.caller import decode_token_assignment, decode_with_identity
 from protocol.commands import COMMAND_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind, decode_kinds_and_bodies
 from protocol.entries import TIME_MARK, decode_hash_check, decode_member_hash
-from protocol.errors import ClientError, Corruption, PeerFault
+from protocol.errors import ClientError, Corruption, LogsDiverged, PeerFault
 from protocol.message import Message
 from protocol.messages import peer, raft_wal
 from protocol.messages.membership import ChangeKind, MemberView
@@ -281,7 +281,7 @@ class PeerAdmission:
         return member in self._introduced if record is None else record.store in (NO_STORE, store)
 
     def admits(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
-        """Whether to process a message; a refused sender may get the reason."""
+        """Whether to process a message; a refused sender may get the reason. Raises as `_introduces`."""
         member = source.member
         if member in membership.committed_configuration(core).removed:
             self._tell_removed(core, member, message, now)
@@ -315,9 +315,15 @@ class PeerAdmission:
         return True
 
     def _introduces(self, core: Raft, member: MemberId, message: Message, now: Millis) -> bool:
-        """Whether an unknown sender proves with this message that it has the cluster's log."""
+        """Whether an unknown sender proves with this message that it has the cluster's log.
+
+        Raises:
+            LogsDiverged: it does, and this member is the only voter, without which nobody can have been added.
+        """
         if isinstance(message, peer.ClusterDescription) and self._is_current(core, message):
             known = core.configuration.members
+            if core.configuration.all_voters() == (core.member,) and _is_bound(core) and member not in known:
+                raise LogsDiverged(f"member {member:x} was added, and the only voter does not know of it")
             self._introduced = {view.member for view in message.members if view.member not in known}
             self._addresses.on_introduced(core, message.members)
             self._actor.log("peer_introduced", {"peer": f"{member:x}"})

@@ -62,6 +62,12 @@ class Recovery:
                     member, (*addresses.get(member, ()), *survey.peer_urls.get(record.name, ())), request
                 )
 
+    def on_start(self, core: Raft, now: Millis) -> None:
+        """Give the copy of an only member a timeline of its own, since its original may run. Nobody could tell it."""
+        is_alone = core.configuration.all_members() == (core.member,) and core.version >= V0_4
+        if is_alone and self._timelines.memory.is_copy and self._timelines.is_elsewhere(core) and core.log.last.index:
+            self._continue_alone(core, core.member, now)
+
     def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
         request = peer.RequestLogState(number=0, peer_urls=message.peer_urls)
         self.on_message(core, core.member, request, now)

@@ -116,10 +116,11 @@ class Timelines:
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
         self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        self._actor.is_mute = self.memory.is_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
+        may_be_copy = self.memory.is_copy or self.memory.has_moved
+        self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
         if self._actor.is_mute:
-            remedy = "if the member has moved here: `etcdctl member update`; for a drill or staging: --fork"
-            reason = "this directory is a copy, and this node is not at its member's address"
+            remedy = "if it has moved: `etcdctl member update`, or without a quorum `actd recover`; else --fork"
+            reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         self.on_committed(core)
 
@@ -143,13 +144,10 @@ class Timelines:
         if core.leader != NO_MEMBER:
             self._has_had_leader = True
         has_joined = core.commit > 0 and core.member in committed.members and not committed.is_joining(core.member)
-        is_copy, has_caught_up = (
-            self.memory.is_copy and not self._has_had_leader,
-            self.memory.has_caught_up or has_joined,
-        )
-        if has_caught_up != self.memory.has_caught_up:
+        if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
-        self._remember(self.memory._replace(timeline=own, is_copy=is_copy, has_caught_up=has_caught_up))
+        memory = self.memory._replace(timeline=own, has_caught_up=self.memory.has_caught_up or has_joined)
+        self._remember(memory._replace(is_copy=False, has_moved=False) if self._has_had_leader else memory)
         self._update_gate(core)
 
     def branch(self, core: Raft, configuration: Configuration) -> Configuration:

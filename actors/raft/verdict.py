@@ -1,7 +1,8 @@
 """Whether a member stops serving or gives up its data because of what others say: one function of the evidence.
 
 docs/repair.md has it as a table, and a test runs that table. Invariants: a member of a working quorum is never stopped,
-unless its cluster was founded empty minutes ago; between two timelines that have both gone on, only a person chooses.
+unless its cluster was founded empty minutes ago, or it is an only voter that has just started on an older copy;
+between two timelines that have both gone on, only a person chooses.
 """
 
 from enum import StrEnum
@@ -39,6 +40,8 @@ class Evidence(NamedTuple):
     """This directory is a copy at another address, to which no member has spoken. Its original may still return."""
     is_newborn: bool = False
     """This cluster was founded empty minutes ago, and the other one, which has its id and its addresses, is older."""
+    is_outgrown: bool = False
+    """This member is the only voter in its log, has just started, and its cluster has gone on with other voters."""
 
 
 def decide(evidence: Evidence) -> Verdict:
@@ -47,6 +50,8 @@ def decide(evidence: Evidence) -> Verdict:
         return Verdict.LEAVE
     if evidence.is_copy:
         return Verdict.STAY
+    if evidence.is_outgrown:
+        return Verdict.LEAVE
     if evidence.is_newborn:
         return Verdict.WITHDRAW if evidence.has_own_writes else Verdict.LEAVE
     if evidence.has_quorum or not (evidence.is_removed and evidence.is_vouched):

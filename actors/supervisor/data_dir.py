@@ -106,6 +106,21 @@ def check_member_path(data_dir: Path) -> None:
         raise Damaged(Damage.LOG, f"{member}: is no directory, and the rest of this member's data is missing")
 
 
+def check_links(data_dir: Path, original: Path) -> None:
+    """Check that a directory that was last used at `original` shares no data with what is there now.
+
+    Raises:
+        StartRefused: it is a copy with the links of its original, such as the one to a log in `wal_dir`.
+    """
+    for name in (WAL_DIR, STORE_DIR):
+        with suppress(OSError):
+            if (data_dir / name).samefile(original / name) and not data_dir.samefile(original):
+                raise StartRefused(
+                    f"{data_dir}: is a copy of {original}, and would write to its {(data_dir / name).resolve()}. Copy "
+                    "what the links lead to (`cp -aL`); or, if the member has moved here, move the old directory away"
+                )
+
+
 def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
     """Write the note if nothing is in its place, or warn of etcd's data there. Return what is there now.
 
@@ -258,6 +273,7 @@ class DataDirectory:
         self._made_for = [config.token, name, *sorted(node.name for node in config.nodes)]
         """A cluster file that agrees in this differs only in addresses, from which it derives other ids."""
         self._wal_dir = next((node.wal_dir for node in config.nodes if node.name == name), "")
+        self._own_urls = sorted(url for node in config.nodes if node.name == name for url in node.peer_urls)
         self.member: MemberId = NO_MEMBER if join is not None else self.founding.member_id(name)
         self.store = StoreId(0)
         self.last_repair: RepairStory | None = None
@@ -269,6 +285,8 @@ class DataDirectory:
         self._loss: Damaged | None = None
         self._place: list[int] = []
         """The inodes that the directory had when it was made, or last had a leader. A copy has others."""
+        self._led_urls: list[str] = []
+        """Likewise the node's peer URLs."""
         self._was_replaced = False
         """A repair or a fork has given the node its identity, so the configuration has another one."""
         self._is_version_checked = False
@@ -316,6 +334,8 @@ class DataDirectory:
             self._write()
         if not (self.path / WAL_DIR).exists():
             self._create_log()
+        if (self.path / PARTIAL_DIR).is_symlink():
+            (self.path / PARTIAL_DIR).unlink()  # it leads nowhere now, and programs that copy would fail on it
         self.last_repair = next(reversed(read_stories(PosixDisk(self.path))), None)
         self._remove_sockets()
         self._make_sockets_directory()
@@ -468,14 +488,16 @@ class DataDirectory:
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
             met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = self._place not in ([], self._inodes())
-            remembered = (self.memory.timeline, met, kept, sum(withdrawn), is_copy, bool(known.get("has_caught_up")))
-            self.memory = TypeAdapter(Memory).validate_python(remembered)
+            self._led_urls, last_path = list(known.get("peer_urls", ())), Path(known.get("path", self.path))
+            facts = (is_copy, bool(known.get("has_caught_up")), self._led_urls not in ([], self._own_urls))
+            self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
         except OSError as error:
             raise StartRefused(f"{identity}: cannot be read: {error.strerror}") from error
         except (ValueError, KeyError, TypeError) as error:
             raise Damaged(Damage.LOG, f"{identity}: not readable as an identity: {error}") from error
+        check_links(self.path, last_path)
         if self._incarnation > 0:
             # An older copy of the directory must not use a number again: its requests would pass for duplicates.
             by_clock = min(int(time.time()) - INCARNATION_EPOCH_S, INCARNATION_BY_CLOCK_MAX)
@@ -543,6 +565,8 @@ class DataDirectory:
         memory = self.memory
         if not memory.is_copy:
             self._place = self._inodes()
+        if not memory.has_moved:
+            self._led_urls = self._own_urls
         remembered = (memory.met, memory.kept, filter(None, [memory.withdrawn_for]))
         text = json.dumps(
             {
@@ -557,6 +581,8 @@ class DataDirectory:
                 "oldest_version": OLDEST,
                 "peers": self.peers,
                 "place": self._place,
+                "path": str(self.path.resolve()),
+                "peer_urls": self._led_urls,
                 "is_fork": self.is_fork,
                 "has_caught_up": memory.has_caught_up,
                 "lost": self._loss and (self._loss.damage, str(self._loss)),

@@ -177,7 +177,14 @@ def test_two_timelines_come_first_and_qualify_the_advice_about_a_missing_member(
     reading = Reading(NOW, (member(1, lines), member(2, lines), member(3, lines)))
     first, second = diagnose(reading, reading, lambda _name: None)
     assert (first.kind, second.kind) == ("two_timelines", "not_returned")
-    assert second.remedy.startswith("If the two timelines")
+    assert second.remedy.startswith("If the two histories")
+
+
+def test_members_that_serve_different_timelines_without_hearing_each_other_are_two_clusters() -> None:
+    line = 'actd_timeline_info{{timeline="{}",origin="founding",state="active"}} 1'.format
+    reading = Reading(NOW, (member(1, line("aa")), member(2, line("aa")), member(3, line("bb"))))
+    (found,) = diagnose(Reading(NOW - 5, reading.members), reading, lambda _name: None)
+    assert (found.kind, found.severity, "n3 bb" in found.evidence) == ("two_clusters", "bad", True)
 
 
 def test_status_shows_spares_and_the_story_of_repairs() -> None:

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
@@ -252,3 +253,91 @@ def test_empty_members_stop_for_a_restored_one_and_found_nothing_beside_their_ba
     assert (status, [get(member, "only") for member in empty]) == (0, [b"here"] * 2), output
     status, output = actd("timeline", "keep", timeline_of(restored)["timeline"], empty[0].data, "--yes")
     assert (status, [get(member, "precious") for member in empty]) == (0, [b"data"] * 2), output
+
+
+def roll_back(member: Member, saved: Path) -> None:
+    """Put older files into a directory that keeps its inodes, as the snapshot of a disk does."""
+    for path in set(member.data.iterdir()) - {member.data / "lock"}:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    shutil.copytree(saved, member.data, dirs_exist_ok=True)
+
+
+@pytest.mark.long
+def test_only_voter_on_an_older_copy_returns_to_the_cluster_that_it_has_grown(running: Running, tmp_path: Path) -> None:
+    (first,) = running(1, *QUICK)
+    first.stop()
+    shutil.copytree(first.data, tmp_path / "saved")
+    start(first)
+    peers = {"m1": first.peer_url}
+    with ExitStack() as stack:
+        for name, port in zip(("m2", "m3"), free_ports(2), strict=True):
+            peers[name] = f"http://127.0.0.1:{port}"
+            etcdctl(first.endpoint, "member", "add", name, f"--peer-urls={peers[name]}")
+            last = stack.enter_context(closing(Member(tmp_path, name, peers, "--initial-cluster-state=existing")))
+            start(last)
+        first.kill()
+        assert get(last, "precious") == b"data"
+        etcdctl(last.endpoint, "put", "precious", "later")
+        roll_back(first, tmp_path / "saved")
+        first.start()
+        first.await_line("repair_finished")
+        assert get(first, "precious") == b"later"
+        assert finding(last, "unshared_writes")
+
+
+@pytest.mark.long
+def test_member_does_not_follow_a_majority_that_was_rolled_back(running: Running, tmp_path: Path) -> None:
+    witness, *majority = members = running(3, *QUICK)
+    for member in members:
+        member.kill()
+        shutil.copytree(member.data, tmp_path / f"saved {member.data.name}")
+    start(*members)
+    for _ in range(5):
+        etcdctl(witness.endpoint, "put", "precious", "lost")
+    for member in members:
+        member.kill()
+    for member in majority:
+        roll_back(member, tmp_path / f"saved {member.data.name}")
+    start(*majority)
+    witness.start()
+    for _ in range(10):
+        etcdctl(majority[0].endpoint, "put", "precious", "second history")
+    witness.await_line("logs_diverged")
+    wait_until(lambda: "It ignores member" in finding(majority[0], "diverged"), 120)
+    witness.stop()
+    assert actd("snapshot", witness.data, tmp_path / "lost.db")[0] == 0
+    witness.data.rename(tmp_path / "other history")
+    start(witness)
+    assert get(witness, "precious") == b"second history"
+
+
+@pytest.mark.long
+def test_clone_of_a_disk_at_another_address_never_takes_the_place_of_its_original(
+    running: Running, tmp_path: Path
+) -> None:
+    original, *others = running(3, *QUICK)
+    original.stop()
+    with closing(Member(tmp_path, "clone", {"clone": f"http://127.0.0.1:{free_ports(1)[0]}"}, *QUICK)) as clone:
+        original.data.rename(clone.data)  # it keeps the inodes
+        shutil.copytree(clone.data, original.data)
+        clone.start()
+        clone.await_line("copy_waits")
+        others[0].stop()
+        others[1].await_line("election_started")
+        start(original)
+        assert (get(original, "precious"), READY in clone.log) == (b"data", False)
+
+
+def test_copy_of_an_only_member_shares_neither_its_log_nor_its_timeline(running: Running, tmp_path: Path) -> None:
+    (original,) = running(1, f"--wal-dir={tmp_path}/logs")
+    timeline = timeline_of(original)["timeline"]
+    original.stop()
+    with closing(Member(tmp_path, "drill", {"drill": f"http://127.0.0.1:{free_ports(1)[0]}"}, "--fork")) as copy:
+        shutil.copytree(original.data, copy.data, symlinks=True)
+        copy.start()
+        copy.await_refusal("would write to its")
+        shutil.rmtree(copy.data)
+        subprocess.run(["cp", "-aL", original.data, copy.data], check=True)
+        copy.arguments.pop()
+        start(copy)
+        assert (copy.value(), timeline_of(copy)["timeline"] == timeline) == ("data", False)

@@ -394,6 +394,7 @@ def test_no_message_of_a_member_ends_another(role: str, seed: int) -> None:
             is_told = halt.damage in (Damage.OUTDATED, Damage.REMOVED) or "was removed from the cluster" in halt.reason
             assert is_told, "only the news of its removal, or of entries that it has lost, ends a member"
             driver = ROLES[role]()
+        driver.actor.divergence.reasons.clear()  # or the following messages would not be handled
         if isinstance(message, peer.ContinueAlone) and N2 in core.configuration.removed:
             driver = ROLES[role]()  # as `actd recover` at that member has ordered
         driver.now = Millis(driver.now + rng.choice((0, 0, 1, 50)))

@@ -161,6 +161,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_timeline_other_info": Description(
         _G, "1 for each other timeline with this cluster's id that this member hears. Alert on it.", from_start=False
     ),
+    "actd_log_diverged_info": Description(
+        _G, "1 for each member whose log contradicts what this one has committed. Alert on it.", from_start=False
+    ),
     "actd_peer_foreign_total": Description(
         _C, "Messages that were dropped because their senders have another timeline."
     ),
