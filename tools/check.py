@@ -263,16 +263,17 @@ def run_stalest(parts: Sequence[Part], record: Record, limit_s: float) -> dict[s
             continue
         typer.echo(f"== {name}")
         commit = record.exact_commit()
-        if module[0] == "pytest" and limit_s < math.inf:
-            module = [*module, "--exitfirst"]  # or the end of the time would hide a failure
+        # The end of the time would hide a failure, and the caller's options could leave tests out.
+        options = "--exitfirst" if limit_s < math.inf else ""
         # As on CI, a test fails without a program that it needs.
-        status = run_module(module, end - began, CI="true", ACTD_BUILD_SLOW_CLIENTS="1")
+        status = run_module(module, end - began, CI="true", ACTD_BUILD_SLOW_CLIENTS="1", PYTEST_ADDOPTS=options)
         seconds = math.ceil(time.monotonic() - began)
         if status is None:
             results[name] = "out of time"
             record.write(name, rows[name]._replace(seconds=seconds))  # or it would take the next run's time too
         elif status != 0:
             results[name] = f"FAILED ({status})"
+            record.write(name, rows[name]._replace(commit=None))  # so it is the first to run again
         elif commit is None or commit != record.exact_commit():
             results[name] = "passed, with uncommitted changes"
         else:

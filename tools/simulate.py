@@ -224,7 +224,9 @@ def _run_range(console: Console, seeds: range, options: Options, jobs: int, seco
                 working -= 1
                 continue
             reports.append(report)
-            failures += report.failure is not None
+            if report.failure is not None:  # at once, because a long run can be interrupted
+                failures += 1
+                console.print(f"seed {report.seed} breaks: {report.failure.rule}", markup=False)
             progress.update(task, advance=1, description=f"seeds ({failures} failed)" if failures else "seeds")
     return sorted(reports, key=lambda report: report.seed)
 

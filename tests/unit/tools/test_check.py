@@ -133,7 +133,6 @@ def test_stalest_parts_run_first_and_only_passes_are_recorded(tmp_path: Path, co
     """A commit of the record makes no part staler, and a commit that a rebase has removed counts as none."""
     record = check.Record(tmp_path)
     commit("a")
-    old = record.exact_commit()
     check.run_stalest([part("format")], record, math.inf)
     commit("b")
     check.run_stalest([part("lint")], record, math.inf)
@@ -147,7 +146,7 @@ def test_stalest_parts_run_first_and_only_passes_are_recorded(tmp_path: Path, co
     assert results == [("types", "passed"), ("tests", "passed"), ("format", "FAILED (1)"), ("lint", "passed")]
     new = record.exact_commit()
     commits = {name: passed.commit for name, passed in record.read().items()}
-    assert commits == {"lint": new, "format": old, "types": new, "tests": new}
+    assert commits == {"lint": new, "format": None, "types": new, "tests": new}
 
 
 def test_pass_is_not_recorded_if_the_checkout_differed_before_or_after(tmp_path: Path, commit: Callable) -> None:
