@@ -148,7 +148,7 @@ def _absent(reading: Reading) -> Iterator[Finding]:
     }
     lost = [each for each in down if not each.member.is_learner]
     has_majority = len(reading.voters) - len(lost) > len(reading.voters) // 2
-    if not has_majority:
+    if not has_majority and reading.leader is None:  # a member that is joining is listed as a voter, and is none yet
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
         remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
         first_steps: tuple[str, ...] = ("actd recover",)

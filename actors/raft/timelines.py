@@ -241,6 +241,7 @@ class Timelines:
             last=core.log.last,
             has_leader=_has_leader(core),
             age_ms=age_ms if timeline.origin == Origin.FOUNDING else COUNT_MAX,
+            unix_ms=self._unix_ms(core),
             addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
             writes=tuple([(key, _counted(rival.writes)) for key, rival in self.rivals.items()]),
@@ -333,7 +334,11 @@ class Timelines:
         # The first member of a grown cluster has only its own address, and the older cluster comes to it.
         claims_us = report.has_leader and not set(self._actor.identity.peer_urls).isdisjoint(report.addresses)
         rival.writes.advance(core.log)
-        has_written_since = parting is not None and rival.writes.last_unix_ms > parting.unix_ms
+        # The parting has a time of the other clock, which can be ahead of ours, or have been set back since.
+        ahead_ms = max(0, report.unix_ms - self._unix_ms(core))
+        has_written_since = parting is not None and (
+            rival.writes.last_unix_ms > parting.unix_ms - ahead_ms or parting.unix_ms > report.unix_ms + OLDER_BY_MS
+        )
         return Evidence(
             has_quorum=self._has_quorum(core, now),
             is_removed=rival.is_removed and not rival.comparison.ours,

@@ -341,9 +341,10 @@ class TimelineReport(Message):
     """A member tells whoever is at an address its history; the packet header has zeros for cluster and member.
 
     `addresses` are those of its members that have run, also the awaited ones, and `expected` those of the others.
-    `age_ms` is that of a cluster that was founded empty, and otherwise the largest number. `ticket` is a secret that
-    the sender tells only the addresses in its member table. `proofs` shows the tickets that it has got and the data
-    directories that its log has, `removed` those that may return (`actors.raft.timelines`).
+    `age_ms` is that of a cluster that was founded empty, and otherwise the largest number. `unix_ms` is the sender's
+    time. `ticket` is a secret that the sender tells only the addresses in its member table. `proofs` shows the tickets
+    that it has got and the data directories that its log has, `removed` those that may return
+    (`actors.raft.timelines`).
     """
 
     cluster: ClusterId
@@ -354,6 +355,7 @@ class TimelineReport(Message):
     last: LogPosition
     has_leader: bool
     age_ms: Count
+    unix_ms: Count
     addresses: Urls
     expected: Urls
     writes: tuple[tuple[TimelineId, Writes], ...]

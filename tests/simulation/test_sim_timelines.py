@@ -33,3 +33,28 @@ def test_member_whose_new_timeline_ends_before_it_has_a_log_can_return(
     monkeypatch.setitem(ACCIDENTS, "story", follow_a_recovery_that_is_lost)
     options = Options(nodes=5, faults=frozenset())
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), **{remedy: 1})
+
+
+def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is_ahead(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The network is repaired by a restart, so the majority meets the other timeline without a leader."""
+
+    def recover_with_a_wrong_clock(accidents: Accidents) -> Script:
+        world = accidents._world
+        alone, *majority = world.sites
+        alone.node.wall_clock_error_ms = 3_600_000
+        cut = accidents._cut_off([alone], 0)
+        next(cut)
+        yield 7  # until it has forgotten the other clocks
+        yield from recover(world, alone)
+        yield 4
+        next(cut, None)
+        for site in majority:
+            site.node.lose_power("script")
+            site.come_back()
+        world.counts["met_after_a_restart"] += 1
+
+    monkeypatch.setitem(ACCIDENTS, "story", recover_with_a_wrong_clock)
+    options = Options(nodes=3, faults=frozenset(), ticks=200)
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), met_after_a_restart=3)

@@ -55,7 +55,7 @@ class Site(SelfRepair):
         """Those of the cluster for which it has last left its own."""
         self.has_identity = False
         node.self_repair = self
-        node.wall_clock_error_ms = 0  # the verdicts compare the times of two machines
+        node.wall_clock_error_ms = 0  # the age of a newborn cluster is measured on several machines
 
     @property
     def core(self) -> Raft | None:
