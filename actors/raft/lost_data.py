@@ -14,7 +14,7 @@ from actors.raft.metrics import labels_text
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure
-from protocol.errors import EntriesLost, LogsDiverged
+from protocol.errors import ActdError, EntriesLost, LogsDiverged
 from protocol.message import Message
 from protocol.messages.peer import ClusterDescription
 from protocol.timeline import TimelineId
@@ -34,15 +34,15 @@ def empty_directory(member: MemberId) -> str:
     )
 
 
-def halt_for_loss(core: Raft, lost: EntriesLost | None = None) -> Halt:
-    """Return the halt of a member with an empty log that has run before, or whose own leader has shown the loss.
+def halt_for_loss(core: Raft, proof: ActdError | None = None, departure: Departure | None = None) -> Halt:
+    """Return the halt of a member with an empty log that has run before, or to which `proof` has shown the loss.
 
     It halts at once: the leader may be the only member that knows, and may fail in the next moment.
     """
     if core.log.last.index == 0:
         return Halt(empty_directory(core.member), failed=True, fatal=True, damage=Damage.EMPTY)
-    reason = f"member {core.member:x} runs on an older copy of its data directory: {lost}"
-    return Halt(reason, failed=True, fatal=True, damage=Damage.OUTDATED)
+    reason = f"member {core.member:x} runs on an older copy of its data directory: {proof}"
+    return Halt(reason, failed=True, fatal=True, damage=Damage.OUTDATED, departure=departure)
 
 
 class Divergence:
@@ -52,9 +52,16 @@ class Divergence:
         self._actor = actor
         self.reasons: dict[MemberId, str] = {}
         self._starting_until = Millis(0)
+        self._last_at_start = 0
 
     def on_start(self, core: Raft, now: Millis) -> None:
         self._starting_until = Millis(now + STARTING_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._last_at_start = core.log.last.index
+
+    def on_lost(self, core: Raft, lost: EntriesLost, own: TimelineId) -> None:
+        """Halt for a repair. If the older copy has committed new entries, they are of another leader's history."""
+        has_gone_on = core.commit > self._last_at_start
+        self._actor.halt(halt_for_loss(core, lost, Departure(own, (), 0) if has_gone_on else None))
 
     def note(self, core: Raft, sender: MemberId, message: Message, diverged: LogsDiverged, own: TimelineId) -> None:
         """Report the contradiction in a message; halt if it shows that this directory is the older one."""
@@ -64,8 +71,7 @@ class Divergence:
             views = message.members if isinstance(message, ClusterDescription) else ()
             # Nothing tells at which of its starts the directory was rolled back, so all its writes are marked.
             departure = Departure(own, tuple([url for view in views for url in view.peer_urls]), 0)
-            reason = f"member {core.member:x} runs on an older copy of its data directory: {diverged}"
-            self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.OUTDATED, departure=departure))
+            self._actor.halt(halt_for_loss(core, diverged, departure))
         elif len(self.reasons) < DIVERGED_MAX:
             self.reasons[sender] = str(diverged)
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(diverged)}))
