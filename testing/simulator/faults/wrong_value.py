@@ -29,17 +29,19 @@ class WrongValue:
         self._damage = damage
         self._rng = world.rng("wrong value")
         self._is_injected = False
+        self._log_key = KV + KEY
         self._is_right: dict[str, bool] = {}
-        """For each machine that has had the key: whether its last open store had the right value."""
+        """For each machine: whether its last open store had the right value."""
         world.at(world.now_us + 1, self._look)
 
     def _look(self) -> None:
         world = self._world
         world.at(world.now_us + world.config.raft.heartbeat_interval_ms * 250, self._look)
         for node in world.nodes:
-            row = _row(node)
-            if row is not None:
-                self._is_right[node.name] = RIGHT in row
+            if (store := store_of(node)) is not None:
+                # Clients can delete the key, and then the value is only in the history, until that is compacted.
+                row = store.engine.rows.get(self._log_key) or _row(node)
+                self._is_right[node.name] = row is not None and RIGHT in row
             elif self._is_right.get(node.name) and _differs(node):
                 raise SimulationFailed(RULE, f"{node.name} has the right value, and gives up its store")
         leader = world.leader()
@@ -55,7 +57,8 @@ class WrongValue:
         assert store is not None, "every member has the key"
         assert row is not None, "every member has the key"
         version, wrong = trailer(row), row.replace(RIGHT, WRONG)
-        store.engine.write([(KV + KEY, wrong), (log_key(version.main, version.sub), wrong)])
+        self._log_key = log_key(version.main, version.sub)
+        store.engine.write([(KV + KEY, wrong), (self._log_key, wrong)])
         self._is_injected, self._is_right[node.name] = True, False
         self._damage.damaged_members.add(node.member)
         self._world.counts["damage_wrong_value"] += 1
