@@ -17,8 +17,9 @@ from protocol.entries import (
     encode_hash_check,
     encode_member_hash,
 )
+from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged
-from protocol.messages.gateway_raft import ProposeBatch
+from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId
 
@@ -91,6 +92,17 @@ def test_leader_starts_hash_checks_and_each_member_proposes_its_hash() -> None:
     tell(gateway, "applier", HashComputed(hash=MemberHash(Index(4), ME, 77)), 2 * MINUTE_MS)
     ((kind, body),) = proposed(only_turn(gateway, 2 * MINUTE_MS + 100))
     assert (kind, decode_member_hash(body)) == (CommandKind.MEMBER_HASH, MemberHash(Index(4), ME, 77))
+
+
+def test_refused_hash_of_a_complete_check_is_proposed_again() -> None:
+    """A copy waited for ever longer pauses, and was not promoted, because a busy leader refused one hash each time."""
+    gateway = make_core()
+    progress(gateway, 1)
+    lead(gateway, 1, OTHER)
+    tell(gateway, "applier", HashComputed(hash=MemberHash(Index(4), ME, 77, ME, is_complete=True)))
+    batch = only_turn(gateway)
+    tell(gateway, "raft", ProposalRefused(batch_number=batch.batch_number, code=ErrorCode.TOO_MANY_REQUESTS))
+    assert proposed(only_turn(gateway, 1000)) == proposed(batch)
 
 
 @pytest.mark.parametrize(("revision_ms", "expected"), [(0.001, 50_000), (1, 500), (100, 5), (5000, 1)])

@@ -134,6 +134,8 @@ class HashChecks:
         self._copy_began: Millis | None = None
         """When this member has asked for the complete check whose hash it has not computed yet."""
         self._copy_pause_ms = 0
+        self._complete_hash = b""
+        self._hash_timer = Timer(core.scheduler, self._propose_complete_hash)
         core.handlers.add(HashComputed, self._on_computed)
         core.handlers.add(MemberHashLogged, self._on_logged)
         core.on_progress.append(self._on_progress)
@@ -161,11 +163,25 @@ class HashChecks:
         self._size.ended(now)
         # No other check ends while a complete one runs, so then that has failed, and is repeated too.
         if self._copy_began is not None:
-            took_ms, self._copy_began = now - self._copy_began, None
+            took_ms, self._copy_began = now - self._copy_began if message.hash.is_complete else 0, None
             pause_ms = max(2 * self._copy_pause_ms, 2 * took_ms, core.config.raft.election_timeout_ms)
             self._copy_pause_ms = min(pause_ms, max(REPEAT_MS_MAX, REPEAT_FACTOR_MAX * took_ms))
             self._copy_timer.set(Millis(now + self._copy_pause_ms))
-        core.propose(CommandKind.MEMBER_HASH, encode_member_hash(message.hash), _ignore)
+        if message.hash.is_complete:
+            self._complete_hash = encode_member_hash(message.hash)
+            self._propose_complete_hash()
+        else:
+            core.propose(CommandKind.MEMBER_HASH, encode_member_hash(message.hash), _ignore)
+
+    def _propose_complete_hash(self) -> None:
+        """Repeat it if a busy cluster refuses it: a copy waits for it, and another check would read everything."""
+        self._hash_timer.set(None)
+        self._core.propose(CommandKind.MEMBER_HASH, self._complete_hash, self._on_hash_proposed)
+
+    def _on_hash_proposed(self, code: int, _body: bytes) -> None:
+        if code:
+            core = self._core
+            self._hash_timer.set(Millis(core.scheduler.now + 2 * core.config.raft.heartbeat_interval_ms))
 
     # --- a copied store ----------------------------------------------------------------------------
 
