@@ -483,7 +483,7 @@ class RaftActor(ActorEffects):
             if isinstance(error, LogsDiverged):
                 self.divergence.note(core, source.member, message, error, self.timelines.own)
         except EntriesLost as lost:
-            self.divergence.on_lost(core, lost, self.timelines.own)
+            self.halt(halt_for_loss(core, lost))
 
     def is_known_member(self, member: MemberId, store: StoreId) -> bool:
         """Whether `member` belongs to the cluster and uses the data directory `store`."""

@@ -14,7 +14,7 @@ from actors.raft.metrics import labels_text
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure
-from protocol.errors import ActdError, EntriesLost, LogsDiverged
+from protocol.errors import ActdError, LogsDiverged
 from protocol.message import Message
 from protocol.messages.peer import ClusterDescription
 from protocol.timeline import TimelineId
@@ -52,16 +52,9 @@ class Divergence:
         self._actor = actor
         self.reasons: dict[MemberId, str] = {}
         self._starting_until = Millis(0)
-        self._last_at_start = 0
 
     def on_start(self, core: Raft, now: Millis) -> None:
         self._starting_until = Millis(now + STARTING_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        self._last_at_start = core.log.last.index
-
-    def on_lost(self, core: Raft, lost: EntriesLost, own: TimelineId) -> None:
-        """Halt for a repair. If the older copy has committed new entries, they are of another leader's history."""
-        has_gone_on = core.commit > self._last_at_start
-        self._actor.halt(halt_for_loss(core, lost, Departure(own, (), 0) if has_gone_on else None))
 
     def note(self, core: Raft, sender: MemberId, message: Message, diverged: LogsDiverged, own: TimelineId) -> None:
         """Report the contradiction in a message; halt if it shows that this directory is the older one."""

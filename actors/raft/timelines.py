@@ -98,6 +98,8 @@ class Timelines:
         self.is_urgent = False
         self.rivals: dict[TimelineId, Rival] = {}
         self._ticket = 0
+        self._echo = 0
+        """A silent node sends this to its member's address. If it gets it, its URLs are other names of that."""
         self._tickets: dict[int, None] = {}
         self._eager_until = Millis(0)
         self._quorum_until = Millis(0)
@@ -116,9 +118,11 @@ class Timelines:
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
         self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        may_be_copy = self.memory.is_copy or self.memory.has_moved
+        may_be_copy = self.memory.is_copy or (self.memory.has_moved and core.version >= V0_4)
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
         if self._actor.is_mute:
+            self._echo = self._random_bits(63) | 1
+            self._hurry(core, now)
             remedy = "if it has moved: `etcdctl member update`, or without a quorum `actd recover`; else --fork"
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
@@ -209,6 +213,9 @@ class Timelines:
         self._judge(core, now)
         if core.version < V0_4 or core.log.last.index == 0:
             return
+        own = core.configuration.members.get(core.member)
+        for url in connect_urls(own.peer_urls) if own is not None and self._actor.is_mute else ():
+            self._actor.emit(SendToUrl(url, codec.encode(self._report(core, self._echo))))
         tells_all = is_eager or bool(self.rivals) or core.leader == NO_MEMBER
         members = [*core.configuration.members, *core.configuration.awaited()]
         asked = [
@@ -254,6 +261,8 @@ class Timelines:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
         if report.cluster != identity.cluster:
             return
+        if report.ticket == self._echo != 0:
+            self.speak(core)
         store_proof = _proof(identity.store, report.timeline, report.peer_urls)
         is_founder = self.own == NO_TIMELINE and core.log.last.index == 0
         if is_founder and store_proof not in report.proofs and set(identity.peer_urls) & set(report.addresses):
@@ -345,7 +354,7 @@ class Timelines:
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
             has_gone_on=report.timeline in memory.met or has_written_since,
-            is_copy=self._actor.is_mute,
+            is_copy=self._actor.is_mute and memory.is_copy,
             is_newborn=is_younger and parting is None and (rival.is_vouched or claims_us),
         )
 

@@ -563,9 +563,10 @@ class DataDirectory:
 
     def _write(self) -> None:
         memory = self.memory
-        if not memory.is_copy:
+        # A directory that has never run is no original yet: a takeover builds it elsewhere.
+        if not memory.is_copy and self._incarnation:
             self._place = self._inodes()
-        if not memory.has_moved:
+        if not memory.has_moved and self._incarnation:
             self._led_urls = self._own_urls
         remembered = (memory.met, memory.kept, filter(None, [memory.withdrawn_for]))
         text = json.dumps(

@@ -21,7 +21,7 @@ from actors.links.zmtp import pack_packet, unpack_packet
 from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCluster, open_peer_port
 from actors.tls.peers import PeerTls
 from protocol import codec
-from protocol.damage import Damaged, RepairStory
+from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
@@ -74,6 +74,7 @@ class Repair:
         history: tuple[ClusterId, TimelineId],
         *,
         is_leaving: bool = False,
+        peers: Iterable[str] = (),
     ) -> None:
         """Create the question of a node.
 
@@ -85,6 +86,7 @@ class Repair:
             contacts: those of the members that its flags and its directory name.
             history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
             is_leaving: its data is whole, but of another timeline than that one.
+            peers: the peer URLs of the other members in its log, if they are known.
         """
         self.damaged = damaged
         self.store = store
@@ -99,6 +101,7 @@ class Repair:
         """When `has_given_up` was first called after the last answer."""
         self._member, self._old_store = old
         self._peer_urls = peer_urls
+        self._peers = set(connect_urls(tuple(peers)))
         self._tickets: deque[bytes] = deque(maxlen=TICKETS_MAX)
         self._cluster, self._timeline = history
         self._reports = 0
@@ -201,7 +204,13 @@ class Repair:
         if reply.verdict == "replaced":
             self.joined = JoinedCluster.from_reply(header, reply.members)
             if self.damaged.unshared_after is None and not self._is_leaving:
-                self.damaged.unshared_after = shared_until
+                self.damaged.unshared_after = 0 if self._can_have_gone_on(header, reply) else shared_until
+
+    def _can_have_gone_on(self, header: PeerHeader, reply: peer.RepairReply) -> bool:
+        """Whether an older copy knows other members, with which it can have had a quorum beside the cluster's."""
+        others = [url for view in reply.members if view.member != header.receiver for url in view.peer_urls]
+        is_older = self.damaged.damage is Damage.OUTDATED
+        return is_older and bool(self._peers) and self._peers != set(connect_urls(tuple(others)))
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
         others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))

@@ -166,8 +166,9 @@ class Supervisor:
         contacts = [url for urls in (departure.peer_urls, directory.peers, *flags, *initial) for url in urls]
         member = directory.member if directory.store != NO_STORE else NO_MEMBER
         old, history = (member, directory.store), (directory.founding.cluster, departure.timeline)
-        is_leaving = departure.timeline != directory.memory.timeline
-        repair = Repair(damaged, old, new_store_id(), node.peer_urls, contacts, history, is_leaving=is_leaving)
+        is_leaving, store = departure.timeline != directory.memory.timeline, new_store_id()
+        peers = directory.peers
+        repair = Repair(damaged, old, store, node.peer_urls, contacts, history, is_leaving=is_leaving, peers=peers)
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
         tls = self._peer_tls()

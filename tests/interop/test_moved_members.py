@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from clusters import free_ports
+from clusters import START_S, free_ports, wait_until
 from flag_nodes import FlagNode, etcdctl
 from programs import need
 
@@ -46,12 +46,11 @@ class Members:
         raise AssertionError("there is no follower")
 
     def move(self, at: int, peer_port: int) -> None:
-        """Restart a member at another peer address, and wait until it serves."""
+        """Restart a member at another peer address."""
         node = self.nodes[at]
         assert node.stop() == 0
         node.arguments = self.arguments(at, peer_port)
         node.start()
-        node.await_ready()
 
 
 @pytest.fixture
@@ -67,16 +66,28 @@ def members(tmp_path: Path) -> Iterator[Members]:
         yield made
 
 
-def test_follower_updates_its_own_peer_url_before_or_after_it_moves(members: Members) -> None:
+def test_peer_url_of_a_follower_is_updated_before_or_after_it_moves(members: Members) -> None:
     at, member = members.follower()
     first, second = members.unused
     members.etcdctl(at, "member", "update", member, f"--peer-urls={url(first)}")
     members.etcdctl(at, "put", "updated", "but not moved")
     members.move(at, first)
+    members.nodes[at].await_ready()
     members.move(at, second)
-    members.etcdctl(at, "put", "moved", "but not updated")
-    members.etcdctl(at, "member", "update", member, f"--peer-urls={url(second)}")
+    wait_until(lambda: "copy_waits" in members.nodes[at].log, START_S, "it could be a clone")
+    members.etcdctl((at + 1) % 3, "member", "update", member, f"--peer-urls={url(second)}")
+    members.nodes[at].await_ready()
     assert f"{member}, started, s{at}, {url(second)}," in members.etcdctl(at, "member", "list")
+
+
+def test_members_that_advertise_other_names_of_their_addresses_go_on(members: Members) -> None:
+    for node in members.nodes:
+        node.close()
+    for node in members.nodes:
+        node.arguments[-1] = node.arguments[-1].replace("127.0.0.1", "localhost")
+        node.start()
+    for node in members.nodes:
+        node.await_ready()
 
 
 @pytest.mark.parametrize("through_itself", [False, True])

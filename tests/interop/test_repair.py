@@ -45,7 +45,7 @@ def cluster(directory: Path, *flags: str, scheme: str = "http") -> Iterator[list
 
 @pytest.fixture(scope="module")
 def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
-    with cluster(tmp_path_factory.mktemp("repair")) as made:
+    with cluster(tmp_path_factory.mktemp("repair"), "--disposable-disks") as made:
         yield made
 
 

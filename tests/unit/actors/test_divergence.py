@@ -2,12 +2,15 @@
 
 import pytest
 from test_peer_admission import bound_driver, protected_state, raft_of
-from test_raft import N2, N3
+from test_raft import N1, N3
 
-from protocol.damage import Damage
+from actors.supervisor.repair import Repair
+from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.messages import peer
-from protocol.types import Index, Term
+from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
+from protocol.timeline import NO_TIMELINE
+from protocol.types import ClusterId, Index, StoreId, Term
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
@@ -32,12 +35,12 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
     assert any(key.startswith(f'actd_log_diverged_info{{member="{N3:x}"') for key in driver.actor.metrics.gauges)
 
 
-@pytest.mark.parametrize("has_gone_on", [False, True])
-def test_outdated_data_is_marked_if_it_has_committed_entries_since_its_start(*, has_gone_on: bool) -> None:
-    driver = bound_driver()
-    term = raft_of(driver).term
-    if has_gone_on:
-        driver.turn(append(term, Entry(term, Index(3), EntryKind.NOOP, b""), commit=3), sender=N2)
-    driver.turn(peer.Heartbeat(term=Term(term + 1), commit=Index(9), round=0), sender=N3)
-    (halt,) = driver.halts()
-    assert (halt.damage, halt.departure is not None) == (Damage.OUTDATED, has_gone_on)
+@pytest.mark.parametrize(("known", "after"), [((2, 3), None), ((2,), 0), ((2, 3, 4), 0)])
+def test_outdated_data_is_marked_if_it_knows_other_members(known: tuple[int, ...], after: int | None) -> None:
+    """With those it can have had a quorum, at any of its starts."""
+    views = raft_of(bound_driver()).configuration.views()
+    peers, damaged = [f"http://n{number}:2380" for number in known], Damaged(Damage.OUTDATED, "")
+    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE), peers=peers)
+    reply = peer.RepairReply(store=StoreId(3), verdict="replaced", reason="", ticket=b"", members=views)
+    repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1), reply)
+    assert damaged.unshared_after == after
