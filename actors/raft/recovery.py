@@ -69,6 +69,7 @@ class Recovery:
             self._continue_alone(core, core.member, now)
 
     def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
+        self._timelines.speak(core)
         request = peer.RequestLogState(number=0, peer_urls=message.peer_urls)
         self.on_message(core, core.member, request, now)
         for member, urls in message.peer_urls:

@@ -118,7 +118,9 @@ class Timelines:
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
         self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        may_be_copy = self.memory.is_copy or (self.memory.has_moved and core.version >= V0_4)
+        # Nobody could update the address of an only voter.
+        may_be_clone = self.memory.has_moved and core.version >= V0_4 and len(core.configuration.all_voters()) > 1
+        may_be_copy = self.memory.is_copy or may_be_clone
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
         if self._actor.is_mute:
             self._echo = self._random_bits(63) | 1

@@ -341,3 +341,19 @@ def test_copy_of_an_only_member_shares_neither_its_log_nor_its_timeline(running:
         copy.arguments.pop()
         start(copy)
         assert (copy.value(), timeline_of(copy)["timeline"] == timeline) == ("data", False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_only_voter_moves_while_its_learner_is_down(running: Running, tmp_path: Path, *, is_copied: bool) -> None:
+    (old,) = running(1, *QUICK)
+    first, second = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    etcdctl(old.endpoint, "member", "add", "learner", "--learner", f"--peer-urls={first}")
+    old.stop()
+    with closing(Member(tmp_path, "moved", {"moved": second}, *QUICK)) as moved:
+        shutil.copytree(old.data, moved.data) if is_copied else old.data.rename(moved.data)
+        moved.start()
+        if is_copied:
+            moved.await_line("copy_waits")
+            recover(moved)
+        assert get(moved, "precious") == b"data"
