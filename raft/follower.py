@@ -82,6 +82,8 @@ def check_against_committed(state: MemberState, message: AppendEntries) -> None:
 
 def _check_same(state: MemberState, index: Index, term: Term) -> None:
     existing_term = state.log.term_at(index)
+    if existing_term is None and index < state.log.mark.index and term > state.log.mark.term:
+        raise LogsDiverged(f"entry {index} would get term {term}, although a later committed one has a lower term")
     if index <= state.commit and existing_term is not None and existing_term != term:
         raise LogsDiverged(f"committed entry {index} of term {existing_term} would become one of term {term}")
 

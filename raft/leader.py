@@ -8,7 +8,7 @@ entries: they are sent again only when the follower has rejected a later append.
 from collections.abc import Callable
 
 from protocol.entries import LogPosition
-from protocol.errors import InvariantViolation, PeerFault
+from protocol.errors import InvariantViolation, LogsDiverged, PeerFault
 from protocol.messages.peer import (
     AppendEntries,
     AppendEntriesReply,
@@ -294,7 +294,7 @@ class Replication:
             progress.rejected(message.matched, message.conflict, log, state.now)
             return
         if message.matched > state.log.last.index:
-            raise PeerFault(f"{sender:x} acknowledges {message.matched}, our log ends at {state.log.last.index}")
+            raise LogsDiverged(f"{sender:x} acknowledges {message.matched}, our log ends at {state.log.last.index}")
         first = progress.log_for(message.matched, state.log).first_index
         if progress.acknowledged(message.matched, first, state.now, state.config.election_timeout_ms):
             committed = state.commit

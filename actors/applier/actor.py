@@ -10,7 +10,7 @@ background job uses it.
 import gc
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from traceback import format_exception
 from typing import Final
 
@@ -80,6 +80,7 @@ from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
+from storage.mvcc.stamps import is_of_other_history
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
@@ -334,7 +335,8 @@ class ApplierActor:
         """The store is damaged, and not in use any more."""
         self._is_store_empty = False
         interval_ms = 0 if open_checkpoint is None else config.storage.scrub_interval_ms
-        self._scrub = Scrub(interval_ms, disk, self._checkpoints, open_checkpoint or open_engine, unix_ms)
+        self._open_checkpoint = open_checkpoint or open_engine
+        self._scrub = Scrub(interval_ms, disk, self._checkpoints, self._open_checkpoint, unix_ms)
         self._pace = Pace(self._bulk_work())
         self.compaction_slices_per_flush = COMPACTION_SLICES_PER_FLUSH
         self._unflushed_slices = 0
@@ -526,6 +528,7 @@ class ApplierActor:
         # While it is unknown who is right, the old store can be the last with the right values.
         is_disputed = self.store is not None and self.store.alarms.has(CORRUPT)
         is_damaged = self._damage.known is not None
+        is_unshared = self.store is not None and not is_damaged and self._is_unshared(self.store, message.stage)
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
         self._hash_checks.cancel()
@@ -533,7 +536,8 @@ class ApplierActor:
         self.store = None
         if is_damaged:
             gc.collect()  # an iterator in the traceback of an error keeps RocksDB's lock on the directory's name
-        repair = self._damage.set_aside(is_worth_keeping=is_disputed or (is_damaged and not self._is_store_empty))
+        is_worth_keeping = is_disputed or (is_damaged and not self._is_store_empty)
+        repair = self._damage.set_aside(is_worth_keeping=is_worth_keeping, is_unshared=is_unshared)
         try:
             store = self._opener.replace(message.stage, message.index)
         except StoreDamaged as error:  # raft waits for the installation; after a restart it asks for another one
@@ -556,6 +560,12 @@ class ApplierActor:
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
         return effects + self._handle_after_entry()
+
+    def _is_unshared(self, store: MvccStore, stage: str) -> bool:
+        """Whether a store has writes that the snapshot lacks, because it is an older copy that has had a quorum."""
+        with suppress(Corruption, DiskFailed), closing(self._open_checkpoint(stage_path(stage))) as staged:
+            return is_of_other_history(store.engine, staged)
+        return False
 
     # --- a damaged store -------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from typing import Final
 from protocol.damage import Damage, RepairStory, StoreDamage
 from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
-from storage.kept_data import move_aside, note_story, read_stories
+from storage.kept_data import Unshared, move_aside, note_story, read_stories
 from storage.snapshot_dirs import STORE_DIR
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
@@ -44,9 +44,12 @@ class OwnDamage:
             return None
         return f"{reason.decode(errors='replace')} (to use it all the same, remove the file {DIFFERS_FILE})"
 
-    def set_aside(self, *, is_worth_keeping: bool) -> RepairStory | None:
+    def set_aside(self, *, is_worth_keeping: bool, is_unshared: bool) -> RepairStory | None:
         """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""
-        kept = move_aside(self._disk, (STORE_DIR,)) if is_worth_keeping else ""
+        mark = Unshared(0, 0, self._unix_ms() // 1000, "the leader's snapshot is of another history")
+        kept = ""
+        if is_worth_keeping or is_unshared:
+            kept = move_aside(self._disk, (STORE_DIR,), mark if is_unshared else None)
         known, self.known = self.known, None
         if known is None:
             return None

@@ -119,7 +119,7 @@ class Timelines:
         self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         # Nobody could update the address of an only voter.
-        may_be_clone = self.memory.has_moved and core.version >= V0_4 and len(core.configuration.all_voters()) > 1
+        may_be_clone = self.memory.has_moved and len(core.configuration.all_voters()) > 1
         may_be_copy = self.memory.is_copy or may_be_clone
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
         if self._actor.is_mute:
@@ -213,11 +213,11 @@ class Timelines:
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
         self._judge(core, now)
-        if core.version < V0_4 or core.log.last.index == 0:
-            return
         own = core.configuration.members.get(core.member)
         for url in connect_urls(own.peer_urls) if own is not None and self._actor.is_mute else ():
             self._actor.emit(SendToUrl(url, codec.encode(self._report(core, self._echo))))
+        if core.version < V0_4 or core.log.last.index == 0:
+            return
         tells_all = is_eager or bool(self.rivals) or core.leader == NO_MEMBER
         members = [*core.configuration.members, *core.configuration.awaited()]
         asked = [

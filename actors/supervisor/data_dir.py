@@ -488,7 +488,7 @@ class DataDirectory:
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
             met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = self._place not in ([], self._inodes())
-            self._led_urls, last_path = list(known.get("peer_urls", ())), Path(known.get("path", self.path))
+            self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
             facts = (is_copy, bool(known.get("has_caught_up")), self._led_urls not in ([], self._own_urls))
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST

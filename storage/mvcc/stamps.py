@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from protocol.errors import ClientError, ErrorCode
 from storage.engine.engine import Engine
-from storage.mvcc.records import STAMP, STAMP_END, StoreState
+from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY, StoreState, unpack_state
 from storage.mvcc.write_batch import UnwrittenChanges
 
 USER_CHARACTERS_MAX: Final = 128
@@ -99,6 +99,15 @@ def revision_at(engine: Engine, state: StoreState, unix_ms: int) -> int:
     if low < oldest or not (is_certain or stamp_of(engine, low)):
         raise ClientError(ErrorCode.COMPACTED)
     return low
+
+
+def is_of_other_history(earlier: Engine, later: Engine) -> bool:
+    """Return whether the times of two stores show that the later one lacks the last revision of the earlier one."""
+    revision, later_revision = [unpack_state(each.get(STATE_KEY)).revision for each in (earlier, later)]
+    ours, theirs = stamp_of(earlier, revision), _stamp_from(later, revision)
+    if ours is None or theirs is None:
+        return later_revision < revision
+    return theirs.unix_ms != ours.unix_ms if theirs.first <= revision else theirs.unix_ms < ours.unix_ms
 
 
 def delete_stamps(engine: Engine, changes: dict[bytes, bytes | None], first: int, end: int) -> None:

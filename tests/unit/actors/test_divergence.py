@@ -14,20 +14,24 @@ from protocol.types import ClusterId, Index, StoreId, Term
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
-    previous = LogPosition(Term(1), Index(entry.index - 1))
+    previous = LogPosition(Term(min(1, entry.index - 1)), Index(entry.index - 1))
     return peer.AppendEntries(
         term=Term(term), previous=previous, entries=(entry,), commit=Index(commit), commit_only=False
     )
 
 
-@pytest.mark.parametrize("kind", ["second leader", "other term", "other data"])
+@pytest.mark.parametrize("kind", ["second leader", "other term", "other data", "before the mark"])
 def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) -> None:
     driver = bound_driver()
+    if kind == "before the mark":
+        raft_of(driver).log.cut(LogPosition(Term(1), Index(2)))
+        raft_of(driver).configurations.cut(Index(2))
     term, before = raft_of(driver).term, protected_state(driver)
     contradiction = {
         "second leader": peer.Heartbeat(term=term, commit=Index(0), round=0),
         "other term": append(term + 1, Entry(Term(term + 1), Index(2), EntryKind.NOOP, b"")),
         "other data": append(term + 1, Entry(Term(1), Index(2), EntryKind.COMMANDS, b"of a rolled-back leader")),
+        "before the mark": append(term + 1, Entry(Term(term + 1), Index(1), EntryKind.NOOP, b"")),
     }[kind]
     driver.turn(contradiction, peer.Heartbeat(term=Term(term + 2), commit=Index(0), round=0), sender=N3)
     driver.actor.measure()

@@ -1,5 +1,7 @@
 """The store tells when revisions were made, and by whom."""
 
+import random
+from functools import partial
 from random import Random
 
 import pytest
@@ -12,7 +14,7 @@ from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import LeaseId
 from protocol.v2 import V2Action, V2Command, encode_v2_command
 from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY, unpack_state
-from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, revision_at, stamp_of
+from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, is_of_other_history, revision_at, stamp_of
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import MEMBER, StoreDriver
@@ -92,3 +94,18 @@ def test_revision_without_stamp_is_known_to_be_older_than_the_last_entry(unix_ms
     driver.unix_ms = 5000
     driver.grant(7)
     assert at(driver, unix_ms) == revision
+
+
+@pytest.mark.parametrize(
+    ("last_ms", "compacted", "is_other"), [(2000, 0, False), (2000, 5, False), (2001, 0, True), (9000, 5, True)]
+)
+def test_times_show_a_store_whose_last_write_a_later_one_lacks(last_ms: int, compacted: int, *, is_other: bool) -> None:
+    earlier, later = (StoreDriver(partial(SimEngine, SimDisk(random.Random(0)), "store")) for _ in range(2))
+    for driver, times in ((earlier, (1000, last_ms)), (later, (1000, 2000, 3000, 4000))):
+        for driver.unix_ms in times:
+            driver.put(b"key")
+    if compacted:
+        later.compact(compacted)
+        while later.store.compacting:
+            later.store.compact_step(100)
+    assert is_of_other_history(earlier.store.engine, later.store.engine) == is_other
