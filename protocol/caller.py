@@ -5,6 +5,7 @@ Both are in logs, so their format is msgpack of plain values. A command without 
 Example: a put by alice at auth revision 9 has the kind `AS_USER` and as its body the msgpack of `["alice", 9, 1, put]`.
 """
 
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 import msgpack
@@ -39,12 +40,23 @@ class IdentifiedCommand(NamedTuple):
 
 
 class TokenAssignment(NamedTuple):
-    """Body of `ASSIGN_TOKEN`: the password of `user` was checked at auth revision `revision`."""
+    """Body of `ASSIGN_TOKEN` and `ASSIGN_HASHED_TOKEN`: `user`'s password was checked at auth revision `revision`."""
 
     user: str
     prefix: str
-    """The random part of the token. The index of the entry is appended."""
+    """The random part of the token, which the index of the entry follows; or that part's `hash_prefix`."""
     revision: int
+
+
+def hash_prefix(prefix: str) -> str:
+    """Return what logs and members keep of the random part of a token. Its 91 random bits need no salt."""
+    return sha256(prefix.encode()).hexdigest()
+
+
+def hash_token(token: str) -> str:
+    """Return the name under which members know a simple token. As a token, that name is invalid."""
+    prefix, _, index = token.partition(".")
+    return f"{hash_prefix(prefix)}.{index}"
 
 
 def encode_with_identity(identity: Identity, kind: int, body: bytes) -> bytes:
@@ -64,7 +76,7 @@ def decode_with_identity(data: bytes) -> IdentifiedCommand:
 
 
 def encode_token_assignment(assignment: TokenAssignment) -> bytes:
-    """Return the body of an `ASSIGN_TOKEN` command."""
+    """Return the body of a command that assigns a token."""
     packed: bytes = msgpack.packb(tuple(assignment))
     return packed
 

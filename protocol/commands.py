@@ -38,7 +38,7 @@ class CommandKind(IntEnum):
     AUTH_ENABLE = 21
     AUTH_DISABLE = 22
     ASSIGN_TOKEN = 23
-    """Replaces an Authenticate request after its password was checked (`protocol.caller`)."""
+    """As `ASSIGN_HASHED_TOKEN`, but with the token itself. It is refused from cluster version 0.4 on."""
     USER_ADD = 24
     """This and `USER_CHANGE_PASSWORD` have the hash; the log never has a password."""
     USER_DELETE = 25
@@ -49,6 +49,8 @@ class CommandKind(IntEnum):
     ROLE_DELETE = 30
     ROLE_GRANT_PERMISSION = 31
     ROLE_REVOKE_PERMISSION = 32
+    ASSIGN_HASHED_TOKEN = 33
+    """Replaces an Authenticate request after its password was checked (`protocol.caller`)."""
     ALARM = 40
     AS_NODE = 41
     """A command that a member's gateway makes without a client: the kind in one byte, then the body.

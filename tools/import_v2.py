@@ -8,6 +8,7 @@ keys are in no list; name them with `--hidden`.
 
 import http.client
 import json
+import re
 import ssl
 import time
 from base64 import b64encode
@@ -57,13 +58,14 @@ class V2Server:
     """The API v2 of one server; `url` can contain a name and password."""
 
     def __init__(self, url: str, context: Callable[[], ssl.SSLContext]) -> None:
+        shown = re.sub(r"^(\w+://)?.*@", r"\1", url)
         try:
             parts = urlsplit(url)
             port = parts.port or 2379
-        except ValueError as error:
-            raise ImportFailed(f"{url}: {error}") from error
+        except ValueError as error:  # its text can have a part of the password
+            raise ImportFailed(f"{shown}: {error if shown == url else 'is no valid URL'}") from error
         if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise ImportFailed(f"{url}: must begin with http:// or https:// and have a host")
+            raise ImportFailed(f"{shown}: must begin with http:// or https:// and have a host")
         self.name = f"{parts.scheme}://{parts.hostname}:{port}"
         address = parts.hostname, port
         self._connection = (

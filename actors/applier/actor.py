@@ -242,6 +242,7 @@ def auth_update(store: MvccStore) -> Effect:
         revision=auth.revision,
         root_users=auth.root_users,
         token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
+        refuses_plain_tokens=store.version >= V0_4,
     )
     return Send("gateway", changed)
 

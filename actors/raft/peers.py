@@ -72,6 +72,7 @@ _COMMANDS_OF_NODES: Final = frozenset(map(int, CommandKind)) - {_COMMAND_AS_USER
 _COMMANDS_OF_CLIENTS: Final = _COMMANDS_OF_NODES - {int(CommandKind.HASH_CHECK), int(CommandKind.MEMBER_HASH)}
 _DECODERS: Final[dict[int, Callable[[bytes], object]]] = {
     CommandKind.ASSIGN_TOKEN: decode_token_assignment,
+    CommandKind.ASSIGN_HASHED_TOKEN: decode_token_assignment,
     CommandKind.HASH_CHECK: decode_hash_check,
     CommandKind.MEMBER_HASH: decode_member_hash,
     CommandKind.V2: decode_v2_command,

@@ -95,7 +95,8 @@ class AuthChanged(LocalMessage):
     """State of authentication as of entry `applied`; sent before any response that depends on it.
 
     `root_users` are not subject to permissions. `token_changes` are the changes to tokens by this entry, in order, as
-    `(user, token)`. An empty token removes all tokens of the user; an empty user removes all tokens.
+    `(user, hashed token)`. An empty token removes all tokens of the user; an empty user removes all tokens.
+    `refuses_plain_tokens` is set from cluster version 0.4 on; the tokens from before that end.
     """
 
     applied: Index
@@ -103,6 +104,7 @@ class AuthChanged(LocalMessage):
     revision: int
     root_users: tuple[str, ...]
     token_changes: tuple[tuple[str, str], ...]
+    refuses_plain_tokens: bool = False
 
 
 class PasswordHashFinished(LocalMessage):

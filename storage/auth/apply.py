@@ -44,7 +44,7 @@ AUTH_COMMANDS: Final[dict[int, AuthCommand]] = {
         rpc.AuthRoleRevokePermissionRequest.FromString(body)
     ),
 }
-"""All changes except `ASSIGN_TOKEN`, which also needs the index of its entry."""
+"""All changes except the assignments of tokens, which also need the index of their entry."""
 
 AUTH_READS: Final[dict[int, AuthRead]] = {
     ReadKind.AUTH_STATUS: lambda auth_store, _: auth_store.status(),

@@ -331,6 +331,7 @@ _COMMANDS: Final[dict[int, RequestCheck]] = {
     CommandKind.LEASE_GRANT: _any_user,
     CommandKind.LEASE_REVOKE: _lease_revoke,
     CommandKind.ASSIGN_TOKEN: _anyone,
+    CommandKind.ASSIGN_HASHED_TOKEN: _anyone,
     CommandKind.V2: PermissionChecks.v2_command,
 }
 _READS: Final[dict[int, RequestCheck]] = {

@@ -72,7 +72,7 @@ class PermittedRanges:
 
 
 class TokenChanges(NamedTuple):
-    """A new or removed token. An empty `token` removes all tokens of the user; an empty `user` removes all tokens."""
+    """The hash of a new token. An empty `token` removes all tokens of the user; an empty `user` removes all tokens."""
 
     user: str
     token: str
@@ -207,7 +207,7 @@ class AuthStore:
         self._increment_revision()
 
     def assign_token(self, assignment: TokenAssignment, index: Index) -> str:
-        """Return a new token for a user whose password was checked.
+        """Return the `hash_token` of a new token for a user whose password was checked; the prefix is hashed already.
 
         Raises:
             ClientError: authentication is disabled, or users or roles have changed since the check, so it must be

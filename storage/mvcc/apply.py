@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from protocol.caller import NO_IDENTITY, decode_token_assignment, decode_with_identity
+from protocol.caller import NO_IDENTITY, TokenAssignment, decode_token_assignment, decode_with_identity, hash_prefix
 from protocol.commands import CommandKind, Origin, plain_put
 from protocol.entries import MemberHash, decode_hash_check, decode_member_hash
 from protocol.errors import ClientError, Corruption, ErrorCode
@@ -180,11 +180,20 @@ class CommandHandlers:
             change(self.auth, body)
             self._unchecked_commands = _NONE if self.auth.enabled else self._commands
             return _OK, self.header(self.revision) if encode else _NO_BODY
-        if kind == CommandKind.ASSIGN_TOKEN:
-            token = self.auth.assign_token(decode_token_assignment(body), Index(self.applied + 1))
-            answer = AuthenticateResponse(token=token).SerializeToString()
-            return _OK, self.header(self.revision) + answer if encode else _NO_BODY
+        if kind in (CommandKind.ASSIGN_HASHED_TOKEN, CommandKind.ASSIGN_TOKEN):
+            return self._assign_token(kind, body, encode=encode)
         raise Corruption(f"command kind {kind}, which this build does not know")
+
+    def _assign_token(self, kind: int, body: bytes, *, encode: bool) -> Result:
+        """Answer with the hashed token; the gateway that has made the token puts that in its place."""
+        assignment = decode_token_assignment(body)
+        if kind == CommandKind.ASSIGN_TOKEN:
+            if self.version >= V0_4:  # proposed just before the version rose; the gateway tries another token
+                raise ClientError(ErrorCode.AUTH_OLD_REVISION)
+            assignment = TokenAssignment(assignment.user, hash_prefix(assignment.prefix), assignment.revision)
+        token = self.auth.assign_token(assignment, Index(self.applied + 1))
+        answer = AuthenticateResponse(token=token).SerializeToString()
+        return _OK, self.header(self.revision) + answer if encode else _NO_BODY
 
     def _put(self, body: bytes, encode: bool) -> Result:
         writer = self._writer

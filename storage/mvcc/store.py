@@ -188,6 +188,8 @@ class MvccStore(CommandHandlers):
 
     def _apply_configuration(self, entry: Entry) -> None:
         version = cluster_version_of(entry.data)
+        if self.version < V0_4 <= version.number:
+            self.auth.changed = True  # the gateway must end the tokens that were logged in plain text
         self.version = version.number
         self._writer.writes_stubs = self.version >= V0_3
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)

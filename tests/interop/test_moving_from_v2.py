@@ -23,7 +23,7 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.v2.nodes import find_node
 from storage.v2.records import DIRECTORY, EVENT
 from testing.chaos.random_requests.v2_requests import random_v2_request
-from tools.import_v2 import Node, V2Server, app
+from tools.import_v2 import ImportFailed, Node, V2Server, app
 from tools.takeover.etcd_directory import find_etcd_data, read_member
 from tools.takeover.new_directory import TakeoverOptions, take_over
 
@@ -126,3 +126,10 @@ def test_server_without_api_v2_is_refused(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as address:
         status, text = run_import(f"http://{address}", f"--to=http://{address}")
     assert (status, "is API v2 turned on (--enable-v2)?" in text) == (2, True), text
+
+
+@pytest.mark.parametrize("url", ["ann:hunter2@host", "ftp://ann:hunter2@host", "http://ann:hunter2/x@host"])
+def test_error_for_a_wrong_url_has_no_password(url: str) -> None:
+    with pytest.raises(ImportFailed, match="host: ") as raised:
+        V2Server(url, lambda: pytest.fail("there is no TLS"))
+    assert "hunter2" not in str(raised.value)

@@ -52,6 +52,7 @@ class Authorization:
         self.is_current = False
         """Whether the copy is as new as before the last restart."""
         self._applied = Index(0)
+        self._refuses_plain_tokens = False
 
     def on_changed(self, message: AuthChanged, now: Millis) -> None:
         """Update the copy of the auth store."""
@@ -62,6 +63,10 @@ class Authorization:
         self.must_authorize = message.enabled or not self.is_current
         self.revision = message.revision
         self.root_users = frozenset(message.root_users)
+        if message.refuses_plain_tokens and not self._refuses_plain_tokens:
+            # Old backups have the tokens so far. This is state and no token change, because a snapshot skips those.
+            self.tokens.on_token_changes([("", "")], now)
+        self._refuses_plain_tokens = message.refuses_plain_tokens
         self.tokens.on_token_changes(message.token_changes, now)
 
     def on_caught_up(self) -> None:

@@ -47,7 +47,7 @@ class AuthModel:
                 self.answers[_unique_suffix(kind, body)] = code
 
     def _command(self, user: str, revision: int, kind: int, body: bytes) -> ErrorCode:
-        if kind == _K.ASSIGN_TOKEN:
+        if kind in (_K.ASSIGN_TOKEN, _K.ASSIGN_HASHED_TOKEN):
             return self._token(body)
         if kind == _K.PUT:
             request = rpc.PutRequest.FromString(body)

@@ -2,7 +2,7 @@
 
 import msgpack
 import pytest
-from core_parts import applied, get, lead, make_core, method, only_turn, progress, put, served, tell, turn
+from core_parts import ME, MEMBERS, applied, get, lead, make_core, method, only_turn, progress, put, served, tell, turn
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.credentials import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
@@ -13,12 +13,14 @@ from actors.gateway.services.auth.tokens import SimpleTokens
 from actors.gateway.services.table import METHODS
 from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground
-from protocol.caller import Identity, decode_token_assignment, decode_with_identity
+from protocol.caller import Identity, decode_token_assignment, decode_with_identity, hash_prefix, hash_token
 from protocol.commands import CommandKind, ReadKind, decode_batch
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import AuthChanged, PasswordHashFinished
+from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Index, Millis
+from protocol.types import Index, Millis, Term
+from protocol.versions import V0_3, V0_4, Version
 
 ALICE = Credentials("alice.3")
 
@@ -48,8 +50,9 @@ def changed(
     gateway: Gateway, *changes: tuple[str, str], enabled: bool = True, revision: int = 7, at: int = 5, now: int = 0
 ) -> None:
     """Report the state of the auth store."""
+    hashed = tuple((user, token and hash_token(token)) for user, token in changes)
     message = AuthChanged(
-        applied=Index(at), enabled=enabled, revision=revision, root_users=("root",), token_changes=changes
+        applied=Index(at), enabled=enabled, revision=revision, root_users=("root",), token_changes=hashed
     )
     tell(gateway, "applier", message, now)
 
@@ -265,19 +268,42 @@ def tell_credentials(core: Gateway, batch_number: int, revision: int = 7, passwo
     tell(core, "applier", served(batch_number, (0, answer)))
 
 
-def test_authenticate_checks_password_and_proposes_token(core: Gateway) -> None:
+@pytest.mark.parametrize(
+    ("version", "kind", "logged"),
+    [(V0_3, CommandKind.ASSIGN_TOKEN, "prefix"), (V0_4, CommandKind.ASSIGN_HASHED_TOKEN, hash_prefix("prefix"))],
+)
+def test_authenticate_checks_password_and_proposes_token(
+    core: Gateway, version: Version, kind: int, logged: str
+) -> None:
+    tell(core, "raft", LeadershipChanged(term=Term(1), leader=ME, members=MEMBERS, version=version))
     authenticate(core)
     batch_number, command = bare_command(core)
     assert command == (ReadKind.CREDENTIALS, b"alice")
     tell_credentials(core, batch_number)
     hand_back(core, work(core))
-    batch_number, (kind, body) = bare_command(core)
-    assert kind == CommandKind.ASSIGN_TOKEN
-    assert decode_token_assignment(body) == ("alice", "prefix", 7)
+    batch_number, (proposed, body) = bare_command(core)
+    assert (proposed, decode_token_assignment(body)) == (kind, ("alice", logged, 7))
     assert b"pw" not in body
-    tell(core, "applier", applied(batch_number, 0))
-    assert core.answers == [(1, 0, b"response")]
+    of_store, of_gateway = (
+        rpc.AuthenticateResponse(header=rpc.ResponseHeader(revision=5), token=token).SerializeToString()
+        for token in (hash_token("prefix.9"), "prefix.9")
+    )
+    tell(core, "applier", applied(batch_number, 0).model_copy(update={"results": ((0, of_store),)}))
+    assert core.answers == [(1, 0, of_gateway)]
     core.check_invariants()
+
+
+def test_tokens_that_were_logged_in_plain_text_end_once(core: Gateway) -> None:
+    """Also if this member skips the rise of the version with a snapshot, which reports no changes of tokens."""
+    for at, changes in ((6, ()), (7, (("bob", hash_token("bob.7")),)), (8, ())):
+        message = AuthChanged(
+            applied=Index(at), enabled=True, revision=7, root_users=(), token_changes=changes, refuses_plain_tokens=True
+        )
+        tell(core, "applier", message)
+    call(core, 1, "Put", put(), ALICE._replace(has_caught_up=True))
+    call(core, 2, "Put", put(), Credentials("bob.7"))
+    assert core.answers == [(1, ErrorCode.INVALID_AUTH_TOKEN, b"")]
+    assert only_command(core)[1][0] == Identity("bob", 7)
 
 
 def test_wrong_password_fails_authenticate(core: Gateway) -> None:

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from actors.gateway.services.auth.signed_tokens import SignedTokens
 from actors.gateway.services.auth.tokens import TOKENS_MAX, SimpleTokens
 from config.auth import TokenOptions, parse_token_options
-from protocol.caller import Identity
+from protocol.caller import Identity, hash_token
 from protocol.errors import ConfigError
 from protocol.types import Millis
 
@@ -24,7 +24,7 @@ def at(now: int) -> Millis:
 def test_simple_token_expires_after_its_last_use() -> None:
     """See etcd-semantics, rule 63."""
     tokens = SimpleTokens(ttl_ms=1000)
-    tokens.on_token_changes([("alice", "a.1")], at(0))
+    tokens.on_token_changes([("alice", hash_token("a.1"))], at(0))
     assert tokens.identity("a.1", 7, at(900)) == Identity("alice", 7)
     assert tokens.identity("a.1", 8, at(1800)) == Identity("alice", 8)
     assert tokens.identity("a.1", 8, at(2800)) is None
@@ -32,12 +32,19 @@ def test_simple_token_expires_after_its_last_use() -> None:
     assert tokens.identity("b.1", 8, at(0)) is None
 
 
+def test_only_the_token_itself_is_valid() -> None:
+    tokens = SimpleTokens(ttl_ms=1000)
+    tokens.on_token_changes([("alice", hash_token("a.1"))], at(0))
+    for other in (hash_token("a.1"), "a.2", "a", "a.1.", "\ud800.1"):
+        assert tokens.identity(other, 7, at(1)) is None
+    assert tokens.identity("a.1", 7, at(1))
+
+
 def test_token_changes_apply_in_order() -> None:
     """An empty token removes those of one user assigned before; an empty user removes all."""
     tokens = SimpleTokens(ttl_ms=1000)
-    tokens.on_token_changes(
-        [("alice", "a.1"), ("bob", "b.2"), ("alice", "c.3"), ("alice", ""), ("alice", "d.4")], at(0)
-    )
+    changes = [("alice", "a.1"), ("bob", "b.2"), ("alice", "c.3"), ("alice", ""), ("alice", "d.4")]
+    tokens.on_token_changes([(user, token and hash_token(token)) for user, token in changes], at(0))
     alive = [name for name in ("a.1", "b.2", "c.3", "d.4") if tokens.identity(name, 1, at(1))]
     assert alive == ["b.2", "d.4"]
     tokens.on_token_changes([("", "")], at(2))
@@ -47,7 +54,7 @@ def test_token_changes_apply_in_order() -> None:
 @pytest.mark.slow
 def test_least_recently_used_token_is_removed_over_the_limit() -> None:
     tokens = SimpleTokens(ttl_ms=1000)
-    tokens.on_token_changes([("u", f"t.{number}") for number in range(TOKENS_MAX)], at(0))
+    tokens.on_token_changes([("u", hash_token(f"t.{number}")) for number in range(TOKENS_MAX)], at(0))
     assert tokens.identity("t.0", 1, at(1))
     tokens.on_token_changes([("u", "new.1")], at(2))
     assert len(tokens) == TOKENS_MAX

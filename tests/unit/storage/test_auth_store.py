@@ -3,13 +3,15 @@
 import pytest
 from auth_world import READ, READWRITE, WRITE, AuthStoreDriver, grant, hashed
 
-from protocol.caller import Identity, TokenAssignment, encode_token_assignment
+from protocol.caller import Identity, TokenAssignment, encode_token_assignment, hash_token
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
 from protocol.entries import EntryKind
 from protocol.errors import ErrorCode
 from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation
+from protocol.versions import V0_3, V0_4
+from raft.configuration import Configuration
 from storage.auth.store import TokenChanges
 from testing.simulator.storage.store_driver import MEMBER, Request
 
@@ -175,10 +177,12 @@ def test_auth_state_survives_restart(world: AuthStoreDriver, crash: bool) -> Non
     assert world.do_as(None, rpc.PutRequest(key=b"a"))[0].code == ErrorCode.USER_EMPTY
 
 
-def assign_token(world: AuthStoreDriver, assignment: TokenAssignment) -> tuple[ErrorCode, str]:
+def assign_token(
+    world: AuthStoreDriver, assignment: TokenAssignment, kind: CommandKind = CommandKind.ASSIGN_HASHED_TOKEN
+) -> tuple[ErrorCode, str]:
     """Apply a token assignment; return its error code and token."""
     world.batch_number += 1
-    command: list[int | bytes] = [int(CommandKind.ASSIGN_TOKEN), encode_token_assignment(assignment)]
+    command: list[int | bytes] = [int(kind), encode_token_assignment(assignment)]
     applied = world.apply(EntryKind.COMMANDS, encode_batch(Origin(MEMBER, Incarnation(1), world.batch_number), command))
     code, body = applied.results[0]
     return ErrorCode(code), rpc.AuthenticateResponse.FromString(body).token
@@ -202,6 +206,22 @@ def test_token_contains_its_entry_and_is_reported_until_removed(world: AuthStore
     assert world.store.auth.take_token_changes() == [TokenChanges("u", "")]
     world.must(rpc.AuthDisableRequest())
     assert world.store.auth.take_token_changes() == [TokenChanges("", "")]
+
+
+def test_plain_token_is_assigned_only_before_cluster_version_0_4(world: AuthStoreDriver) -> None:
+    """The gateway gets its hash, and learns when the version rises."""
+    world.apply(EntryKind.CONFIGURATION, Configuration((1,), version=V0_3).encode())
+    world.add_user("u")
+    world.enable()
+    store = world.store.auth
+    store.take_token_changes()
+    plain = TokenAssignment("u", "abc", store.revision)
+    assert assign_token(world, plain, CommandKind.ASSIGN_TOKEN)[0] == ErrorCode.OK
+    assert store.take_token_changes() == [TokenChanges("u", hash_token(f"abc.{world.store.applied}"))]
+    world.apply(EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode())
+    assert store.changed
+    assert assign_token(world, plain, CommandKind.ASSIGN_TOKEN)[0] == ErrorCode.AUTH_OLD_REVISION
+    assert store.take_token_changes() == []
 
 
 def test_auth_enable_applies_to_next_command_of_same_batch(world: AuthStoreDriver) -> None:

@@ -174,7 +174,8 @@ class NodeView:
                 "applied": status.raftAppliedIndex,
             }
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        return {"cmdline": sys.argv, "file_descriptor_limit": limit, "raft.status": raft}
+        # Without the arguments: the page needs no login, and flags such as --discovery-password are secret.
+        return {"cmdline": sys.argv[:1], "file_descriptor_limit": limit, "raft.status": raft}
 
     # --- metrics ----------------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 Invariants:
 * a password is hashed only after the caller's permission is checked;
-* a password is in no log, message or response;
+* a password is in no log, message or response; from cluster version 0.4 on, a token is only in its response;
 * at most `PASSWORD_WORKERS_MAX` threads work on passwords, so that the event loop keeps a processor;
 * at most `PASSWORD_JOBS_MAX` passwords wait; the users whose passwords they are take turns, and so do the clients that
   try one user's.
@@ -28,11 +28,12 @@ from actors.gateway.services.auth.tokens import SimpleTokens
 from actors.runtime.effects import RunInBackground
 from config.auth import SIMPLE
 from config.cluster import AuthConfig
-from protocol.caller import TokenAssignment, encode_token_assignment
+from protocol.caller import TokenAssignment, encode_token_assignment, hash_prefix
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import PasswordHashFinished
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.versions import V0_4
 from storage.spool import whole
 
 PASSWORD_WORKERS_MAX: Final = 2
@@ -207,12 +208,22 @@ class AuthService:
                 status = whole((yield from core.step(call, linearizable(ReadKind.AUTH_STATUS), b"")))
                 header = rpc.AuthStatusResponse.FromString(status).header
                 return rpc.AuthenticateResponse(header=header, token=token).SerializeToString()
-            assignment = encode_token_assignment(TokenAssignment(name, token, revision))
             try:
-                return (yield from core.step(call, command(CommandKind.ASSIGN_TOKEN), assignment))
+                return (yield from self._assign_token(call, name, token, revision))
             except ClientError as error:
                 if error.code is not ErrorCode.AUTH_OLD_REVISION:
                     raise
+
+    def _assign_token(self, call: Call, name: str, prefix: str, revision: int) -> Steps:
+        """Log a simple token, and return the AuthenticateResponse."""
+        kind, logged = CommandKind.ASSIGN_HASHED_TOKEN, hash_prefix(prefix)
+        if self._core.version < V0_4:
+            kind, logged = CommandKind.ASSIGN_TOKEN, prefix
+        assignment = encode_token_assignment(TokenAssignment(name, logged, revision))
+        answer = yield from self._core.step(call, command(kind), assignment)
+        response = rpc.AuthenticateResponse.FromString(whole(answer))
+        response.token = f"{prefix}.{response.token.rpartition('.')[2]}"
+        return response.SerializeToString()
 
     def _verify_password(self, call: Call) -> Steps:
         request = rpc.AuthenticateRequest.FromString(call.body)

@@ -1,7 +1,7 @@
 """Simple tokens: random names for users, assigned by entries of the log and kept in each member's memory.
 
 Invariants: a token expires when it has not been used for its time to live; over `TOKENS_MAX` the least recently used
-tokens are removed.
+tokens are removed; only hashes are kept, and what a client shows is hashed, so a hash from a log is no token.
 """
 
 import secrets
@@ -9,11 +9,13 @@ import string
 from collections.abc import Sequence
 from typing import Final
 
-from protocol.caller import Identity
+from protocol.caller import Identity, hash_token
 from protocol.types import Millis
 
 TOKENS_MAX: Final = 100_000
 RANDOM_CHARS: Final = 16
+TOKEN_CHARS_MAX: Final = 128
+"""Longer tokens are invalid without being hashed: a client can send one once, and use it for many requests."""
 
 
 def random_prefix() -> str:
@@ -27,17 +29,20 @@ class SimpleTokens:
     def __init__(self, ttl_ms: int) -> None:
         self._ttl_ms = ttl_ms
         self._tokens: dict[str, tuple[str, Millis]] = {}
-        """User and expiry of each token, the earliest expiry first."""
+        """User and expiry by `hash_token`, the earliest expiry first."""
 
     def __len__(self) -> int:
         return len(self._tokens)
 
     def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
-        known = self._tokens.pop(token, None)
+        if len(token) > TOKEN_CHARS_MAX or not token.isascii():
+            return None
+        hashed = hash_token(token)
+        known = self._tokens.pop(hashed, None)
         if known is None or known[1] <= now:
             return None
         user = known[0]
-        self._tokens[token] = (user, Millis(now + self._ttl_ms))
+        self._tokens[hashed] = (user, Millis(now + self._ttl_ms))
         return Identity(user, auth_revision)
 
     def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
