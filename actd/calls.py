@@ -2,11 +2,12 @@
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
 
 from actd import protobuf
-from actd.moments import Moment
+from actd.errors import DoubtfulTime
+from actd.moments import Moment, aware
 from actd.results import (
     Alarm,
     CompactResult,
@@ -306,14 +307,20 @@ def revision_at(time: datetime, *, timeout_s: float | None = None) -> Call[int]:
 
     Raises:
         Compacted: that revision is compacted, or is from before the cluster has recorded times.
+        DoubtfulTime: the cluster's clocks were wrong then.
         Unsupported: the server is etcd, which records no times.
+        ValueError: it is a local time that occurs twice, or not at all.
     """
-    request = history.Time(unix_ms=(time.astimezone() - history.EPOCH) // timedelta(milliseconds=1))
+    unix_ms, now_ms = ((each - history.EPOCH) // timedelta(milliseconds=1) for each in (aware(time), datetime.now(UTC)))
+    request = history.Time(unix_ms=unix_ms, now_ms=now_ms)
     return Call(history.REVISION_AT.number, encode(request), _read_revision, True, timeout_s)
 
 
 def _read_revision(body: bytes) -> int:
-    return decode(history.RevisionAt, body).revision
+    found = decode(history.RevisionAt, body)
+    if found.revision is None:
+        raise DoubtfulTime(*found.between or (0, 0))
+    return found.revision
 
 
 def _at(time: datetime, make: Callable[[int], Call[R]]) -> Call[R]:

@@ -57,6 +57,14 @@ class FutureRevision(RequestRefused):
     """The store has not reached this revision."""
 
 
+class DoubtfulTime(RequestRefused):
+    """The cluster's clocks had jumped or did not agree, so the time can mean each revision from `first` to `last`."""
+
+    def __init__(self, first: int, last: int) -> None:
+        super().__init__(f"the cluster's time was doubtful then; give one of the revisions from {first} to {last}")
+        self.first, self.last = first, last
+
+
 class NoSpace(RequestRefused):
     """The store has reached its quota. It refuses writes until an operator frees space and clears the alarm."""
 

@@ -25,7 +25,7 @@ def parse_moment(text: str, now: datetime | None = None) -> Moment:
     (42, '2030-05-02 10:30:00+00:00', '2030-05-01 14:05:00+00:00')
 
     Raises:
-        ValueError: it is neither.
+        ValueError: it is neither, or as `aware`.
     """
     now = now or datetime.now().astimezone()
     text = text.strip()
@@ -40,15 +40,29 @@ def parse_moment(text: str, now: datetime | None = None) -> Moment:
         if re.match(r"\d\d?:", text):
             of_day = time.fromisoformat(text if text[2] == ":" else f"0{text}")
             today = datetime.combine(now.astimezone(of_day.tzinfo).date(), of_day)
-            return _aware(today if _aware(today) <= now else today - timedelta(days=1))
-        return _aware(datetime.fromisoformat(text))
+            moment = today if today.astimezone() <= now else today - timedelta(days=1)
+        else:
+            moment = datetime.fromisoformat(text)
+            moment.astimezone()  # the years 1 and 9999 overflow
     except (ValueError, KeyError, OverflowError, IndexError):
         examples = '42, "10 minutes ago", 14:05:30 or 2030-05-02T14:05:30Z'
         raise ValueError(f"{text!r} is neither a revision nor a time; write it like {examples}") from None
+    return aware(moment)
 
 
-def _aware(moment: datetime) -> datetime:
-    return moment if moment.tzinfo else moment.astimezone()
+def aware(moment: datetime) -> datetime:
+    """Return a time with its zone.
+
+    Raises:
+        ValueError: it is a local time that occurs twice or not at all, because the clocks were changed.
+    """
+    if moment.tzinfo:
+        return moment
+    one, other = (moment.replace(fold=fold).astimezone() for fold in (0, 1))
+    if one != other:
+        choices = " or ".join(each.isoformat(" ") for each in sorted((one, other)))
+        raise ValueError(f"the local time {moment} occurs twice or not at all; give its zone, as in {choices}")
+    return one
 
 
 def moment_text(moment: datetime) -> str:

@@ -10,7 +10,8 @@ actor does no harm; it holds one log file and one piece of a copy in memory; it 
 
 import re
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -18,10 +19,11 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
-from backup.catalog import NOWHERE, ArchiveError, Catalog, History, Span, start_of
+from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, start_of
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE
 from backup.replay import Replay, finish, store_hash_slices
+from backup.succession import BEAT_MS
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind, time_of
@@ -40,7 +42,9 @@ from protocol.messages.raft_backup import (
     LogRead,
     ReadLog,
 )
-from protocol.types import ClusterId, Millis
+from protocol.timeline import Origin
+from protocol.types import NO_STORE, ClusterId, MemberId, Millis
+from raft.configuration import Configuration
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from storage.mvcc.records import STATE_KEY, unpack_state
@@ -54,7 +58,8 @@ STOP_MS_MAX: Final = 1500
 """An actor that is to stop archives the last entries for at most this long."""
 SOON_MS: Final = 50
 IDLE_ENTRIES_MAX: Final = 2000
-"""Hash checks that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
+"""Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
+HELD_BYTES_MAX: Final = 4 << 20
 _HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
 _SECRETS: Final = re.compile(r"\?\S+|(?<=://)[^/\s]*@")
 """The parts of a URL in an error that can have a token."""
@@ -65,8 +70,7 @@ class Pace(NamedTuple):
 
     log_ms: int = 1000
     tidy_ms: int = 60_000
-    idle_ms: int = 3_600_000
-    """Between two listings, with and without new files."""
+    """Between two listings."""
     retry_ms_max: int = 300_000
     """The pause after a failed copy or verification doubles up to this."""
     copy_ms: int = DAY_MS
@@ -85,6 +89,7 @@ class BackupActor:
     def __init__(
         self,
         cluster: ClusterId,
+        member: MemberId,
         config: BackupConfig,
         archive: Archive,
         disk: Disk,
@@ -96,7 +101,13 @@ class BackupActor:
         self._config, self._pace = config, pace
         self._archive, self._disk, self._open_engine = archive, disk, open_engine
         self._checkpoint = str(arguments["name"])
-        self._generation = Generation(cluster, 0)
+        self._member = member
+        self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
+        self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start)
+        self._descendants = 0
+        self._is_time_sure = False
+        self._wanted: set[str] = set()
+        """The requests for a copy that this actor has served."""
         self._end = NOWHERE
         """The point after which the log is archived next."""
         self._read_index = 0
@@ -130,7 +141,8 @@ class BackupActor:
         return min([*self._wake_at.values(), *filter(None, [self._stop_at])], default=None)
 
     def start(self, now: Millis) -> list[Effect]:
-        self._tasks["log"], self._wake_at["log"] = self._archive_log(), now
+        self._tasks["log"] = self._check() if self._generation.began_ms else self._archive_log()
+        self._wake_at["log"] = now
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
@@ -202,6 +214,21 @@ class BackupActor:
     def _log(self, level: str, event: str, **fields: object) -> None:
         self._effects.append(Log(level, event, fields))
 
+    # --- a member that does not lead ---------------------------------------------------------------
+
+    def _check(self) -> Task[None]:
+        """Show that this member reaches the leader's files, and can write there."""
+        pause_ms = self._pace.log_ms
+        while self._stop_at is None and not (yield from self._attempt("check", _call(self._see))):
+            yield pause_ms
+            pause_ms = min(2 * pause_ms, self._pace.tidy_ms)
+
+    def _see(self) -> bool:
+        if not self._history(self._list()).files:
+            raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
+        self._archive.write_note(self._generation, "seen", self._member)
+        return True
+
     # --- the log ---------------------------------------------------------------------------------
 
     def _archive_log(self) -> Task[None]:
@@ -210,9 +237,13 @@ class BackupActor:
                 return
             yield self._pace.log_ms
         yield from self._choose_generation(catalog)
+        if self._stop_at is not None and not self._generation.began_ms:
+            return
         self._tasks["upkeep"], self._wake_at["upkeep"] = self._upkeep(), self._now
+        if self._config.restore_at_start:
+            self._tasks["beat"], self._wake_at["beat"] = self._beat(), self._now
         entries: list[Entry] = []
-        last = self._end
+        last, has_writes, write_at = self._end, False, self._now
         while True:
             began = self._now
             read, more = yield from self._read_to_point(last)
@@ -222,18 +253,28 @@ class BackupActor:
             if read.is_cut:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
-            entries += more
+            entries += map(_without_secrets, more)
+            has_writes = bool(entries) and (has_writes or not all(map(is_hash_check, more)))
             is_copied = bool(entries) and entries[0].index <= self._copied
-            if is_copied or len(entries) > IDLE_ENTRIES_MAX or not all(map(is_hash_check, more)):
+            is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
+            if is_copied or is_large or (has_writes and (began >= write_at or self._stop_at is not None)):
                 write = partial(self._archive.write_log, self._generation, entries, last)
                 while (yield from self._attempt("log", _call(write))) is None:
                     yield self._pace.log_ms
-                entries, self._end = [], last
-            self._read_index = last.index
+                entries, self._end, has_writes = [], last, False
+                write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
+            self._read_index = self._read_index if has_writes else last.index
             if self._stop_at is not None and last.index >= read.commit:
                 return
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
+
+    def _beat(self) -> Task[None]:
+        while True:
+            yield from self._attempt(
+                "beat", _call(partial(self._archive.write_note, self._generation, "seen", self._member))
+            )
+            yield BEAT_MS
 
     def _list(self) -> Catalog:
         return self._archive.catalog(self._generation.cluster)
@@ -241,20 +282,24 @@ class BackupActor:
     def _list_before_writing(self) -> Task[Catalog]:
         catalog: Catalog = yield self._list
         read = yield from self._read(NOWHERE)
-        if read.is_fork and catalog.histories and all(each.began_ms != read.generation for each in catalog.histories):
+        is_fork = any(each.origin == Origin.FORK for each in read.lineage)
+        others = catalog.with_data()
+        if is_fork and others and all(each.began_ms != read.generation for each in catalog.histories):
             raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
-        copied = [history for history in catalog.histories.values() if history.copies]
-        if copied and copied[-1].recipients and not self._archive.recipients:
+        if any(history.recipients for history in others) and not self._archive.recipients:
             raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
         return catalog
 
     def _history(self, catalog: Catalog) -> History:
-        return catalog.histories.get(self._generation) or History(self._generation, [], {}, {})
+        return catalog.histories.get(self._generation) or History(self._generation, [])
 
     def _read(self, after: Point) -> Task[LogRead]:
         read: LogRead = yield ReadLog(after=after)
         if read.unix_ms is not None:
             self._clock_offset_ms = read.unix_ms - self._now
+        self._is_time_sure = read.is_sure
+        lineage = read.lineage if read.lineage and read.lineage[-1].is_named else ()
+        self._about = self._about.model_copy(update={"lineage": lineage, "voters": read.voters})
         return read
 
     def _read_to_point(self, after: Point) -> Task[tuple[LogRead, list[Entry]]]:
@@ -277,23 +322,48 @@ class BackupActor:
             yield SOON_MS
         self._generation = self._generation._replace(began_ms=read.generation)
         history = self._history(catalog)
-        if read.generation and not history.is_forked and not (yield from self._read(history.end)).is_foreign:
+        is_own = history.about is None or not history.about.lineage or self._about.follows(history.about)
+        if read.generation and is_own and not history.is_forked and not (yield from self._read(history.end)).is_foreign:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
             self._resumed = self._end.index
+            if not history.files:
+                self._on_vanished()
         else:
-            began_ms = max(self._unix_ms, read.generation + 1, *(each.began_ms + 1 for each in catalog.histories))
-            while (read := (yield from self._read(NOWHERE))).generation != began_ms:
-                if self._stop_at is None:
-                    self._effects.append(Send("raft", BeginGeneration(generation=began_ms)))
-                else:
-                    self._stop_at = self._now  # if this member leads again, another one may have begun a generation
-                yield SOON_MS
-            self._generation = self._generation._replace(began_ms=began_ms)
+            yield from self._begin_generation(catalog, read.generation)
         if self._end == NOWHERE:
             self._end = Point(*read.end or NOWHERE)
             self._resumed = self._end.index
         self._log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
+
+    def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
+        """Write the first file before the log names the generation, so that every member can expect to find one."""
+        generation = self._generation._replace(began_ms=max(self._unix_ms, former_ms + 1))
+        while generation in catalog.histories:
+            generation = generation._replace(began_ms=generation.began_ms + 1)
+        self._generation = generation._replace(began_ms=0)
+        history = History(generation, [])
+        while self._stop_at is None and not (yield from self._attempt("log", _call(partial(self._introduce, history)))):
+            yield self._pace.log_ms
+        # If this member leads again after a stop, another one may have begun a generation.
+        while self._stop_at is None and not self._generation.began_ms:
+            self._effects.append(Send("raft", BeginGeneration(generation=generation.began_ms)))
+            yield SOON_MS
+            if (yield from self._read(NOWHERE)).generation == generation.began_ms:
+                self._generation = generation
+
+    def _introduce(self, history: History) -> bool:
+        """Bring the notes of a generation up to date."""
+        about = self._about
+        if self._member not in [note.number for note in history.notes("seen")]:
+            self._archive.write_note(history.generation, "seen", self._member)
+        if history.about != about:
+            self._archive.write_about(history, about)
+        return True
+
+    def _on_vanished(self) -> None:
+        self._log("error", "backup_vanished", generation=self._generation.began_ms)
+        self._about = self._about.model_copy(update={"vanished_ms": self._unix_ms})
 
     # --- copies, merging, thinning and verification ----------------------------------------------
 
@@ -307,7 +377,6 @@ class BackupActor:
         verify_at = self._now + min(every_ms or 0, pace.first_verification_ms)
         retry_ms = pace.log_ms
         while True:
-            tended = self._end
             if not (yield from self._tend()):
                 began, failures = self._now, set(self._failures)
                 while self._now - began < retry_ms and self._failures >= failures:  # or the bucket is back
@@ -315,9 +384,7 @@ class BackupActor:
                 retry_ms = min(2 * retry_ms, pace.retry_ms_max)
                 continue
             retry_ms, began = pace.log_ms, self._now
-            tended = NOWHERE if "tidy" in self._failures else tended
-            # Without new files there is nothing to merge, but a listing still finds those that somebody has deleted.
-            while self._is_whole and self._now - began < (pace.idle_ms if self._end == tended else pace.tidy_ms):
+            while self._is_whole and self._now - began < pace.tidy_ms:
                 if every_ms and self._now >= verify_at:
                     has_result = yield from self._attempt("verify", self._verify())
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
@@ -330,10 +397,17 @@ class BackupActor:
         written = self._end.index
         catalog: Catalog = yield self._list
         history = self._history(catalog)
+        if self._spans and not history.manifests:
+            self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
         if history.is_forked:
             self._on_stop(StopActor())  # the next actor begins a generation
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
+        others = [(each.generation.began_ms, each.about) for each in catalog.with_data() if each is not history]
+        branches = {began_ms: about for began_ms, about in others if about and about.follows(self._about)}
+        vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
+        self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
+        self._descendants = sum(not self._about.follows(about) for about in branches.values())
         return catalog
 
     def _tend(self) -> Task[bool]:
@@ -344,7 +418,7 @@ class BackupActor:
             catalog = yield from self._attempt("tidy", self._look())
         if catalog is not None:
             keep_ms, files = self._config.keep_ms, self._pace.files_per_merge
-            steps = self._archive.tidy(catalog, self._generation, self._unix_ms, keep_ms, files)
+            steps = self._archive.tidy(catalog, self._generation, self._unix_ms * self._is_time_sure, keep_ms, files)
             yield from self._attempt("tidy", _step_by_step(steps))
         return self._is_whole and "copy" not in self._failures
 
@@ -353,7 +427,11 @@ class BackupActor:
         history = self._history(catalog)
         # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
-        if "log" in self._failures or (is_sound and not self._is_copy_old(history)):
+        if "log" in self._failures or self._stop_at is not None:
+            return catalog
+        yield partial(self._introduce, history)
+        wanted = [note for note in history.notes("wanted") if note.name not in self._wanted]
+        if is_sound and not wanted and not self._is_copy_old(history):
             return catalog
         path, check_space = snapshot_path(self._checkpoint), self._space_check()
         built: BackupCheckpointBuilt = yield BuildSnapshot(name=self._checkpoint)
@@ -369,6 +447,10 @@ class BackupActor:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
         self._log("info", "backup_copied", index=point.index, revision=point.revision)
         self._copied, self._is_doubted = point.index, False
+        self._wanted = {note.name for note in history.notes("wanted")}
+        for note in wanted:
+            with suppress(ActdError):  # the bucket may refuse deletions
+                yield partial(self._archive.delete_note, note)
         while self._end.index < point.index and "log" not in self._failures:
             yield SOON_MS  # or a listing would show a gap before the copy
         return (yield from self._look())
@@ -421,6 +503,12 @@ class BackupActor:
 
     def _report(self) -> BackupReported:
         gauges = self._verified | {f'{FAILING}{{task="{task}"}}': 1 for task in sorted(self._failures)}
+        optional = {
+            "actd_backup_vanished_timestamp_seconds": self._about.vanished_ms // 1000,
+            "actd_backup_branches": self._descendants,
+            "actd_backup_interval_seconds": self._config.interval_ms // 1000 * (self._config.interval_ms > 1000),
+        }
+        gauges |= {name: value for name, value in optional.items() if value}
         if not self._spans:
             return BackupReported(restorable=0, gauges=gauges)
         *earlier, (first, last) = self._spans
@@ -442,6 +530,15 @@ def _call(call: Callable[[], Result]) -> Task[Result]:
 def _step_by_step(steps: Iterator[None], check: Callable[[], None] = lambda: None) -> Task[None]:
     while (yield partial(next, steps, True)) is None:
         check()
+
+
+def _without_secrets(entry: Entry) -> Entry:
+    """Remove the ids of the members' data directories, with which members show each other that they are ones."""
+    if entry.kind != EntryKind.CONFIGURATION:
+        return entry
+    configuration = Configuration.decode(entry.data)
+    members = {member: record._replace(store=NO_STORE) for member, record in configuration.members.items()}
+    return entry._replace(data=replace(configuration, members=members, returning={}).encode())
 
 
 def is_hash_check(entry: Entry) -> bool:

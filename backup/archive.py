@@ -1,7 +1,8 @@
 """Writes and reads the files of an archive in a bucket (docs/backup.md#format).
 
 Writing needs only public keys, and so does merging, because a merged file is a zip archive of unchanged log files.
-Invariants: a manifest is written after its pieces; every file that is read is checked against its name.
+Invariants: a manifest is written after its pieces; every file that is read is checked against its name, and
+is unpacked only up to a bound.
 """
 
 import hashlib
@@ -11,16 +12,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from io import BytesIO
 from pathlib import Path
-from typing import Any, Final
-from zipfile import ZipFile, ZipInfo
+from typing import Any, Final, Literal
+from zipfile import ZIP_STORED, ZipFile, ZipInfo
 
 import msgpack
 import pyrage
+from pydantic import ValidationError
 
 from backup import names, plans
 from backup.bucket import Bucket
-from backup.catalog import ArchiveError, Catalog, Manifest, StoreFile
-from backup.names import Copy, Generation, LogFile, Point
+from backup.catalog import About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
+from backup.names import FILE_BYTES_MAX, Copy, Generation, LogFile, Note, Point
 from protocol.entries import Entry
 from protocol.errors import ConfigError
 from storage.engine.disk import Disk, DiskFile
@@ -39,7 +41,11 @@ DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 
 
 class FileDamaged(ArchiveError):
-    """A file is missing, or does not match its name. The next catalog does without it."""
+    """A file is missing, does not match its name, or is invalid. The next catalog does without it."""
+
+
+class KeyMissing(ArchiveError):
+    """A file is encrypted, and no identity fits."""
 
 
 def read_identities(files: Sequence[Path]) -> list[Any]:
@@ -67,25 +73,47 @@ class Archive:
         self._identities = list(identities)
         self.recipients = sorted(set(recipients))
         """Part of each fingerprint, so that a copy shares no pieces that its recipients cannot read."""
-        self._manifests: dict[str, Manifest] = {}
+        self._contents: dict[str, Manifest | About] = {}
+        self._intact: set[str] = set()
+        """The files that were written or read, and match their names."""
+        self._written: set[str] = set()
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
 
     def catalog(self, cluster: int | None = None) -> Catalog:
         """Return what the archive has now, of one cluster or of all."""
-        sizes = self._bucket.list("" if cluster is None else names.cluster_folder(cluster))
-        if any(re.match(r"v([2-9]|\d\d+)/[0-9a-f]{16}/", name) for name in sizes):
-            raise ArchiveError("a newer release of actd has written this backup; use that release")
-        files = [parsed for parsed in map(names.parse, sizes) if parsed is not None]
-        self.damaged = {name: reason for name, reason in self.damaged.copy().items() if name in sizes}
-        self._manifests = {name: manifest for name, manifest in self._manifests.items() if name in sizes}
+        stored = self._bucket.list("" if cluster is None else names.cluster_folder(cluster))
+        files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
+        self.damaged = {name: reason for name, reason in self.damaged.copy().items() if name in stored}
+        self._contents = {name: content for name, content in self._contents.items() if name in stored}
+        self._intact, self._written = (each.copy().intersection(stored) for each in (self._intact, self._written))
         for _, file in files:
-            if file.size != sizes[file.name]:
-                self.damaged[file.name] = f"has {sizes[file.name]} bytes instead of {file.size}"
-            elif isinstance(file, Copy) and file.name not in self._manifests:
+            if file.size != stored[file.name].size:
+                self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
+            elif isinstance(file, Copy) or (isinstance(file, Note) and file.kind == "about"):
+                self._read_json(file.name, Manifest if isinstance(file, Copy) else About)
+        listing = Listing(self._contents, self.damaged, {name: each.unix_ms for name, each in stored.items()})
+        has_newer = any(re.match(r"v([2-9]|\d\d+)/[0-9a-f]{16}/", name) for name in stored)
+        while True:
+            catalog = Catalog(files, listing, has_newer=has_newer)
+            if self._are_intact([name for history in catalog.histories.values() for name in history.decisive]):
+                return catalog
+
+    def _read_json(self, name: str, model: type[Manifest | About]) -> None:
+        if name not in self._contents and name not in self.damaged:
+            try:
+                self._contents[name] = model.model_validate_json(self.get(name))
+            except ValidationError:
+                self.damaged[name] = "has no valid content"
+            except FileDamaged:
+                return
+
+    def _are_intact(self, wanted: Sequence[str]) -> bool:
+        for name in wanted:
+            if name not in self._intact:
                 with suppress(FileDamaged):
-                    self._manifests[file.name] = Manifest.model_validate_json(self.get(file.name))
-        return Catalog(files, self._manifests, self.damaged)
+                    self.get(name)
+        return not any(name in self.damaged for name in wanted)
 
     # --- writing ---------------------------------------------------------------------------------
 
@@ -94,6 +122,18 @@ class Archive:
         assert entries[0].index + len(entries) - 1 == entries[-1].index == last.index, "the name tells the entries"
         stem = f"{generation.folder}/log/{entries[0].index:012}-{last.text}"
         return _log_file(self._put_encoded(stem, msgpack.packb(entries)))
+
+    def write_about(self, history: History, about: About) -> None:
+        """Replace what a generation says about itself."""
+        number = max([0, *(note.number for note in history.notes("about"))]) + 1
+        self._put(f"{history.generation.folder}/about/{number}", about.model_dump_json().encode(), names.MANIFEST)
+
+    def write_note(self, generation: Generation, kind: Literal["seen", "wanted"], number: int) -> str:
+        """Write a note without content, and return its name."""
+        return self._put(f"{generation.folder}/{kind}/{number}", b"{}", names.MANIFEST)
+
+    def delete_note(self, note: Note) -> None:
+        self._bucket.delete(note.name)
 
     def write_copy(
         self,
@@ -147,19 +187,35 @@ class Archive:
 
         The parts of a merged file are deleted by the next call, which sees it in its catalog.
         """
+        history = catalog.histories.get(own) or History(own, [])
+        try:
+            for log in history.logs:
+                is_substitute = any(log.first <= part.first <= log.last.index for part in history.redundant)
+                if is_substitute and log.name not in self._written:
+                    self._checked_parts(log)
+        except FileDamaged:
+            return
         needless = plans.deletions(catalog, own, now_ms, keep_ms)
         for file in needless:
             self._bucket.delete(file.name)
             yield
-        for group in plans.merges(catalog.histories[own], files_per_merge) if own in catalog.histories else ():
+        for group in plans.merges(history, files_per_merge):
             if set(group).isdisjoint(needless):
                 with suppress(FileDamaged):  # or another member has merged it
                     yield from self._merge(own, group)
 
+    def _checked_parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
+        """Return the `parts` of a file that is to stand for others, checked as far as the keys allow."""
+        parts = self.parts(log)
+        for part, data in parts if log.name not in self._written else ():
+            with suppress(KeyMissing):
+                self.entries(log, part, data)
+        return parts
+
     def _merge(self, generation: Generation, group: list[LogFile]) -> Iterator[None]:
         parts: dict[str, bytes] = {}
         for log in group:
-            parts |= {part.name.rpartition("/")[2]: data for part, data in self.parts(log)}
+            parts |= {part.name.rpartition("/")[2]: data for part, data in self._checked_parts(log)}
             yield
         merged = BytesIO()
         with ZipFile(merged, "w") as zipped:
@@ -179,6 +235,8 @@ class Archive:
         name = names.sealed(stem, data, suffix)
         self._bucket.put(name, data)
         self.damaged.pop(name, None)
+        self._intact.add(name)
+        self._written.add(name)
         return name
 
     # --- reading ---------------------------------------------------------------------------------
@@ -187,37 +245,82 @@ class Archive:
         """Return a file as it is stored, or raise `FileDamaged`."""
         try:
             data = self._bucket.get(name)
-            if names.is_intact(name, data):
-                return data
-            self.damaged[name] = "does not match the checksum in its name: it was cut, altered or renamed"
         except FileNotFoundError:
-            self.damaged[name] = "is missing"
-        raise FileDamaged(f"{name}: {self.damaged[name]}")
+            raise self.damage(name, "is missing") from None
+        if not names.is_intact(name, data):
+            raise self.damage(name, "does not match the checksum in its name: it was cut, altered or renamed")
+        self._intact.add(name)
+        return data
 
-    def parts(self, log: LogFile) -> Iterator[tuple[LogFile, bytes]]:
-        """Yield the files that were merged into `log`, or else that file itself, each with its stored content."""
+    def damage(self, name: str, reason: str) -> FileDamaged:
+        """Note that a file is of no use, and return the error that says so."""
+        self.damaged[name] = reason
+        return FileDamaged(f"{name}: {reason}")
+
+    def parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
+        """Return the files that were merged into `log`, or else that file itself, each with its stored content."""
         data = self.get(log.name)
         if not log.level:
-            yield log, data
-            return
-        with ZipFile(BytesIO(data)) as zipped:
-            for name in zipped.namelist():
-                yield _log_file(f"{log.name.rpartition('/')[0]}/{name}"), zipped.read(name)
+            return [(log, data)]
+        try:
+            with ZipFile(BytesIO(data)) as zipped:
+                packed = zipped.infolist()
+                size = sum(each.compress_size if each.compress_type == ZIP_STORED else len(data) for each in packed)
+                folder, usable = log.name.rpartition("/")[0], packed if size < len(data) else []
+                parts = [(_log_file(f"{folder}/{each.filename}"), zipped.read(each)) for each in usable]
+        except Exception:  # noqa: BLE001 - zipfile has no list of its errors
+            parts = []
+        ends = [log.first - 1, *(part.last.index for part, _ in parts)]
+        is_chain = all(part.first <= end + 1 and not part.level for (part, _), end in zip(parts, ends, strict=False))
+        if not parts or not is_chain or parts[-1][0].last != log.last:
+            raise self.damage(log.name, "is no zip archive of its log files")
+        return parts
 
-    def entries(self, part: LogFile, data: bytes) -> list[Entry]:
-        return [Entry(*fields) for fields in msgpack.unpackb(b"".join(self.decode(part.name, data)))]
+    def entries(self, log: LogFile, part: LogFile, data: bytes) -> list[Entry]:
+        """Return the entries of one of the `parts` of `log`. Raises as `decode`."""
+        rows = msgpack.Unpacker(max_buffer_size=FILE_BYTES_MAX, max_array_len=4, max_map_len=0)
+        count, entries = part.last.index + 1 - part.first, []
+        try:
+            for piece in self.decode(log.name, data, FILE_BYTES_MAX, is_encrypted=part.name.endswith(names.ENCRYPTED)):
+                rows.feed(piece)
+            for index in range(part.first, part.first + count) if rows.read_array_header() == count else ():
+                if rows.read_array_header() != len(Entry._fields):
+                    break
+                entry = Entry(rows.unpack(), rows.unpack(), rows.unpack(), rows.unpack())
+                if list(map(type, entry)) != [int, int, int, bytes] or entry.index != index or entry.term < 0:
+                    break
+                entries.append(entry)
+        except (ValueError, msgpack.UnpackException):
+            entries = []
+        if len(entries) != count:
+            raise self.damage(log.name, "does not have the entries that its name says")
+        return entries
 
-    def decode(self, name: str, data: bytes) -> Iterator[bytes]:
-        """Yield the content of a piece or a log file, or raise `ArchiveError` if no identity decrypts it."""
-        if name.endswith(names.ENCRYPTED):
+    def decode(self, name: str, data: bytes, bytes_max: int, *, is_encrypted: bool) -> Iterator[bytes]:
+        """Yield the content of a piece, or of a part of the log file `name`.
+
+        Raises:
+            FileDamaged: it is not compressed data of at most `bytes_max`.
+            KeyMissing: no identity decrypts it.
+        """
+        if is_encrypted:
             try:
-                data = pyrage.decrypt(data, self._identities)
-            except pyrage.DecryptError:
+                data = pyrage.decrypt(data, self._identities or [pyrage.x25519.Identity.generate()])
+            except pyrage.DecryptError as error:
+                if "matching keys" not in str(error):
+                    raise self.damage(name, "is no valid file of age") from None
                 whom = "for another key" if self._identities else "with age"
-                raise ArchiveError(f"{name}: is encrypted {whom}; give its private key with --identity FILE") from None
+                raise KeyMissing(f"{name}: is encrypted {whom}; give its private key with --identity FILE") from None
         decompressor = zstd.ZstdDecompressor()
-        for at in range(0, len(data), DECOMPRESSED_AT_ONCE_BYTES):
-            yield decompressor.decompress(data[at : at + DECOMPRESSED_AT_ONCE_BYTES])
+        while not decompressor.eof:
+            try:
+                piece, data = decompressor.decompress(data, DECOMPRESSED_AT_ONCE_BYTES), b""
+            except zstd.ZstdError:
+                raise self.damage(name, "is no valid file of zstd") from None
+            bytes_max -= len(piece)
+            if bytes_max < 0 or (decompressor.needs_input and not decompressor.eof):
+                raise self.damage(name, "is cut, or unpacks to more than a file of its kind can have")
+            yield piece
 
 
 def _log_file(name: str) -> LogFile:

@@ -1,21 +1,38 @@
 """Where an archive is kept: an object store, or a directory. All calls block, and none is conditional."""
 
 import os
+import queue
 import re
 import shutil
+import stat
 import tempfile
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
+from backup.names import FILE_BYTES_MAX
 from config.backup import url_problem
 from protocol.errors import ActdError, ConfigError, DiskFailed
 from storage.engine.disk import PosixDisk
 
+Result = TypeVar("Result")
+
 RETRIES_MAX: Final = 3
+LATE_S: Final = 1.5
+SLOW_BYTES_PER_S: Final = 250_000
+"""A request is late after `LATE_S` and the time that its bytes take at this speed."""
+DEADLINE_FACTOR: Final = 6
+"""It fails after so many times as long."""
+ABANDONED_S: Final = 400
+"""After this time the library ends a request, also one for which nobody waits any more. It is enough for 16 MiB."""
+PAGE_FILES: Final = 1000
+PAGE_BYTES: Final = 500_000
+"""About the size of one answer of a listing."""
 REASON_CHARACTERS_MAX: Final = 400
 SPARED_SHARE: Final = 0.05
 SPARED_BYTES_MAX: Final = 2 << 30
@@ -26,15 +43,22 @@ class BucketFailed(ActdError):
     """A request has failed, or its outcome is unknown. It can be repeated."""
 
 
+class Stored(NamedTuple):
+    """What a listing says of a file. `unix_ms` is when it was written, by the clock of the bucket."""
+
+    size: int
+    unix_ms: int
+
+
 class Bucket(Protocol):
     """Files by name. A file appears whole or not at all. Each call can raise `BucketFailed`."""
 
-    def list(self, prefix: str) -> dict[str, int]:
-        """Return the sizes of the files in and below the folder `prefix`; of all files if that is empty."""
+    def list(self, prefix: str) -> dict[str, Stored]:
+        """Return the files in and below the folder `prefix`; all files if that is empty."""
         ...
 
     def get(self, name: str) -> bytes:
-        """Return the content of a file, or raise `FileNotFoundError`."""
+        """Return the content of a file, or raise `FileNotFoundError`. One above `FILE_BYTES_MAX` counts as empty."""
         ...
 
     def put(self, name: str, data: bytes) -> None:
@@ -71,32 +95,67 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
         raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from error
 
 
+def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: bool = True) -> Result:
+    """Return the first answer to a request for `size` bytes. If it is late, it is sent again beside the first.
+
+    Source: Dean and Barroso, "The Tail at Scale" (2013).
+
+    Raises:
+        TimeoutError: there is no answer; or whatever the first answer raises.
+    """
+    answers: queue.SimpleQueue[Future[Result]] = queue.SimpleQueue()
+
+    def send() -> None:
+        answer: Future[Result] = Future()
+        try:
+            answer.set_result(request())
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            answer.set_exception(error)
+        answers.put(answer)
+
+    late_s = LATE_S + size / SLOW_BYTES_PER_S
+    for factor in (1, DEADLINE_FACTOR - 1) if can_repeat else (DEADLINE_FACTOR,):
+        threading.Thread(target=send, daemon=True).start()
+        with suppress(queue.Empty):
+            return answers.get(timeout=factor * late_s).result()
+    raise TimeoutError(f"no answer within {DEADLINE_FACTOR * late_s:.0f} s")
+
+
 class ObjectStore:
-    """A prefix in S3, Google Cloud Storage or Azure."""
+    """A prefix in S3, Google Cloud Storage or Azure. Each request has a deadline that follows from its size."""
 
     def __init__(self, url: str) -> None:
         from obstore.store import from_url  # only here, because it starts threads
 
         self._url = url
         with _failing(url):
-            retries = {"max_retries": RETRIES_MAX, "retry_timeout": timedelta(minutes=2)}
+            # obstore's own limit is 30 s for any size. Its `client_options` would replace those of the environment.
+            for cloud in ("AWS", "GOOGLE", "AZURE"):
+                os.environ.setdefault(f"{cloud}_TIMEOUT", f"{ABANDONED_S}s")
+            retries = {"max_retries": RETRIES_MAX}
             self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
 
-    def list(self, prefix: str) -> dict[str, int]:
+    def list(self, prefix: str) -> dict[str, Stored]:
         with _failing(self._url):
-            return {each["path"]: each["size"] for page in self._store.list(prefix or None) for each in page}
+            pages, files = iter(self._store.list(prefix or None, chunk_size=PAGE_FILES)), {}
+            while page := within_deadline(partial(next, pages, None), PAGE_BYTES, can_repeat=False):
+                for each in page:
+                    files[each["path"]] = Stored(each["size"], int(each["last_modified"].timestamp() * 1000))
+            return files
 
     def get(self, name: str) -> bytes:
         with _failing(self._url, passes=FileNotFoundError):
-            return bytes(self._store.get(name).bytes())
+            answer = within_deadline(partial(self._store.get, name), 0)
+            size = answer.meta["size"]
+            return bytes(within_deadline(answer.bytes, size, can_repeat=False)) if size <= FILE_BYTES_MAX else b""
 
     def put(self, name: str, data: bytes) -> None:
         with _failing(self._url):
-            self._store.put(name, data, use_multipart=False)
+            within_deadline(partial(self._store.put, name, data, use_multipart=False), len(data))
 
     def delete(self, name: str) -> None:
         with _failing(self._url), suppress(FileNotFoundError):
-            self._store.delete(name)
+            within_deadline(partial(self._store.delete, name), 0)
 
 
 class Directory:
@@ -105,21 +164,24 @@ class Directory:
     def __init__(self, root: Path) -> None:
         self._root = root
 
-    def list(self, prefix: str) -> dict[str, int]:
+    def list(self, prefix: str) -> dict[str, Stored]:
         with _failing(self._root):
-            return dict(self._sizes(self._root / prefix))
+            return dict(self._files(self._root / prefix))
 
-    def _sizes(self, path: Path) -> Iterator[tuple[str, int]]:
+    def _files(self, folder: Path) -> Iterator[tuple[str, Stored]]:
+        """Links and pipes are left out, because reading them can take for ever."""
         with suppress(FileNotFoundError):
-            if not path.is_dir():
-                yield str(path.relative_to(self._root)), path.stat().st_size
-            elif path.name != "lost+found":
-                for each in sorted(path.iterdir()):
-                    yield from self._sizes(each)
+            for path in sorted(folder.iterdir()):
+                with suppress(FileNotFoundError):
+                    status = path.lstat()
+                    if stat.S_ISREG(status.st_mode):
+                        yield str(path.relative_to(self._root)), Stored(status.st_size, status.st_mtime_ns // 10**6)
+                    elif stat.S_ISDIR(status.st_mode) and path.name != "lost+found":
+                        yield from self._files(path)
 
     def get(self, name: str) -> bytes:
-        with _failing(self._root, passes=FileNotFoundError):
-            return (self._root / name).read_bytes()
+        with _failing(self._root, passes=FileNotFoundError), (self._root / name).open("rb") as file:
+            return file.read() if os.fstat(file.fileno()).st_size <= FILE_BYTES_MAX else b""
 
     def put(self, name: str, data: bytes) -> None:
         path = self._root / name
@@ -130,15 +192,15 @@ class Directory:
             usage = shutil.disk_usage(path.parent)
             if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX):
                 raise DiskFailed(f"{self._root}: its file system is nearly full; make room, or keep less")
-            descriptor, partial = tempfile.mkstemp(".partial", dir=path.parent)
+            descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as file:
                     file.write(data)
                     file.flush()
                     os.fsync(descriptor)
-                Path(partial).rename(path)
+                Path(unfinished).rename(path)
             finally:
-                Path(partial).unlink(missing_ok=True)
+                Path(unfinished).unlink(missing_ok=True)
             PosixDisk(path.parent).sync_dir(".")
 
     def delete(self, name: str) -> None:

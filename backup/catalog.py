@@ -1,18 +1,23 @@
-"""What an archive can restore, from the names of its files and its manifests. No IO.
+"""What an archive can restore, from the names of its files, its manifests and its notes. No IO.
 
 A moment is restorable if a complete copy precedes it, and log files have all entries between them. Files may repeat and
 overlap each other.
+
+Invariants: a damaged file decides nothing; no time and no revision chooses between two branches.
 """
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from math import inf
+from itertools import pairwise
 from typing import Final, NamedTuple
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, ConfigDict, Field
 
-from backup.names import Copy, File, Generation, LogFile, Piece, Point, parse
+from backup.names import Copy, File, Generation, LogFile, Note, Piece, Point, parse
+from protocol.entries import LogPosition
 from protocol.errors import ActdError
+from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers
+from protocol.types import Count, Index, Term
 
 NOWHERE: Final = Point(0, 0, 0, 0)
 
@@ -24,8 +29,8 @@ class ArchiveError(ActdError):
 class StoreFile(BaseModel):
     """A file of the store, and the pieces that make it, by their names in the folder `pieces`."""
 
-    name: str = Field(pattern=r"^\w[\w.-]*$")
-    size: int
+    name: str = Field(pattern=r"^\w[\w.-]*$", max_length=100)
+    size: Count
     pieces: list[str]
 
 
@@ -37,20 +42,59 @@ class Manifest(BaseModel):
     files: list[StoreFile]
 
 
+class About(BaseModel):
+    """What the cluster of a generation says about itself."""
+
+    model_config = ConfigDict(frozen=True)
+
+    lineage: Lineage = Field((), max_length=LINEAGE_MAX)
+    """Empty at cluster version 0.3."""
+    keep_ms: Count
+    voters: tuple[int, ...] = ()
+    """Any of them can be the next to write."""
+    branches: tuple[int, ...] = ()
+    """The generations of its own or a later timeline that it has seen while it still ran."""
+    beats: bool = False
+    """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
+    vanished_ms: Count = 0
+    """When a leader last found its files gone."""
+
+    def follows(self, other: "About") -> bool:
+        """Return whether its timeline is that of `other`, or descends from that."""
+        return any(each.id == last.id for each in self.lineage for last in other.lineage[-1:])
+
+
+class Listing(NamedTuple):
+    """What is known about files beside their names, each by name."""
+
+    contents: Mapping[str, Manifest | About] = {}
+    damaged: Mapping[str, str] = {}
+    stored_ms: Mapping[str, int] = {}
+    """When they were written, by the clock of the bucket."""
+
+
 class Target(NamedTuple):
-    """The moment to restore: at most one field is given. With none, it is the end of the archive."""
+    """The moment to restore: at most one of the first three fields is given. With none, it is the archive's end."""
 
     index: int | None = None  # type: ignore[assignment]  # hides tuple.index, which is not used
     revision: int | None = None
     unix_ms: int | None = None
+    now_ms: int = 0
+    """The clock of whoever asks for a time, if it is known."""
 
     @classmethod
     def of(cls, moment: int | datetime | None) -> "Target":
-        return cls(unix_ms=round(moment.timestamp() * 1000)) if isinstance(moment, datetime) else cls(revision=moment)
+        if not isinstance(moment, datetime):
+            return cls(revision=moment)
+        return cls(unix_ms=round(moment.timestamp() * 1000), now_ms=round(datetime.now(UTC).timestamp() * 1000))
+
+    @property
+    def is_end(self) -> bool:
+        return self.index is None and self.revision is None and self.unix_ms is None
 
     def distance_from(self, point: Point) -> int:
         """Return a number that is positive if the target is after `point`, and negative if it is before it."""
-        pairs = zip(self, (point.index, point.revision, point.unix_ms), strict=True)
+        pairs = zip(self[:3], (point.index, point.revision, point.unix_ms), strict=True)
         return next((wanted - actual for wanted, actual in pairs if wanted is not None), 1)
 
 
@@ -62,7 +106,7 @@ class Span(NamedTuple):
 
 
 def point_text(point: Point) -> str:
-    if not point.unix_ms:
+    if not point.unix_ms or point.is_doubtful:
         return f"revision {point.revision}"
     time = datetime.fromtimestamp(point.unix_ms / 1000, UTC).astimezone()
     return f"revision {point.revision} of {time.isoformat(' ', 'milliseconds')}"
@@ -73,23 +117,37 @@ def start_of(copy: Copy) -> Point:
     return copy.point._replace(unix_ms=copy.point.unix_ms or copy.taken_ms)
 
 
+def _point_of(file: LogFile | Copy) -> Point:
+    return file.last if isinstance(file, LogFile) else file.point
+
+
 class History:
     """The files of one generation."""
 
-    def __init__(
-        self, generation: Generation, files: list[File], manifests: Mapping[str, Manifest], damaged: Mapping[str, str]
-    ) -> None:
+    def __init__(self, generation: Generation, files: list[File], listing: Listing = Listing()) -> None:  # noqa: B008
         self.generation = generation
         self.files = files
-        self.damaged = {file.name: damaged[file.name] for file in files if file.name in damaged}
+        self.damaged = {file.name: listing.damaged[file.name] for file in files if file.name in listing.damaged}
         """What is wrong with files, as far as it is known, by name."""
-        forked = _after_a_fork(files)
+        valid = [file for file in files if file.name not in self.damaged]
+        self.stored_ms = {file.name: listing.stored_ms.get(file.name, 0) for file in valid}
+        moments = sorted((each for each in valid if isinstance(each, LogFile | Copy)), key=_point_of)
+        self.end = _point_of(moments[-1]) if moments else NOWHERE
+        """The latest point of a valid file, restorable or not."""
+        contradicting, forked = _after_a_fork(moments)
+        self.decisive = [*contradicting, *(file.name for file in moments[-1:])]
+        """The files whose names alone would change what is restorable, so that they must be read."""
         self.is_forked = bool(forked)
         """Whether two clusters have written it, because one runs on a copy of the other's disks."""
         self.damaged |= dict.fromkeys(forked, "is from one of two clusters that have written this generation")
-        sound = [file for file in files if file.name not in self.damaged]
+        sound = [file for file in valid if file.name not in self.damaged]
+        self._notes = sorted((file for file in sound if isinstance(file, Note)), key=lambda note: note.number)
+        abouts = [listing.contents[note.name] for note in self.notes("about")]
+        self.about = next((each for each in reversed(abouts) if isinstance(each, About)), None)
+        """None in a backup of release 0.3."""
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
-        self.manifests = {file: manifests[file.name] for file in sound if isinstance(file, Copy)}
+        read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
+        self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
         """The complete copies, oldest first."""
         self.logs: list[LogFile] = []
@@ -99,15 +157,15 @@ class History:
         logs = [file for file in sound if isinstance(file, LogFile)]
         for log in sorted(logs, key=lambda log: (log.first, -log.last.index, log.name)):
             (self.redundant if self.logs and log.last.index <= self.logs[-1].last.index else self.logs).append(log)
-        points = [file.last for file in files if isinstance(file, LogFile)]
-        self.end = max([NOWHERE, *points, *(file.point for file in files if isinstance(file, Copy))])
-        """The latest point in any name, restorable or not."""
-        self.last_ms = max([self.end.unix_ms, *(file.taken_ms for file in files if isinstance(file, Copy))])
-        """The last time at which its cluster is known to have run."""
+        self.points = [_point_of(file) for file in moments if file.name not in self.damaged]
+        self._first_ms = {point.doubts: point.unix_ms for point in reversed(self.points)}
         self.spans: list[Span] = []
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
+
+    def notes(self, kind: str) -> list[Note]:
+        return [note for note in self._notes if note.kind == kind]
 
     def _is_complete(self, copy: Copy) -> bool:
         lost = self.pieces_of(copy) - self.pieces.keys()
@@ -141,17 +199,26 @@ class History:
         chain = self.logs_after(point.index)
         return chain[-1].last if chain else point
 
+    def latest_ms(self, point: Point) -> int:
+        """Return the time of a point; or, if later points show that its clock was ahead, the earliest of theirs."""
+        return min([point.unix_ms, *(unix_ms for doubts, unix_ms in self._first_ms.items() if doubts > point.doubts)])
+
+    def _corrected(self, point: Point) -> Point:
+        return point._replace(unix_ms=self.latest_ms(point))
+
     def leads_to(self, point: Point, target: Target) -> bool:
-        """Return whether the log leads from `point` to `target`. An idle cluster writes nothing, so the end of the
-        archive also stands for all later times.
+        """Return whether the log leads from `point` to `target`.
+
+        A time needs a later entry, because the last writes before any end can be missing.
         """
         last = self.reach(point)
-        is_open = target.index is None and target.revision is None
-        return target.distance_from(last) <= 0 or (is_open and last.index == self.end.index)
+        if target.is_end:
+            return last.index == self.end.index and not self._first_damage(last.index)
+        return target.distance_from(self._corrected(last)) < (0 if target.unix_ms is not None else 1)
 
     def base(self, target: Target) -> Copy:
         """Return the latest copy from which `target` can be restored, or raise `ArchiveError`."""
-        earlier = [copy for copy in self.copies if target.distance_from(start_of(copy)) >= 0]
+        earlier = [copy for copy in self.copies if target.distance_from(self._corrected(start_of(copy))) >= 0]
         if earlier and self.leads_to(earlier[-1].point, target):
             return earlier[-1]
         if earlier:
@@ -163,13 +230,32 @@ class History:
             f"{problem}. The earliest moment that can be restored is {point_text(start_of(self.copies[0]))}"
         )
 
+    def check_seen(self) -> None:
+        """Raise `ArchiveError` if a member may have written later moments to another place."""
+        seen = {note.number for note in self.notes("seen")}
+        unseen = [f"{voter:x}" for voter in (self.about.voters if self.about else ()) if voter not in seen]
+        if unseen:
+            problem = (
+                f"the members {', '.join(unseen)} have not seen these files, so later ones can be on their machines"
+            )
+            raise self.refusal(self.end, problem)
+
+    def continues(self, other: "History") -> bool:
+        """Return whether its timeline descends from that of `other` with all its entries, and that one has ended."""
+        if self.about is None or other.about is None or not self.about.follows(other.about):
+            return False
+        ids = [each.id for each in self.about.lineage]
+        later = self.about.lineage[ids.index(other.about.lineage[-1].id) + 1 :]
+        return bool(later) and self.generation.began_ms not in other.about.branches and _has_all(later, other.end)
+
     def refusal(self, last: Point, problem: str = "") -> ArchiveError:
         """Return the error that says why a restore does not get beyond `last`."""
         following = min([log.first for log in self.logs if log.first > last.index], default=self.end.index + 1)
         gap = f"{self.generation.folder}/log/{last.index + 1:012}-*: is missing (entries up to {following - 1})"
         problem = problem or self._first_damage(last.index) or (gap if last.index < self.end.index else "")
         return ArchiveError(
-            f"{problem or 'the backup ends before that'}. The latest moment before it that can be restored is "
+            f"{problem or 'the backup ends before that, so writes may be missing'}. "
+            "The latest moment before it that can be restored is "
             f"{point_text(last)}: use --generation {self.generation.began_ms} --to {last.revision}"
         )
 
@@ -182,17 +268,37 @@ class History:
         return ""
 
 
-def _after_a_fork(files: list[File]) -> list[str]:
-    """Return the files from the first one that contradicts another: along one log, terms and times never fall."""
-    ranges = [(file.last, file.first, file.name) for file in files if isinstance(file, LogFile)]
-    ranges += [(file.point, file.point.index, file.name) for file in files if isinstance(file, Copy)]
-    ranges.sort(key=lambda each: (each[0].index, -each[0].term, -each[0].unix_ms))
-    fork = term = unix_ms = inf
-    for point, first, _ in reversed(ranges):
-        if point.term > term or point.unix_ms > unix_ms:
-            fork = min(fork, first)
-        term, unix_ms = min(term, point.term), min(unix_ms, point.unix_ms)
-    return [name for point, _, name in ranges if point.index >= fork]
+def _has_all(later: Lineage, end: Point) -> bool:
+    """Whether a line of timelines has the entries up to `end` of the one from which it branches."""
+    last = LogPosition(Term(end.term), Index(end.index))
+    # A restore adds an entry of its own, and one from a file begins a new log.
+    same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]
+    return all(
+        end.index < each.branch.index if each.origin == Origin.RESTORE else covers(each, last) for each in same_log
+    )
+
+
+def _after_a_fork(moments: list[LogFile | Copy]) -> tuple[list[str], list[str]]:
+    """Return the first two files that contradict each other, and all files from there on.
+
+    Along one log terms never fall, and times only when the count of doubts rises.
+    """
+
+    def clock(file: LogFile | Copy) -> tuple[int, int]:
+        return _point_of(file).doubts, _point_of(file).unix_ms
+
+    ordered = sorted(moments, key=lambda file: (-_point_of(file).index, _point_of(file).term, clock(file)))
+    fork, pair = None, []
+    lowest_term = lowest_clock = ordered[0] if ordered else None
+    for file in ordered:
+        assert lowest_term is not None and lowest_clock is not None, "there are files"  # noqa: PT018
+        is_term = _point_of(file).term > _point_of(lowest_term).term
+        if is_term or clock(file) > clock(lowest_clock):
+            first = file.first if isinstance(file, LogFile) else file.point.index
+            fork, pair = min(fork or first, first), [file.name, (lowest_term if is_term else lowest_clock).name]
+        lowest_term = min(lowest_term, file, key=lambda each: _point_of(each).term)
+        lowest_clock = min(lowest_clock, file, key=clock)
+    return pair, [] if fork is None else [file.name for file in moments if _point_of(file).index >= fork]
 
 
 def _follows(file: File | None, index: int) -> bool:
@@ -202,38 +308,69 @@ def _follows(file: File | None, index: int) -> bool:
 class Catalog:
     """The generations in an archive."""
 
-    def __init__(
-        self, files: Iterable[tuple[Generation, File]], manifests: Mapping[str, Manifest], damaged: Mapping[str, str]
-    ) -> None:
+    def __init__(self, files: Iterable[tuple[Generation, File]], listing: Listing, *, has_newer: bool = False) -> None:
+        """`has_newer`: there are also folders of a later format."""
         grouped: dict[Generation, list[File]] = {}
         for generation, file in sorted(files, key=lambda each: (each[0].began_ms, each[1].name)):
             grouped.setdefault(generation, []).append(file)
-        self.histories = {each: History(each, found, manifests, damaged) for each, found in grouped.items()}
-        """Oldest first."""
+        self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
+        self._has_newer = has_newer
+
+    def with_data(self) -> list[History]:
+        """Return the generations that have a valid copy or log file."""
+        return [history for history in self.histories.values() if history.end != NOWHERE]
+
+    def parent(self, history: History) -> tuple[History | None, Timeline | None]:
+        """Return the nearest generation of an earlier timeline, and the timeline that has branched from it."""
+        lineage = history.about.lineage if history.about else ()
+        for ancestor, child in reversed(list(pairwise(lineage))):
+            for other in self.with_data():
+                if other.about and [each.id for each in other.about.lineage[-1:]] == [ancestor.id]:
+                    return other, child
+        return None, None
+
+    def tree(self) -> list[tuple[int, History]]:
+        """Return the generations with data, each after its parent and with its depth."""
+        parents = {history: self.parent(history)[0] for history in self.with_data()}
+        rows: list[tuple[int, History]] = []
+        # Forged notes can form a circle, so each generation can also be a root.
+        todo = [(0, history) for history in sorted(parents, key=lambda each: parents[each] is not None)][::-1]
+        while todo:
+            depth, history = todo.pop()
+            if history in parents:
+                del parents[history]
+                rows.append((depth, history))
+                todo += [(depth + 1, child) for child, parent in reversed(parents.items()) if parent is history]
+        return rows
+
+    def title(self, history: History) -> str:
+        """Return one line that tells a generation from the others."""
+        text = f"generation {history.generation.began_ms} of cluster {history.generation.cluster:x}"
+        parent, child = self.parent(history)
+        if parent is not None and child is not None:
+            how = "continues" if history.continues(parent) else "branches from"
+            origin = Origin(child.origin).name.lower()
+            text += f", {origin}: {how} {parent.generation.began_ms} at entry {child.branch.index}"
+        return f"{text}; it ends with entry {history.end.index}, {point_text(history.end)}"
 
     def choose(self, target: Target, began_ms: int | None = None) -> History:
-        """Return the generation that `began_ms` names, or else the one in which `target` is.
+        """Return the generation that `began_ms` names, or else the one of the only branch in which `target` is.
 
         Raises:
             ArchiveError: there is none, or a guess could restore the wrong data.
         """
-        found = [each for each in self.histories.values() if began_ms in (None, each.generation.began_ms)]
-        found = [each for each in found if each.end != NOWHERE]
-        advice = "choose one of `actd backup list` with --generation"
+        found = [each for each in self.with_data() if began_ms in (None, each.generation.began_ms)]
+        if self._has_newer and began_ms is None:
+            raise ArchiveError("a newer release of actd has written to this backup; use that one, or --generation")
         if not found:
-            raise ArchiveError(f"there is no generation {began_ms}; {advice}" if began_ms else "there is no backup")
-        if len({each.generation.cluster for each in found}) > 1:
-            raise ArchiveError(f"there are generations of several clusters; {advice}")
-        if target.revision is not None:
-            starts = [(each, start_of(each.copies[0])) for each in found if each.copies]
-            has = [each for each, start in starts if start.revision <= target.revision <= each.end.revision]
-            if len(has) > 1:
-                raise ArchiveError(f"several generations have a revision {target.revision}; {advice}")
-            return has[0] if has else found[-1]
-        if target.unix_ms is not None:
-            found = [each for each in found if each.generation.began_ms <= target.unix_ms] or found[:1]
-        if any(each.last_ms > found[-1].generation.began_ms for each in found[:-1]):
-            raise ArchiveError(f"two clusters with one id have written generations at the same time; {advice}")
-        if found[-1].end.revision < max(each.end.revision for each in found):
-            raise ArchiveError(f"the newest generation has a lower revision than an older one; {advice}")
-        return found[-1]
+            missing = f"there is no generation {began_ms}; see `actd backup list`"
+            raise ArchiveError(missing if began_ms else "there is no backup")
+        tips = [each for each in found if not any(other.continues(each) for other in found)]
+        if len(tips) != 1 or len({each.generation.cluster for each in found}) > 1:
+            rows = "".join(f"\n  {'  ' * depth}{self.title(history)}" for depth, history in self.tree())
+            raise ArchiveError(f"this backup has several branches:{rows}\nChoose one with --generation")
+        if target.is_end:
+            return tips[0]
+        line = sorted(found, key=lambda each: sum(each.continues(other) for other in found))
+        begun = [each for each in line if each.copies and target.distance_from(start_of(each.copies[0])) >= 0]
+        return begun[-1] if begun else line[0]

@@ -18,32 +18,44 @@ MANIFEST: Final = ".json"
 MERGED: Final = (".1.zip", ".2.zip")
 """The suffixes of log files that were merged once and twice."""
 
-_POINT: Final = r"(\d+)-t(\d+)-r(\d+)-(\d+)"
-_NAME: Final = re.compile(
-    rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(\d+)/(?:log/(\d+)-{_POINT}|copies/{_POINT}-(\d+)|pieces/(\d+)-([0-9a-f]+))"
-    r"-(\d+)-[0-9a-f]{8}(\.zst|\.zst\.age|\.json|\.[12]\.zip)"
-)
+FILE_BYTES_MAX: Final = 128 << 20
+"""Limit of any file, also unpacked. A log file ends at the first point after 4 MiB, and an entry has 33 MiB at most."""
+
+_NUMBER: Final = "([0-9]{1,18})"
+_TIME: Final = "([0-9]{1,14})"
+_POINT: Final = rf"{_NUMBER}-t{_NUMBER}-r{_NUMBER}-{_TIME}(?:d{_NUMBER})?"
+_NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}})/(.*)-{_NUMBER}-[0-9a-f]{{8}}(\..*)")
+_LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
+_COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
+_PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")
+_NOTE: Final = re.compile(r"(about|seen|wanted)/([0-9]{1,20})")
 
 
 class Point(NamedTuple):
-    """A store after the entry `index`. `unix_ms` is the time of the last entry that has one; 0: none has."""
+    """A store after the entry `index`. `unix_ms` and `doubts` are those of its `StoreState`."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
     term: int
     revision: int
     unix_ms: int
+    doubts: int = 0
 
     @classmethod
     def of(cls, state: StoreState) -> "Point":
-        return cls(state.applied, state.term, state.revision, state.unix_ms)
+        return cls(state.applied, state.term, state.revision, state.unix_ms, state.doubts)
+
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether the last entries have no sure time."""
+        return self.doubts % 2 == 1
 
     @property
     def text(self) -> str:
-        return f"{self.index:012}-t{self.term}-r{self.revision}-{self.unix_ms}"
+        return f"{self.index:012}-t{self.term}-r{self.revision}-{self.unix_ms}{f'd{self.doubts}' * bool(self.doubts)}"
 
 
 class Generation(NamedTuple):
-    """One history of a cluster: within it, an index always means the same entry."""
+    """One timeline of a cluster: within it, an index always means the same entry. `began_ms` is only its name."""
 
     cluster: int
     began_ms: int
@@ -82,7 +94,20 @@ class Piece(NamedTuple):
     fingerprint: str
 
 
-File = LogFile | Copy | Piece
+class Note(NamedTuple):
+    """A small file about a generation.
+
+    Of the kind `about` the highest number counts. `seen` has the id of a member that has found the generation at its
+    URL, and `wanted` asks for a full copy.
+    """
+
+    name: str
+    size: int
+    kind: str
+    number: int
+
+
+File = LogFile | Copy | Piece | Note
 
 
 def cluster_folder(cluster: int) -> str:
@@ -104,12 +129,21 @@ def parse(name: str) -> tuple[Generation, File] | None:
     found = _NAME.fullmatch(name)
     if found is None:
         return None
-    cluster, began_ms, *fields, size, suffix = (each for each in found.groups() if each is not None)
-    generation = Generation(int(cluster, 16), int(began_ms))
-    if "/pieces/" in name:
-        return generation, Piece(name, int(size), int(fields[0]), fields[1])
-    numbers = [int(each) for each in fields]
-    if "/copies/" in name:
-        return generation, Copy(name, int(size), Point(*numbers[:4]), max(numbers[3:]))
-    level = MERGED.index(suffix) + 1 if suffix in MERGED else 0
-    return generation, LogFile(name, int(size), numbers[0], Point(*numbers[1:]), level)
+    cluster, began_ms, stem, size, suffix = found.groups()
+    file = _file(name, int(size), stem, suffix)
+    return None if file is None else (Generation(int(cluster, 16), int(began_ms)), file)
+
+
+def _file(name: str, size: int, stem: str, suffix: str) -> File | None:
+    if suffix in (PLAIN, ENCRYPTED, *MERGED) and (found := _LOG.fullmatch(stem)):
+        first, *last = map(int, found.groups("0"))
+        level = MERGED.index(suffix) + 1 if suffix in MERGED else 0
+        return LogFile(name, size, first, Point(*last), level) if 0 < first <= last[0] else None
+    if suffix in (PLAIN, ENCRYPTED) and (found := _PIECE.fullmatch(stem)):
+        return Piece(name, size, int(found[1]), found[2])
+    if suffix == MANIFEST and (found := _COPY.fullmatch(stem)):
+        *point, taken_ms = map(int, found.groups("0"))
+        return Copy(name, size, Point(*point), max(taken_ms, Point(*point).unix_ms))
+    if suffix == MANIFEST and (found := _NOTE.fullmatch(stem)):
+        return Note(name, size, found[1], int(found[2]))
+    return None

@@ -8,15 +8,17 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
 - A piece is deleted if no remaining copy has it, and a copy that was taken after its upload is old too. A copy in
   progress shares only pieces of the newest copy and later ones, so it is safe unless it takes longer than `keep_ms` or
   a day.
-- Another cluster can have the same id and URL. So a plan thins out only its own generation, and deletes another one
-  only if that had ended when a successor began.
+- Another cluster can have the same id and URL. So a plan thins out only its own generation. It deletes another one
+  only if it descends from that, after that one's own `keep_ms`, and unless that one has run beside it.
+- A file is old only if both the times of the log and those of the bucket say so.
 """
 
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Final
 
 from backup.catalog import Catalog, History
-from backup.names import MERGED, Copy, File, Generation, LogFile, Piece
+from backup.names import MERGED, Copy, File, Generation, LogFile, Note, Piece
 
 DAY_MS: Final = 86_400_000
 FILES_PER_MERGE: Final = 60
@@ -42,44 +44,66 @@ def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator
             group = []
 
 
+class Ages:
+    """How old files are at the last write of a generation: the smaller of what the log and the bucket say."""
+
+    def __init__(self, own: History, now_ms: int) -> None:
+        """`now_ms` is the members' time; 0 if that is doubtful, and then nothing is old."""
+        self._stored_ms = max(own.stored_ms.values(), default=0)
+        self._now_ms = 0 if own.end.is_doubtful else min(now_ms, own.end.unix_ms)
+        # A directory can have the member's own clock. So a leap counts only after a day, in which it is noticed.
+        for before, after in pairwise(own.points):
+            if after.unix_ms - before.unix_ms > DAY_MS > self._now_ms - after.unix_ms:
+                self._now_ms = min(self._now_ms, before.unix_ms)
+
+    def of(self, unix_ms: int, stored_ms: int) -> int:
+        return min(self._now_ms - unix_ms, self._stored_ms - stored_ms)
+
+
 def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> list[File]:
-    """Return the files of `own` and its ancestors that the last `keep_ms` do not need; a manifest before its pieces."""
-    histories = [history for each, history in catalog.histories.items() if each.cluster == own.cluster and each <= own]
-    # The log has the time of a majority, so one clock that is years ahead deletes nothing.
-    now_ms = min(now_ms, max([each.end.unix_ms for each in histories], default=0) or now_ms)
-    needless: list[File] = []
-    superseded_ms = -1
-    for history in reversed(histories):
-        if history.generation == own:
-            needless += _needless(history, now_ms, keep_ms)
-        elif history.last_ms <= superseded_ms:
-            needless += history.files
-        if any(copy.taken_ms <= now_ms - keep_ms for copy in history.copies):
-            superseded_ms = max(superseded_ms, history.generation.began_ms)
+    """Return the files of `own` and its ancestors that are not to be kept; a manifest before its pieces.
+
+    `now_ms` is as for `Ages`, and `keep_ms` is that of `own`.
+    """
+    history = catalog.histories.get(own)
+    if history is None:
+        return []
+    ages = Ages(history, now_ms)
+    age_ms = {copy: ages.of(copy.taken_ms, history.stored_ms[copy.name]) for copy in history.copies}
+    needless = _needless(history, age_ms, keep_ms)
+    own_ms = ages.of(own.began_ms, min(history.stored_ms.values())) if history.copies else 0
+    for other in catalog.histories.values():
+        about = other.about
+        if other is history or about is None or history.about is None or not history.about.follows(about):
+            continue
+        ended_ms = ages.of(other.end.unix_ms, max(other.stored_ms.values()))
+        # An idle ancestor that still runs has had that long to name this generation as its branch.
+        if min(ended_ms, own_ms) >= about.keep_ms and own.began_ms not in about.branches:
+            needless += sorted(other.files, key=lambda file: isinstance(file, Note))
     return needless
 
 
-def _needless(history: History, now_ms: int, keep_ms: int) -> list[File]:
+def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[File]:
     # After a day, only the first copy of each day stays. The log leads from it to the moments of the others.
     lasting: list[Copy] = []
     thinned = set()
     for copy in history.copies:
         if keep_ms <= DAY_MS or not lasting or lasting[-1].taken_ms // DAY_MS != copy.taken_ms // DAY_MS:
             lasting.append(copy)
-        elif copy.taken_ms <= now_ms - DAY_MS and history.reach(lasting[-1].point).index >= copy.point.index:
+        elif age_ms[copy] >= DAY_MS and history.reach(lasting[-1].point).index >= copy.point.index:
             thinned.add(copy)
     thinned -= set(history.copies[-1:])
-    base = max([copy.point.index for copy in lasting if copy.taken_ms <= now_ms - keep_ms], default=0)
-    old = [copy.point.index for copy in history.copies if copy.taken_ms <= now_ms - min(keep_ms, DAY_MS)]
+    base = max([copy.point.index for copy in lasting if age_ms[copy] >= keep_ms], default=0)
+    old = [copy.point.index for copy in history.copies if age_ms[copy] >= min(keep_ms, DAY_MS)]
     kept = {copy for copy in history.manifests if copy.point.index >= base} - thinned
     shared = {name for copy in kept for name in history.pieces_of(copy)}
-    redundant = set(history.redundant)
+    redundant = {*history.redundant, *history.notes("about")[:-1]}
 
     def is_needless(file: File) -> bool:
         if isinstance(file, Piece):
             return file.copy_index < max(old, default=0) and file.name.rpartition("/")[2] not in shared
         if isinstance(file, Copy):
             return file.point.index < base or file in thinned
-        return file.last.index <= base or file in redundant
+        return file in redundant or (isinstance(file, LogFile) and file.last.index <= base)
 
     return list(filter(is_needless, history.files))

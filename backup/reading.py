@@ -56,8 +56,6 @@ def read_range(
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
     history = archive.catalog(cluster).choose(target, generation)
-    if target.distance_from(history.end) > 0:  # the cluster runs, so it may have changed after the backup's end
-        raise history.refusal(history.end)
     with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
         store = replay.restore(STORE_DIR, history.generation, target)
         with closing(store.engine):

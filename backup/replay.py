@@ -6,16 +6,16 @@ other files have the same data.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any, Final, cast
 
-from backup.archive import Archive, FileDamaged
+from backup.archive import PIECE_BYTES, Archive, FileDamaged
 from backup.catalog import ArchiveError, History, StoreFile, Target, point_text
-from backup.names import Copy, Generation, LogFile, Point
+from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import Origin, decode_kinds_and_bodies, encode_batch
-from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, time_of, without_time
-from protocol.errors import Corruption, InvariantViolation
+from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has_doubtful_time, time_of, without_time
+from protocol.errors import Corruption, DiskFailed, InvariantViolation
 from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
 from protocol.versions import NEWEST, require_readable
@@ -25,6 +25,7 @@ from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
 from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
+from storage.mvcc.stamps import ASKER_SKEW_MS, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 
@@ -67,20 +68,20 @@ class Replay:
         Raises:
             ArchiveError: the moment is not restorable; the text names the file, and the latest moment before it.
         """
+        history = self._history(generation)
         while True:
-            history = self._history(generation)
             copy = history.base(to)
-            with suppress(FileDamaged):  # an older copy may do
+            try:
                 store = self._fetch(path, history, copy)
-                break
-        try:
-            self._advance(store, history, to)
-            if to.unix_ms is not None and not store.unix_ms and store.revision != copy.point.revision:
-                raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
-        except BaseException:
-            store.engine.close()
-            raise
-        return store
+                with ExitStack() as on_failure:
+                    on_failure.callback(store.engine.close)
+                    self._advance(store, history, to, can_begin_again=True)
+                    if to.unix_ms is not None and not store.unix_ms and store.revision != copy.point.revision:
+                        raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
+                    on_failure.pop_all()
+                return store
+            except FileDamaged:  # another copy may do
+                history = self._history(generation)
 
     def verify(
         self, generation: Generation, *, every_copy: bool = False, path: str = WORK_DIR, minds_gaps: bool = True
@@ -110,60 +111,81 @@ class Replay:
 
     def _history(self, generation: Generation) -> History:
         history = self._archive.catalog(generation.cluster).histories.get(generation)
-        return history or History(generation, [], {}, {})
+        return history or History(generation, [])
 
     def _fetch(self, path: str, history: History, copy: Copy) -> MvccStore:
         self._disk.remove_tree(path)
         self._disk.make_dir(path)
+        size = sum(file.size for file in history.manifests[copy].files)
+        if size > self._disk.free_bytes():
+            raise DiskFailed(f"{copy.name}: its {size} bytes do not fit into the free space; make room")
         # All fetches end before a failure is raised, because another copy may then take this directory.
-        failures = list(self.map(partial(self._fetch_file, path, history), history.manifests[copy].files))
+        failures = list(self.map(partial(self._fetch_file, path, history, copy), history.manifests[copy].files))
         for error in filter(None, failures):
             raise error
         self._disk.sync_dir(path)
-        store = MvccStore(self._open_engine(path), ClusterId(history.generation.cluster), NOBODY)
-        if store.applied != copy.point.index:
-            store.engine.close()
-            raise ArchiveError(f"{copy.name}: has the store of entry {store.applied}")
+        with ExitStack() as on_failure:
+            try:
+                engine = on_failure.enter_context(closing(self._open_engine(path)))
+                store = MvccStore(engine, ClusterId(history.generation.cluster), NOBODY)
+            except Corruption as error:
+                raise self._archive.damage(copy.name, f"has no store that can be opened: {error}") from error
+            if Point.of(store.state()) != copy.point:
+                raise self._archive.damage(copy.name, f"has the store of entry {store.applied}")
+            on_failure.pop_all()
         return store
 
-    def _fetch_file(self, path: str, history: History, stored: StoreFile) -> FileDamaged | None:
+    def _fetch_file(self, path: str, history: History, copy: Copy, stored: StoreFile) -> FileDamaged | None:
         with closing(self._disk.open(f"{path}/{stored.name}", create=True)) as file:
             for piece in [history.pieces[name] for name in stored.pieces]:
                 try:
-                    data = self._archive.get(piece.name)
+                    data, is_encrypted = self._archive.get(piece.name), piece.name.endswith(ENCRYPTED)
+                    for part in self._archive.decode(piece.name, data, PIECE_BYTES, is_encrypted=is_encrypted):
+                        file.write_at(file.size(), part)
                 except FileDamaged as error:
                     return error
-                for part in self._archive.decode(piece.name, data):
-                    file.write_at(file.size(), part)
                 self.on_progress(piece.size)
+                if file.size() > stored.size:
+                    break
+            if file.size() != stored.size:
+                return self._archive.damage(copy.name, f"has a wrong size for {stored.name}")
             file.sync()
         return None
 
-    def _advance(self, store: MvccStore, history: History, to: Target) -> None:
-        """Apply the log up to `to`. The end of the archive is the one that `history` knows."""
-        end = history.end.index
+    def _advance(self, store: MvccStore, history: History, to: Target, *, can_begin_again: bool = False) -> None:
+        """Apply the log up to `to`. The end of the archive is the one that `history` knows.
+
+        If the log is deleted meanwhile and `can_begin_again`, it raises `FileDamaged` if a later copy will do.
+        """
+        end, stop = history.end.index, _Stop(store, to)
         while store.applied < end and not _has_arrived(store, to):
             require_readable(store.version, NEWEST)
             chain = history.logs_after(store.applied)
             if not chain:
-                if to.distance_from(Point.of(store.state())) == 0:
-                    return
                 raise history.refusal(Point.of(store.state()))
             try:
                 for log in chain:
-                    if not all(self._apply(store, history, *part, to) for part in self._archive.parts(log)):
-                        return
-                    self.on_progress(log.size)
+                    parts = self._archive.parts(log)
+                    later_ms = history.latest_ms(log.last)
+                    for at, (part, data) in enumerate(parts):
+                        stop.latest_ms = min(later_ms, *(each.last.unix_ms for each, _ in parts[at:]))
+                        if part.last.index > store.applied:
+                            if not self._apply(store, history, part, self._archive.entries(log, part, data), stop):
+                                return
+                            self.on_progress(part.size)
             except FileDamaged:  # or it was merged meanwhile
                 history = self._history(history.generation)
+                if can_begin_again and not history.logs_after(store.applied) and _has_later_base(history, store, to):
+                    raise
+        if to.unix_ms is not None:
+            raise history.refusal(Point.of(store.state()))
 
-    def _apply(self, store: MvccStore, history: History, part: LogFile, data: bytes, to: Target) -> bool:
-        """Apply the entries of one file; return whether `to` is after them."""
-        if part.last.index <= store.applied:
-            return True
+    def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: "_Stop") -> bool:
+        """Apply the entries of one file; return whether the target is after them."""
+        to = stop.to
         has_revision = to.revision is not None and part.last.revision >= to.revision
-        for entry in self._archive.entries(part, data)[store.applied + 1 - part.first :]:
-            if to.unix_ms is not None and (time_of(entry) or 0) > to.unix_ms:
+        for entry in entries[store.applied + 1 - part.first :]:
+            if to.unix_ms is not None and stop.is_before(entry):
                 return False
             before = Point.of(store.state())
             try:
@@ -184,6 +206,41 @@ class Replay:
         while store.compacting:
             store.compact_step(SLICE_ROWS)
         return True
+
+
+class _Stop:
+    """Finds the entry before which the restore of a time ends."""
+
+    def __init__(self, store: MvccStore, to: Target) -> None:
+        self._store, self.to = store, to
+        self.latest_ms = 0
+        """The earliest time of a point from the present file on. An entry that is later has a wrong time."""
+        doubt = last_doubt(store.engine) if store.doubts % 2 else None
+        self._sure_revision = store.revision if doubt is None else doubt.first - 1
+
+    def is_before(self, entry: Entry) -> bool:
+        """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""
+        store, wanted_ms, unix_ms = self._store, self.to.unix_ms or 0, time_of(entry) or 0
+        is_sure = store.doubts % 2 == 0 and store.unix_ms <= wanted_ms
+        if is_sure:
+            self._sure_revision = store.revision
+        if has_doubtful_time(entry) or not wanted_ms < unix_ms <= self.latest_ms:
+            return False
+        if self.to.now_ms and unix_ms > self.to.now_ms + ASKER_SKEW_MS:
+            raise ArchiveError(
+                f"the entries after revision {self._sure_revision} have times that have not come yet; give a revision"
+            )
+        if not is_sure:
+            between = f"from {self._sure_revision} to {store.revision}"
+            raise ArchiveError(f"the cluster's time was doubtful then; give one of the revisions {between}")
+        return True
+
+
+def _has_later_base(history: History, store: MvccStore, to: Target) -> bool:
+    try:
+        return history.base(to).point.index > store.applied
+    except ArchiveError:
+        return False
 
 
 def begin_new_cluster(store: MvccStore, term: int, revision: int | None) -> StoreState:

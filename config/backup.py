@@ -33,9 +33,11 @@ class BackupConfig(BaseModel):
 
     url: str = Field(description="`s3://BUCKET/PREFIX`, `gs://…`, `az://…` or `file:///DIRECTORY`")
     keep: str = Field("30d", description="for how long every moment stays restorable")
+    interval: str = Field("1s", description="time between two uploads of the log, which a disaster can lose")
     recipients: tuple[str, ...] = Field((), description="public keys of age, for which the files are encrypted")
     verify_every: str = Field("", description="interval at which the leader restores the backup; empty: never")
-    identity_file: str = Field("", description="a recipient's private key; only `verify_every` needs it")
+    identity_file: str = Field("", description="a recipient's private key; for `verify_every` and `restore_at_start`")
+    restore_at_start: bool = Field(False, description="a node without data and without a cluster restores the backup")
 
     @field_validator("url")
     @classmethod
@@ -50,6 +52,13 @@ class BackupConfig(BaseModel):
         _milliseconds(value)
         if value.endswith("m"):  # "6m" for six months would delete all but the last minutes
             raise ValueError("m could be minutes or months; give the time in s, h, d or w")
+        return value
+
+    @field_validator("interval")
+    @classmethod
+    def _short_time(cls, value: str) -> str:
+        if _milliseconds(value) > _UNITS_MS["h"]:
+            raise ValueError("must be an hour at most")
         return value
 
     @field_validator("verify_every")
@@ -80,8 +89,9 @@ class BackupConfig(BaseModel):
 
     @model_validator(mode="after")
     def _relations(self) -> Self:
-        if self.verify_every and self.recipients and not self.identity_file:
-            raise ValueError("verify_every needs identity_file, because the backup is encrypted")
+        for name in ("verify_every", "restore_at_start"):
+            if getattr(self, name) and self.recipients and not self.identity_file:
+                raise ValueError(f"{name} needs identity_file, because the backup is encrypted")
         return self
 
     @property
@@ -92,6 +102,10 @@ class BackupConfig(BaseModel):
     @property
     def keep_ms(self) -> int:
         return _milliseconds(self.keep)
+
+    @property
+    def interval_ms(self) -> int:
+        return _milliseconds(self.interval)
 
     @property
     def verify_every_ms(self) -> int | None:

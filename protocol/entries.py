@@ -11,7 +11,8 @@ each is msgpack that begins with a version:
   the check's entry, and proposes `[1, number, member, crc]`. Both are commands within `CommandKind.AS_NODE`.
 
 A leader that knows the time puts it before the data of the entries that can change keys, COMMANDS and LEASE_UPKEEP:
-`TIME_MARK`, and milliseconds since 1970 in 8 bytes. These times never decrease along the log.
+`TIME_MARK`, and milliseconds since 1970 in 8 bytes. From cluster version 0.4 on, their highest bit says that the
+leader doubts its time, and times can decrease (`storage.mvcc.stamps`).
 """
 
 from collections.abc import Iterable
@@ -42,6 +43,9 @@ INCONSISTENT_STORE: Final = -1
 TIME_FORMAT_VERSION: Final = 1
 TIME_MARK: Final = b"\xc1"
 """The one byte with which no msgpack begins."""
+STEP_MS_MAX: Final = 2000
+"""The members' time can change by so much without a jump of any clock, because two leaders can differ so."""
+_DOUBTFUL_TIME: Final = TIME_MARK + b"\x80"
 _TIME_BYTES: Final = 9
 
 
@@ -102,8 +106,13 @@ class Entry(NamedTuple):
         return LogPosition(self.term, self.index)
 
 
-def with_time(data: bytes, unix_ms: int) -> bytes:
-    return TIME_MARK + unix_ms.to_bytes(8, "big") + data
+def with_time(data: bytes, unix_ms: int, *, is_doubtful: bool = False) -> bytes:
+    packed = unix_ms.to_bytes(8, "big")
+    return _DOUBTFUL_TIME + packed[1:] + data if is_doubtful else TIME_MARK + packed + data
+
+
+def has_doubtful_time(entry: Entry) -> bool:
+    return entry.data.startswith(_DOUBTFUL_TIME)
 
 
 def without_time(data: bytes) -> bytes:
@@ -113,7 +122,7 @@ def without_time(data: bytes) -> bytes:
 def time_of(entry: Entry) -> int | None:
     """Return the leader's time in milliseconds since 1970. An entry without one counts as made with the one before."""
     data = entry.data
-    return int.from_bytes(data[1:_TIME_BYTES], "big") if data[:1] == TIME_MARK else None
+    return int.from_bytes(data[2:_TIME_BYTES], "big") if data[:1] == TIME_MARK else None
 
 
 @validated_by_position

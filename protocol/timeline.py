@@ -172,13 +172,13 @@ def compare(ours: History, theirs: History) -> Comparison:
         return Comparison(Relation.UNRELATED)
     our_later, their_later = ours.lineage[common[-1][0] :], theirs.lineage[common[-1][1] :]
     relation = Relation.DIVERGED if our_later or their_later else Relation.SAME
-    if our_later and not their_later and _covers(our_later[0], theirs.last):
+    if our_later and not their_later and covers(our_later[0], theirs.last):
         relation = Relation.CONTINUES
-    elif their_later and not our_later and _covers(their_later[0], ours.last):
+    elif their_later and not our_later and covers(their_later[0], ours.last):
         relation = Relation.IS_CONTINUED
     return Comparison(relation, our_later, their_later)
 
 
-def _covers(child: Timeline, last: LogPosition) -> bool:
+def covers(child: Timeline, last: LogPosition) -> bool:
     """Whether `child` has all that can be committed in a log of its parent that ends at `last` (thesis, figure 3.2)."""
     return last.index <= child.commit or (last.term == child.branch.term and last.index <= child.branch.index)

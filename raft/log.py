@@ -85,7 +85,7 @@ class Log:
         for entry in reversed(entries):
             unix_ms = time_of(entry)
             if unix_ms is not None:
-                self.note_time(unix_ms)
+                self.unix_ms = unix_ms
                 break
 
     def note_time(self, unix_ms: int) -> None:

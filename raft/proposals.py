@@ -10,10 +10,11 @@ missing: on a slow link it is probably still on its way.
 from collections.abc import Iterable
 from typing import ClassVar, Final
 
-from protocol.entries import Entry, EntryKind, with_time, without_time
+from protocol.entries import STEP_MS_MAX, Entry, EntryKind, with_time, without_time
 from protocol.errors import ErrorCode
 from protocol.messages.peer import ForwardProposal, ForwardProposalReply, ProbeProposal, ProposalMissing
 from protocol.types import NO_MEMBER, MemberId, Term
+from protocol.versions import V0_4
 from raft.forwarding import Request, RequestTable
 from raft.state import MemberState
 from raft.transfer import LeadershipTransfer
@@ -150,9 +151,20 @@ class ProposalQueue(RequestTable[bytes]):
             return ErrorCode.TOO_MANY_REQUESTS
         if log.bytes_between(state.applied, state.commit) >= config.max_unapplied_bytes:
             return ErrorCode.TOO_MANY_REQUESTS
-        unix_ms = state.wall_clock(state.now)
-        state.append(kind, data if unix_ms is None else with_time(data, max(unix_ms, log.unix_ms)))
+        state.append(kind, self._timed(data))
         return ErrorCode.OK
+
+    def _timed(self, data: bytes) -> bytes:
+        """Return the data with the time. Clocks that agree differ a little, and that must not turn the time back."""
+        state = self._state
+        reading = state.wall_clock(state.now)
+        if reading is None:
+            return data
+        unix_ms, is_sure = reading
+        last_ms = state.log.unix_ms
+        if state.version < V0_4:
+            return with_time(data, max(unix_ms, last_ms))
+        return with_time(data, last_ms if 0 < last_ms - unix_ms <= STEP_MS_MAX else unix_ms, is_doubtful=not is_sure)
 
     def on_probe_proposal(self, sender: MemberId, message: ProbeProposal) -> None:
         """Tell a follower that its batch has not arrived; do not reply if it has."""

@@ -147,8 +147,8 @@ class MemberState:
         self.leading: LeaderState | None = None
         self.serving_clients_until = now
         """Until this time clients of this member notice a late commit index."""
-        self.wall_clock: Callable[[Millis], int | None] = lambda _now: None
-        """Returns the time for a new entry, in milliseconds since 1970, if the owner knows it."""
+        self.wall_clock: Callable[[Millis], tuple[int, bool] | None] = lambda _now: None
+        """Returns the time for a new entry, in milliseconds since 1970, and whether it is sure; or None."""
         self.name_timeline: Callable[[Timeline], Timeline] | None = None
         """Returns an unnamed timeline with its name. The owner sets it, because that needs a clock."""
         self.outbox: list[OutboundMessage] = []

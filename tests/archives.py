@@ -1,16 +1,20 @@
 """A store whose history is written to an archive, as the backup actor does, for tests without a cluster."""
 
+import random
 from collections.abc import Callable
 from contextlib import closing
 
 from backup.archive import Archive
+from backup.catalog import About, History
 from backup.names import Generation, LogFile, Point
 from backup.replay import finish, store_hash_slices
+from protocol.entries import LOG_START, LogPosition
+from protocol.timeline import Origin, branched
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from testing.simulator.storage.store_driver import CLUSTER, StoreDriver
 
-START_MS = 1_800_000_000_000
+START_MS = 1_780_000_000_000
 GENERATION = Generation(CLUSTER, START_MS)
 
 
@@ -23,6 +27,7 @@ class Recorder(StoreDriver):
         self._open_engine = open_engine
         self.unix_ms = START_MS
         self.archived = 0
+        self.lineage = branched((), Origin.FOUNDING, LOG_START, LOG_START.index, random.getrandbits(64), START_MS)
 
     @property
     def point(self) -> Point:
@@ -46,6 +51,19 @@ class Recorder(StoreDriver):
             files = engine.files()
         arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.unix_ms)
         return len(list(self.archive.write_copy(self.archive.catalog(), *arguments)))
+
+    def branch(self, origin: Origin, keep_ms: int, **more: object) -> None:
+        """Begin the generation of a new timeline here. A founding has no parent."""
+        last = LogPosition(self.store.term, self.store.applied + (origin is Origin.RESTORE))
+        parent = () if origin is Origin.FOUNDING else self.lineage
+        self.lineage = branched(parent, origin, last, last.index, random.getrandbits(64), self.unix_ms)
+        self.generation = self.generation._replace(began_ms=self.generation.began_ms + self.lineage[-1].id % 10**6)
+        self.describe(keep_ms, **more)
+        self.copy()
+
+    def describe(self, keep_ms: int, **more: object) -> None:
+        history = self.archive.catalog().histories.get(self.generation) or History(self.generation, [])
+        self.archive.write_about(history, About(lineage=self.lineage, keep_ms=keep_ms, **more))
 
     def seconds(self, count: int, pause_ms: int = 1000) -> list[LogFile]:
         """Archive `count` files with one put each."""

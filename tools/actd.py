@@ -40,6 +40,7 @@ from config.flags.values import Settings, data_dir_of
 from protocol.errors import ActdError, ConfigError
 from tools.command import describe
 from tools.launch import PRODUCTION_ROLES, check_keys, preload
+from tools.restore import restore_at_start
 from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory
 from tools.takeover.process import take_over_in_child
 
@@ -226,6 +227,7 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper |
     supervisor = Supervisor(
         node.config, node.node, node.data_dir, roles, None, node.founding, ready_notifier.on_message
     )
+    supervisor.restore = restore_at_start
     status = supervisor.run()
     if keeper is not None and supervisor.was_removed:
         keeper.on_removed()

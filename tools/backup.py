@@ -1,11 +1,14 @@
 """Shows what a continuous backup can restore, and proves it: `actd backup list URL`, `actd backup verify URL`.
 
-Both only read the bucket, with the credentials of the cloud's environment variables ([backup.md](../backup.md)).
+`actd backup copy URL` has the cluster make a full copy. All use only the bucket, with the credentials of the cloud's
+environment variables ([backup.md](../backup.md)).
 """
 
+import json
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -13,11 +16,13 @@ import typer
 
 from actd.moments import parse_moment
 from actd.units import size_text
-from backup.catalog import ArchiveError, Target, point_text, start_of
-from backup.names import Copy, Point
+from backup.archive import FileDamaged
+from backup.catalog import ArchiveError, Catalog, History, Target, point_text, start_of
+from backup.names import ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from protocol.errors import ConfigError
+from protocol.timeline import timeline_text
 from protocol.versions import NEWEST, require_readable
 from storage.mvcc.records import LEASE, LEASE_END, USER, USER_END
 from storage.snapshot_dirs import STORE_DIR
@@ -26,6 +31,8 @@ from tools.command import Command
 
 REVISION_MARGIN: Final = 1_000_000_000
 """For the revisions that clients have seen and the backup lacks. Kubernetes advises this number for etcd."""
+
+COPY_POLL_S: Final = 2
 
 Url = Annotated[str, typer.Argument(envvar="ACTD_BACKUP_URL", help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
 To = Annotated[str, typer.Option(help='a revision or a time, such as "10 minutes ago"; by default the latest')]
@@ -38,34 +45,52 @@ app = Command("backup", __doc__)
 class Source:
     """A moment in a backup, which its listing shows as restorable."""
 
-    def __init__(self, url: str, to: str, identities: list[Path] | None, generation: int | None) -> None:
+    def __init__(
+        self, url: str, to: str, identities: list[Path] | None, generation: int | None, cluster: int | None = None
+    ) -> None:
         try:
             self._target = Target.of(parse_moment(to) if to else None)
         except ValueError as error:
             raise ConfigError(f"--to: {error}") from None
         self._archive = open_archive(url, identities or ())
-        catalog = self._archive.catalog()
+        catalog = self._archive.catalog(cluster)
         self._history = catalog.choose(self._target, generation)
         self._copy = self._history.base(self._target)
+        if self._target.is_end:
+            self._history.check_seen()
         self._ends = [each.end for each in catalog.histories.values()]
+        self._title = catalog.title(self._history)
         self.has_authentication = False
         """After `restore`: whether it is enabled in the store."""
 
+    def _logs_from(self, copy: Copy) -> list[LogFile]:
+        logs = self._history.logs_after(copy.point.index)
+        return logs[: 1 + sum(self._target.distance_from(log.last) > 0 for log in logs)]
+
+    def check_keys(self) -> None:
+        """Decrypt a file of the copy, and the last of the log. Raise `ArchiveError` if the keys do not fit."""
+        archive, history = self._archive, self._history
+        pieces = sorted((history.pieces[name] for name in history.pieces_of(self._copy)), key=lambda each: each.size)
+        with suppress(FileDamaged):  # the restore may find another way
+            files = [(piece.name, archive.get(piece.name)) for piece in pieces[:1]]
+            files += [
+                (part.name, data) for log in self._logs_from(self._copy)[-1:] for part, data in archive.parts(log)[:1]
+            ]
+            for name, data in files:
+                next(archive.decode(name, data, FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
+
     def _bytes_from(self, *copies: Copy) -> int:
         """Return the stored size of copies, and of the log from the first to the target."""
-        history = self._history
-        logs = history.logs_after(copies[0].point.index)
-        logs = logs[: 1 + sum(self._target.distance_from(log.last) > 0 for log in logs)]
+        history, logs = self._history, self._logs_from(copies[0])
         pieces = [history.pieces[name] for copy in copies for name in history.pieces_of(copy)]
         return sum(piece.size for piece in pieces) + sum(log.size for log in logs)
 
     def print_plan(self) -> None:
-        generation, end = self._history.generation, self._history.end
         typer.echo(
-            f"Generation {generation.began_ms} of cluster {generation.cluster:x} ends with {point_text(end)}.\n"
+            f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
             f"{point_text(start_of(self._copy))}, and the log up to "
-            f"{'that end' if self._target.distance_from(end) > 0 else 'the moment of --to'}."
+            f"{'that end' if self._target.is_end else 'the moment of --to'}."
         )
 
     @contextmanager
@@ -109,25 +134,74 @@ class Source:
             return replay.verify(self._history.generation, every_copy=every_copy)
 
 
+def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
+    about, (parent, child) = history.about, catalog.parent(history)
+    return {
+        "cluster": f"{history.generation.cluster:x}",
+        "generation": history.generation.began_ms,
+        "timeline": timeline_text(about.lineage[-1].id) if about and about.lineage else None,
+        "parent": parent and parent.generation.began_ms,
+        "branch_index": child and child.branch.index,
+        "keep_ms": about and about.keep_ms,
+        "bytes": sum(file.size for file in history.files),
+        "copies": [copy.point._asdict() for copy in history.copies],
+        "restorable": [{"from": span.first._asdict(), "to": span.last._asdict()} for span in history.spans],
+        "end": history.end._asdict(),
+        "recipients": history.recipients,
+        "damaged": history.damaged,
+    }
+
+
+def _lines(history: History) -> Iterator[str]:
+    size = size_text(sum(file.size for file in history.files))
+    yield f"files {len(history.files)}, full copies {len(history.copies)}, {size}"
+    for span in history.spans:
+        yield f"restorable from {point_text(span.first)} to {point_text(span.last)}"
+    if history.recipients:
+        yield f"encrypted for {', '.join(history.recipients)}"
+    if not history.spans or history.spans[-1].last.index < history.end.index:
+        yield f"NOT restorable up to its end, {point_text(history.end)}: a copy or a log file is missing"
+    for name, reason in history.damaged.items():
+        yield f"{name}: {reason}"
+
+
 @app.command("list")
-def list_generations(url: Url) -> None:
-    """Show the generations of a backup, and from when to when each is restorable. It needs no key."""
-    histories = open_archive(url, ()).catalog().histories
-    if not histories:
+def list_generations(url: Url, as_json: Annotated[bool, typer.Option("--json", help="for programs")] = False) -> None:
+    """Show the generations of a backup as a tree, and from when to when each is restorable. It needs no key.
+
+    The time between two spans or generations is a gap, for which writes may be missing.
+    """
+    catalog = open_archive(url, ()).catalog()
+    rows = catalog.tree()
+    rows += [(0, each) for each in catalog.histories.values() if each.damaged and each not in catalog.with_data()]
+    if as_json:
+        return typer.echo(json.dumps([_as_json(catalog, history) for _, history in rows], indent=2))
+    if not rows:
         raise ArchiveError(f"{url}: has no backup")
-    for generation, history in histories.items():
-        typer.echo(
-            f"generation {generation.began_ms} of cluster {generation.cluster:x}: files {len(history.files)}, "
-            f"full copies {len(history.copies)}, {size_text(sum(file.size for file in history.files))}"
-        )
-        for span in history.spans:
-            typer.echo(f"  restorable from {point_text(span.first)} to {point_text(span.last)}")
-        if history.recipients:
-            typer.echo(f"  encrypted for {', '.join(history.recipients)}")
-        if not history.spans or history.spans[-1].last.index < history.end.index:
-            typer.echo(f"  NOT restorable up to its end, {point_text(history.end)}: a copy or a log file is missing")
-        for name, reason in history.damaged.items():
-            typer.echo(f"  {name}: {reason}")
+    for depth, history in rows:
+        for line in (catalog.title(history), *(f"  {each}" for each in _lines(history))):
+            typer.echo("    " * depth + line)
+    return None
+
+
+@app.command()
+def copy(
+    url: Url,
+    generation: Chosen = None,
+    wait_s: Annotated[float, typer.Option(min=0, help="give up waiting after so long")] = 3600,
+) -> None:
+    """Have the cluster make a full copy, and wait for it. Its leader looks for the request once a minute."""
+    archive = open_archive(url, ())
+    history, until = archive.catalog().choose(Target(), generation), time.monotonic() + wait_s
+    chosen, before = history.generation, set(history.copies)
+    archive.write_note(chosen, "wanted", time.time_ns())
+    typer.echo(f"Waiting for the cluster of generation {chosen.began_ms}...", err=True)
+    while not (made := set(history.copies) - before):
+        if time.monotonic() >= until:
+            raise ArchiveError("there is no new copy yet, and the request stays; see `actdctl doctor`")
+        time.sleep(COPY_POLL_S)
+        history = archive.catalog(chosen.cluster).histories.get(chosen, history)
+    typer.echo(f"copied: {point_text(start_of(made.pop()))}")
 
 
 @app.command()

@@ -46,6 +46,7 @@ from dashboard.listener import TOKEN_VARIABLE, ListenRefused, open_listener, url
 from protocol.errors import ConfigError
 from protocol.messages import gateway_raft, lifecycle
 from tools.command import Command
+from tools.restore import restore_at_start
 
 PRODUCTION_ROLES: Final[Mapping[str, Role]] = MappingProxyType({**ROLES, "gateway": run_gateway})
 
@@ -147,7 +148,9 @@ class Launcher:
                 ours.close()
                 for _, supervisor_link in self._running.values():
                     supervisor_link.close()
-                status = Supervisor(self._config, node, directory, self._roles, theirs).run()
+                supervisor = Supervisor(self._config, node, directory, self._roles, theirs)
+                supervisor.restore = restore_at_start
+                status = supervisor.run()
             except BaseException:  # noqa: BLE001 - a forked child must not return into the launcher's code
                 structlog.get_logger().exception("supervisor_failed", node=node.name)
             finally:

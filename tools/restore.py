@@ -20,10 +20,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeVar
 
+import structlog
 import typer
 
 from actors.supervisor.data_dir import NODE_FILE_NAMES, PRIVATE_UMASK, RESTORING_DIR, DataDirectory
+from backup.reading import open_archive
 from backup.replay import finish
+from backup.succession import claim, renewing
 from config.cluster import ClusterConfig, StorageConfig
 from config.flags.sources import read_settings
 from config.flags.translation import parse_initial_cluster, plan
@@ -206,6 +209,23 @@ def restore_from_backup(source: Source, node: NewNode, bump: int | None = None) 
     return restored
 
 
+def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster, data_dir: Path) -> None:
+    """Create the directory of a node from the end of its own backup, when nobody else writes to that any more."""
+    backup, log = config.backup, structlog.get_logger().bind(node=name, actor="supervisor")
+    assert backup is not None, "the setting is one of the backup"
+
+    def pause(seconds: float) -> None:
+        log.warning("restore_waits", reason="a predecessor may still write to the backup", seconds=round(seconds))
+        time.sleep(seconds)
+
+    with renewing(claim(open_archive(backup.url, ()), founding.cluster, len(founding.initial_members), pause)):
+        identities = [Path(backup.identity_file)] if backup.identity_file else []
+        source = Source(backup.url, "", identities, None, founding.cluster)
+        source.print_plan()
+        restored = restore_from_backup(source, NewNode(config, name, founding, data_dir))
+    log.warning("restored_from_backup", summary=summary(restored))
+
+
 def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> RestoredStore:
     with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as work:
         restored = source.restore(Path(work), bump)
@@ -309,6 +329,7 @@ def restore_moment(source: Source, place: NewNode | Path, bump: int | None, *, d
     elif place.exists():
         raise StartRefused(f"{place}: exists; give a new file")
     source.print_plan()
+    source.check_keys()
     if dry_run:
         typer.echo("Nothing was written. `actd backup verify` also reads the files.")
     elif isinstance(place, NewNode):

@@ -48,6 +48,7 @@ from testing.simulator.runs.overload import run_overload_seed
 from testing.simulator.runs.phases import run_seed
 from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.runs.report import Report
+from testing.simulator.runs.shared_backup import run_shared_backup_seed
 from testing.simulator.runs.spares import run_spare_seed
 from testing.simulator.runs.status_lines import Show
 from testing.simulator.runs.timelines import run_timeline_seed
@@ -70,6 +71,7 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "repair": run_repair_seed,
     "timelines": run_timeline_seed,
     "backup": run_backup_seed,
+    "shared_backup": run_shared_backup_seed,
     "overload": run_overload_seed,
 }
 """Workloads for whole nodes other than keys, by option name."""
@@ -102,6 +104,7 @@ def main(
     repair: Annotated[bool, typer.Option(help="Files are damaged, and members repair themselves.")] = False,
     timelines: Annotated[bool, typer.Option(help="Copies, recoveries and empty disks make several clusters.")] = False,
     backup: Annotated[bool, typer.Option(help="The leader writes a backup, and every moment is restored.")] = False,
+    shared_backup: Annotated[bool, typer.Option(help="Several clusters share a backup, and clocks jump.")] = False,
     overload: Annotated[bool, typer.Option(help="Clients offer 1 to 10 times the capacity.")] = False,
     _scale: Annotated[small_limits.Scale | None, typer.Option("--small-limits", help=small_limits.HELP)] = None,
     minimize: Annotated[bool, typer.Option(help="Reduce the first failing run to a smaller one.")] = False,
@@ -130,6 +133,7 @@ def main(
         repair=repair,
         timelines=timelines,
         backup=backup,
+        shared_backup=shared_backup,
         overload=overload,
         nodes=nodes,
         clients=clients,
@@ -147,8 +151,7 @@ def main(
         reports = [_run_one(console, seed, options, print if status else None, record)]
     else:
         reports = _run_range(console, _parse_range(seeds or ""), options, jobs, seconds)
-    _print_summary(console, reports, time.perf_counter() - began)
-    _exit_if_failed(console, reports, options, minimize=minimize)
+    _conclude(console, reports, options, time.perf_counter() - began, minimize=minimize)
 
 
 def _run_one(console: Console, seed: int, options: Options, show: Show | None, record: Path | None) -> Report:
@@ -157,7 +160,8 @@ def _run_one(console: Console, seed: int, options: Options, show: Show | None, r
     return report
 
 
-def _exit_if_failed(console: Console, reports: list[Report], options: Options, *, minimize: bool) -> None:
+def _conclude(console: Console, reports: list[Report], options: Options, took_s: float, *, minimize: bool) -> None:
+    _print_summary(console, reports, took_s)
     if failed := [report for report in reports if report.failure is not None]:
         for report in failed[:FAILURES_SHOWN_MAX]:
             _print_failure(console, report, options)
@@ -293,7 +297,7 @@ def _flags(options: Options) -> list[str]:
     flags = small_limits.flags()
     if options.core:
         return [*flags, "--core", "--member-requests"] if options.member_requests else [*flags, "--core"]
-    flags += [f"--{mode}" for mode in MODES if getattr(options, mode)]
+    flags += [f"--{mode.replace('_', '-')}" for mode in MODES if getattr(options, mode)]
     flags += [] if options.ticks == TICKS else ["--ticks", str(options.ticks)]
     for name in ("nodes", "clients"):
         number = getattr(options, name)

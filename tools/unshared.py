@@ -29,7 +29,7 @@ from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, read_mark, unshared_folders
 from storage.mvcc import records
-from storage.mvcc.stamps import stamp_of
+from storage.mvcc.stamps import last_doubt, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
@@ -124,7 +124,7 @@ def _replay(store: MvccStore, log: Replay, after: int) -> int:
 def _earlier_revision(store: MvccStore, entries: Sequence[Entry], after: int) -> int:
     """Return the revision at an index that the store has passed.
 
-    The store knows the time of each revision, but not its index. The log's times never decrease, so they tell the
+    The store knows the time of each revision, but not its index. Sure times never decrease, so they tell the
     revisions apart if they rise at `after`.
     """
     if not entries or entries[0].index > after + 1:
@@ -133,7 +133,9 @@ def _earlier_revision(store: MvccStore, entries: Sequence[Entry], after: int) ->
     if later is None:
         return store.revision
     shared_ms = max((time_of(each) or 0 for each in entries if each.index <= after), default=0)
-    if not 0 < shared_ms < (time_of(later) or 0):
+    doubt = last_doubt(store.engine)
+    is_doubtful = doubt is not None and doubt.until_ms >= shared_ms
+    if is_doubtful or not 0 < shared_ms < (time_of(later) or 0) or shared_ms > store.unix_ms:
         raise StartRefused(f"the old store does not tell which of its revisions follow entry {after}. {_USE_ALL}")
     revision: int = store.revision
     while (stamp := stamp_of(store.engine, revision)) is not None and stamp.unix_ms > shared_ms:

@@ -25,10 +25,11 @@ class BackupState(NamedTuple):
     failing: list[str]
     verified_time: float | None
     has_failed_verification: bool
+    interval_s: float
 
     @property
     def is_late(self) -> bool:
-        return (self.lag_s or 0) > LATE_S
+        return (self.lag_s or 0) > LATE_S + self.interval_s - 1
 
     @property
     def restorable_text(self) -> str:
@@ -79,4 +80,5 @@ def backup_state(reading: Reading) -> BackupState | None:
         sorted(labels["task"] for labels in first.labels("actd_backup_failing")),
         first.value("actd_backup_verified_timestamp_seconds"),
         bool(first.value("actd_backup_verification_failed")),
+        first.value("actd_backup_interval_seconds") or 1,
     )

@@ -1,7 +1,8 @@
 """The rules by which readings become findings. docs/doctor.md lists them with their thresholds.
 
 Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause. Only a gap
-in the backup is named for a day, a lost disk for an hour, and unshared writes until somebody dismisses them.
+in the backup, its loss and doubtful times are named for a day, a lost disk for an hour, and unshared writes
+until somebody dismisses them.
 """
 
 import shlex
@@ -346,6 +347,16 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
         evidence = f"It is {duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} other members."
         remedy = "Certificates, tokens and the times in logs depend on it. On its machine:"
         yield Finding("clock", "warn", f"The clock of {name} differs", evidence, remedy, ("timedatectl set-ntp true",))
+    member = reading.leader or reading.answering[0]
+    first, last = (member.value("actd_time_doubtful_revision", end=end) or 0 for end in ("from", "to"))
+    until = member.value("actd_time_doubtful_until_timestamp_seconds")
+    if until is not None and 0 < first <= last and (not until or reading.time - until < DAY_S):
+        evidence = (
+            f"A clock has jumped, or the clocks did not agree, when the revisions {first:.0f} to {last:.0f} were made."
+        )
+        evidence += f" Times are right again since {time_text(until)}." if until else " No sure time has followed yet."
+        remedy = "For `undo` and `restore`, name such a moment by its revision. Check the clock of each member:"
+        yield Finding("doubtful_time", "warn", "Some times are doubtful", evidence, remedy, ("timedatectl",))
 
 
 def _setup(reading: Reading) -> Iterator[Finding]:
@@ -593,16 +604,35 @@ def _backup(reading: Reading) -> Iterator[Finding]:
     if state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
         remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."
         yield Finding("backup_late", "bad", "The backup is late", state.text, remedy)
-    elif set(state.failing) - {"log"}:
+    elif set(state.failing) - {"log", "check"}:
         yield Finding("backup_failing", "warn", "A task of the backup fails", state.text, f"{in_log} backup_failed.")
     if state.gap_time is not None and reading.time - (state.from_time or 0) < DAY_S:
         evidence = f"No moment between {time_text(state.gap_time)} and {time_text(state.from_time or 0)} is restorable."
         remedy = "It is closed, and all later moments are safe. To see what there is:"
         yield Finding("backup_gap", "warn", "The backup has a gap", evidence, remedy, (f"actd backup list {url}",))
+    yield from _backup_place(reading, url)
     if state.has_failed_verification:
         remedy = f"{in_log} backup_verification_failed. A new copy follows by itself. To check again:"
         steps = (f"actd backup verify {url}",)
         yield Finding("backup_damaged", "bad", "The backup has failed its verification", state.text, remedy, steps)
+
+
+def _backup_place(reading: Reading, url: str) -> Iterator[Finding]:
+    listing = (f"actd backup list {url}",)
+    if blind := [each for each in reading.answering if each.value("actd_backup_failing", task="check")]:
+        evidence = "As leader it would write elsewhere, or not at all. Its log has the reason, as backup_failed."
+        remedy = "Give it the credentials. A directory must be on a file system that all members share."
+        yield Finding("backup_unseen", "bad", f"The backup is not seen by {_names(blind)}", evidence, remedy)
+    leader = reading.leader or reading.answering[0]
+    vanished = leader.value("actd_backup_vanished_timestamp_seconds")
+    if vanished and reading.time - vanished < DAY_S:
+        evidence = f"At {time_text(vanished)} a leader found no copy at its URL. A new one follows by itself."
+        remedy = "Unless you have changed the URL: find out who deletes files, and whether all members see the same."
+        yield Finding("backup_vanished", "bad", "The backup has vanished", evidence, remedy, listing)
+    if leader.value("actd_backup_branches"):
+        evidence = "It was restored or recovered from this one, which still runs. A restore will ask which is meant."
+        remedy = "If it is a drill, give it another URL, and delete the folder of its generation:"
+        yield Finding("backup_branch", "warn", "Another cluster writes to the backup", evidence, remedy, listing)
 
 
 # --- clients -------------------------------------------------------------------------------------------

@@ -80,7 +80,7 @@ from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
-from storage.mvcc.stamps import is_of_other_history
+from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
@@ -207,7 +207,7 @@ class AppliedReports:
             self.unreported_bytes = 0
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
             if self._has_backup:
-                point = (applied, store.term, store.revision, store.unix_ms)
+                point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
                 effects.append(Send("raft", PointApplied.make(point=point)))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
@@ -256,6 +256,12 @@ def measure_store(
     counters["etcd_mvcc_delete_total"] += store.leases.counters["deletes"]
     counters["etcd_debugging_mvcc_db_compaction_keys_total"] = store.counters["compacted_revisions"]
     counters.update(store.v2.counters)
+    if store.doubts and (doubt := last_doubt(store.engine)) is not None:
+        gauges['actd_time_doubtful_revision{end="from"}'] = doubt.first
+        gauges['actd_time_doubtful_revision{end="to"}'] = min(doubt.last, store.revision)
+        gauges["actd_time_doubtful_until_timestamp_seconds"] = 0 if doubt.until_ms == OPEN else doubt.until_ms // 1000
+    elif store.doubts:  # it has ended without a revision, or is compacted
+        gauges["actd_time_doubtful_until_timestamp_seconds"] = 1
     leases = store.leases
     for name, counter in (
         ("lease_granted", "granted"),

@@ -412,9 +412,9 @@ class RaftActor(ActorEffects):
         self.repairs.measure(core)  # a short repair ends before the next measurement
         self.log("raft_started", {"term": core.term, "commit": core.commit, "applied": opened.applied})
 
-    def _time_for_entry(self, now: Millis) -> int | None:
+    def _time_for_entry(self, now: Millis) -> tuple[int, bool] | None:
         # Until a snapshot is installed, the time of its last entry is unknown, and a new one could be earlier.
-        return None if self.core is None or self.snapshots.installing else self.probes.agreed_time(self.core, now)
+        return None if self.core is None or self.snapshots.installing else self.probes.read_clock(self.core, now)
 
     def _observe_round_trip(self, member: MemberId, elapsed_ms: int) -> None:
         self.metrics.observe(f'etcd_network_peer_round_trip_time_seconds{{To="{member:x}"}}', elapsed_ms / 1000)

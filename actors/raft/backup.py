@@ -1,7 +1,8 @@
 """What raft does for the backup: it runs that actor while this member leads, and hands it the applied entries.
 
 The backup asks about once a second, so a put does no work for it. raft reports the backup's metrics, because they must
-also tell of an actor that has crashed or hangs.
+also tell of an actor that has crashed or hangs. On the other members the actor runs for a moment from time to time, to
+check that they could take over.
 """
 
 from collections import deque
@@ -22,10 +23,11 @@ from protocol.messages.raft_backup import (
     BeginGeneration,
     LogRead,
     PointApplied,
+    PointFields,
     ReadLog,
 )
-from protocol.timeline import Origin
 from protocol.types import Index, Millis, Term
+from protocol.versions import V0_4
 from raft import membership
 from raft.core import Raft
 from raft.log import Log as RaftLog
@@ -36,13 +38,14 @@ READ_BYTES_MAX: Final = 8 << 20
 RESTART_MS: Final = 1000
 RESTART_MS_MAX: Final = 60_000
 """The pause before the actor starts again doubles with each crash, until one has run for this long."""
+CHECK_MS: Final = 600_000
 
 
 class BackupFeed:
     """The backup actor of this member, and what it reads."""
 
     def __init__(self, actor: ActorEffects) -> None:
-        self.points: deque[tuple[int, int, int, int]] = deque()
+        self.points: deque[PointFields] = deque()
         """Oldest first. Empty on a node without a backup."""
         self._actor = actor
         self._name = ""
@@ -55,6 +58,11 @@ class BackupFeed:
         self._report = BackupReported(restorable=0, gauges={})
         self._awaited: tuple[int, Millis] | None = None
         """An index that the backup lacks, and since when."""
+        self._is_check = False
+        """The running actor only checks."""
+        self._checked = 0
+        """The generation of the last check."""
+        self._check_at = Millis(0)
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(PointApplied, self._on_point)
@@ -74,25 +82,39 @@ class BackupFeed:
             core.backup_needs_after = core.log.mark.index
             if self._name:
                 self._actor.emit(Send(BACKUP, StopActor()))
-        if not self._name and term == self.points[-1][1] and now >= self._spawn_at:
-            self._spawned, self._spawned_at = self._spawned + 1, now
-            self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
-            self._actor.emit(SpawnHelper(BACKUP, {"name": self._name}))
+        if self._name:
+            return
+        generation = core.configuration.generation
+        if term is None:
+            if generation and (generation != self._checked or now >= self._check_at):
+                self._checked = generation
+                self._spawn(now, {"check": generation})
+        elif term == self.points[-1][1] and now >= self._spawn_at:
+            self._spawn(now, {})
+
+    def _spawn(self, now: Millis, arguments: dict[str, object]) -> None:
+        self._spawned, self._spawned_at, self._is_check = self._spawned + 1, now, bool(arguments)
+        self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
+        self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, **arguments}))
 
     def on_started(self, core: Raft) -> None:
-        if core.leading is None:  # there was no link yet when the leadership ended
+        if (core.leading is None) != self._is_check:  # there was no link yet when the role changed
             self._actor.emit(Send(BACKUP, StopActor()))
 
     def on_ended(self, failure: str, now: Millis) -> None:
         """Delete what the actor has left, and plan its next start."""
         name, self._name = self._name, ""
+        if self._is_check:
+            self._check_at = Millis(now + (RESTART_MS_MAX if failure else CHECK_MS))
+            return
         for directory in (name, name + VERIFIED_SUFFIX) if name else ():
             self._actor.emit(Send("applier", DropSnapshot(name=directory)))
         is_repeated = failure and now - self._spawned_at < RESTART_MS_MAX
         self._pause_ms = min(max(2 * self._pause_ms, RESTART_MS), RESTART_MS_MAX) if is_repeated else 0
         self._spawn_at = Millis(now + max(self._pause_ms, RESTART_MS))
         if failure:
-            self._report.gauges[f'{FAILING}{{task="process"}}'] = 1
+            if self._term is not None:
+                self._report.gauges[f'{FAILING}{{task="process"}}'] = 1
             self._actor.emit(Log("error", "backup_failed", {"task": "process", "reason": failure}))
 
     def _on_point(self, message: PointApplied, core: Raft, _now: Millis) -> None:
@@ -105,7 +127,8 @@ class BackupFeed:
         points.append(message.point)
 
     def _on_read(self, message: ReadLog, core: Raft, now: Millis) -> None:
-        after, log, unix_ms = Index(message.after[0]), core.log, core.wall_clock(now)
+        after, log = Index(message.after[0]), core.log
+        unix_ms, is_sure = core.wall_clock(now) or (None, False)
         found: dict[str, object] = {}
         if after < log.mark.index or message.after[1] == 0:
             found = {"is_cut": True, "end": self.points[-1]}
@@ -117,11 +140,13 @@ class BackupFeed:
         core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after
         committed = membership.committed_configuration(core)
         read = LogRead(
-            is_fork=any(each.origin == Origin.FORK for each in committed.timelines),
+            lineage=committed.timelines,
+            voters=committed.voters if committed.version >= V0_4 else (),
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,
-            unix_ms=unix_ms and max(unix_ms, log.unix_ms),
+            unix_ms=unix_ms,
+            is_sure=is_sure,
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
 
@@ -130,23 +155,25 @@ class BackupFeed:
         self._actor.emit(Send(BACKUP, message) if is_awaited else Send("applier", DropSnapshot(name=message.name)))
 
     def _on_report(self, message: BackupReported, _core: Raft, _now: Millis) -> None:
-        self._report = message
+        if self._is_check == (self._term is None):  # otherwise it is of the role that has ended
+            self._report = message
 
     def measure(self, core: Raft) -> None:
         gauges = self._actor.metrics.gauges
         for key in [key for key in gauges if key.startswith("actd_backup_")]:
             del gauges[key]
+        gauges.update(self._report.gauges)
         if self._term is None:
             return
         if self._awaited is None or self._awaited[0] <= self._report.restorable:
             self._awaited = (core.applied, core.now) if core.applied > self._report.restorable else None
-        gauges.update(self._report.gauges)
         gauges["actd_backup_lag_seconds"] = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
 
 
-def _contradicts(log: RaftLog, point: tuple[int, int, int, int]) -> bool:
+def _contradicts(log: RaftLog, point: PointFields) -> bool:
     """Whether a point is of another history. Disks that were rolled back give the same terms again, but not times."""
-    index, term, _, unix_ms = point
+    index, term, _, unix_ms, doubts = point
     if log.term_at(Index(index)) != term:
         return True
-    return index > log.mark.index and time_of(log.between(Index(index), Index(index))[0]) not in (None, unix_ms)
+    has_its_time = index > log.mark.index and doubts % 2 == 0
+    return has_its_time and time_of(log.between(Index(index), Index(index))[0]) not in (None, unix_ms)

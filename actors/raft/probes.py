@@ -4,8 +4,8 @@ Raft's own messages do not: followers send each other nothing, without a leader 
 for the disk. A clock is compared as in NTP (RFC 5905): the reply is taken to be made in the middle of the round trip,
 and of the last round trips the shortest one counts, because it has waited least.
 
-The time in the log cannot go back, so one leader with a clock in the future would spoil it for good. So a leader takes
-the median of the voters' clocks if its own is far from that (`agreed_time`).
+A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
+majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
 Invariant: pings and their replies change nothing but metrics and the time of new entries.
 """
@@ -15,8 +15,10 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from protocol.entries import STEP_MS_MAX
 from protocol.messages import peer
 from protocol.types import MemberId, Millis
+from protocol.versions import V0_4
 from raft.core import Raft
 from raft.state import FAR_FUTURE
 
@@ -25,6 +27,8 @@ SAMPLES: Final = 5
 """Round trips of which the shortest is reported. With fewer, a busy processor would look like a slow link."""
 CLOCK_TOLERANCE_MS: Final = 1000
 """Within this distance from the median a leader takes its own clock, which it reads more exactly than the others."""
+SETTLE_MS: Final = 60_000
+"""A time that has jumped is doubted until it jumps back, or has run on for so long."""
 SILENCE: Final = "actd_peer_silence_seconds"
 ROUND_TRIP: Final = "actd_peer_shortest_round_trip_seconds"
 CLOCK_OFFSET: Final = "actd_peer_clock_offset_seconds"
@@ -49,6 +53,10 @@ class PeerProbes:
         self._links: dict[MemberId, _Link] = {}
         self.due = FAR_FUTURE
         self._is_started = False
+        self._origin_ms: int | None = None
+        """The members' time less the monotonic clock, when that was last trusted."""
+        self._jump = (0, Millis(0))
+        """The same after the last jump, and the time of that."""
 
     def start(self, unix_ms: Callable[[], int]) -> None:
         """Begin to send pings. The process calls this, because an actor has no wall clock."""
@@ -60,14 +68,37 @@ class PeerProbes:
         """Return milliseconds since 1970, or None while the clocks of a majority are not known."""
         if not self._is_started:
             return None
-        own, voters = self.unix_ms(), core.configuration.voters
+        own = self.unix_ms()
+        clocks = self._clocks(core, now, own)
+        return _agreed(own, clocks) if 2 * len(clocks) > len(core.configuration.voters) else None
+
+    def _clocks(self, core: Raft, now: Millis, own: int) -> list[int]:
+        voters = core.configuration.voters
         clocks = [now + max(link.origins) for member, link in self._links.items() if link.origins and member in voters]
         clocks.append(own)
-        if 2 * len(clocks) <= len(voters):
-            return None
         clocks.sort()
-        median = clocks[(len(clocks) - 1) // 2]  # of two the earlier one, because only that mistake heals
-        return own if abs(own - median) <= CLOCK_TOLERANCE_MS else median
+        return clocks
+
+    def read_clock(self, core: Raft, now: Millis) -> tuple[int, bool] | None:
+        """Return the time for a new entry, and whether it is sure; None if it can have none."""
+        if not self._is_started:
+            return None
+        own, voters = self.unix_ms(), len(core.configuration.voters)
+        clocks = self._clocks(core, now, own)
+        if 2 * len(clocks) <= voters and core.version < V0_4:
+            return None
+        unix_ms = _agreed(own, clocks)
+        agreeing = sum([abs(each - unix_ms) <= STEP_MS_MAX for each in clocks])
+        return unix_ms, 2 * agreeing > voters and self._is_steady(unix_ms - now, now)
+
+    def _is_steady(self, origin_ms: int, now: Millis) -> bool:
+        if self._origin_ms is not None and abs(origin_ms - self._origin_ms) > STEP_MS_MAX:
+            if abs(origin_ms - self._jump[0]) > STEP_MS_MAX:
+                self._jump = (origin_ms, now)
+            if now - self._jump[1] < SETTLE_MS:
+                return False
+        self._origin_ms, self._jump = origin_ms, (origin_ms, now)
+        return True
 
     def hurry(self, core: Raft, now: Millis) -> None:
         """Ping at once if this member would not know the time as leader."""
@@ -77,6 +108,7 @@ class PeerProbes:
     def wake(self, core: Raft, now: Millis) -> None:
         """Ping the other members, and update their gauges."""
         self.due = Millis(now + PING_INTERVAL_MS)
+        self.read_clock(core, now)  # a jump is noticed also without writes
         gauges = self._actor.metrics.gauges
         for link in self._links.values():
             for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET):
@@ -106,3 +138,8 @@ class PeerProbes:
             link.origins.append(message.unix_ms - now)
             round_trip_ms = now - message.sent_at
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))
+
+
+def _agreed(own: int, clocks: list[int]) -> int:
+    median = clocks[(len(clocks) - 1) // 2]  # of two the earlier one, because at version 0.3 only that mistake heals
+    return own if abs(own - median) <= CLOCK_TOLERANCE_MS else median

@@ -18,7 +18,7 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     A bucket that does not answer stops no cluster, not even a new one.
     """
     from backup.bucket import open_bucket  # only here, because it starts threads
-    from backup.names import cluster_folder, parse
+    from backup.names import Copy, LogFile, cluster_folder, parse
 
     try:
         listing = ThreadPoolExecutor(1).submit(lambda: open_bucket(config.url).list(cluster_folder(cluster)))
@@ -26,7 +26,7 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     except (ActdError, TimeoutError):
         structlog.get_logger().warning("backup_not_checked", reason="it cannot be listed, so it may have this cluster")
         return ""
-    if not any(map(parse, names)):
+    if not any(isinstance(file, Copy | LogFile) for _, file in filter(None, map(parse, names))):
         return ""
     return (
         f"this node has no data, and the backup has a history of cluster {cluster:x}. Restore it (`actd restore`); to "

@@ -14,6 +14,7 @@ import select
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -34,7 +35,14 @@ from actors.supervisor.children import (
     RestartPolicy,
 )
 from actors.supervisor.control import ControlSocket
-from actors.supervisor.data_dir import TIMELINE_FILE, DataDirectory, new_store_id, write_timeline
+from actors.supervisor.data_dir import (
+    LOCK_FILE,
+    RESTORING_DIR,
+    TIMELINE_FILE,
+    DataDirectory,
+    new_store_id,
+    write_timeline,
+)
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.process import EXIT_FAILED, Stopped, run_in_child_process
 from actors.supervisor.repair import Repair, ask_for_repair
@@ -44,7 +52,7 @@ from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
 from protocol.damage import Damage, Damaged, Departure
-from protocol.errors import DiskFailed, PeerFault, StartRefused
+from protocol.errors import ActdError, DiskFailed, PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
@@ -54,6 +62,10 @@ from protocol.urls import connect_urls
 from storage.engine.disk import PosixDisk
 
 WATCH_INTERVAL_S: Final = 0.5
+
+
+class _RestoreIsDue(Exception):
+    """Only the backup has the cluster, and this node is to restore it."""
 
 
 class Supervisor:
@@ -107,6 +119,8 @@ class Supervisor:
         self._departure: Departure | None = None
         self.was_removed = False
         """Whether the node has ended because an operator has removed its member."""
+        self.restore: Callable[[ClusterConfig, str, InitialCluster, Path], None] | None = None
+        """Makes the directory of the named node from the backup. The owner sets it, because that is a tool's work."""
         self._failure = ""
         self._signal_read, self._signal_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
@@ -139,7 +153,7 @@ class Supervisor:
     def _run_actors(self) -> Damaged | None:
         """Run the actors until the node is to stop, or has stopped them because of the damage that is returned."""
         try:
-            self._directory.open()
+            self._open_directory()
         except Damaged as damaged:
             return damaged
         self._directory.guard_member_path()
@@ -152,6 +166,32 @@ class Supervisor:
         self._stop_all()
         damaged_now, self._damaged = self._damaged, None
         return None if self._stopping else damaged_now
+
+    def _open_directory(self) -> None:
+        directory = self._directory
+        if not (self._restores and (directory.path / RESTORING_DIR).exists()):
+            with suppress(_RestoreIsDue):
+                return directory.open()
+            directory.close()
+            (directory.path / LOCK_FILE).unlink()
+
+        def restore() -> bytes:
+            assert self.restore is not None, "this node restores"
+            try:
+                self.restore(self._config, self._node.name, directory.founding, directory.path)
+            except ActdError as error:
+                raise StartRefused(f"this node has no data, and cannot restore its backup: {error}") from error
+            return b""
+
+        run_in_child_process(restore, lambda: self._stopping)
+        return directory.open()
+
+    @property
+    def _restores(self) -> bool:
+        """Whether this node restores a lost cluster. Only one member may, and each has the same names."""
+        backup, members = self._config.backup, self._directory.founding.initial_members
+        is_first = self._node.name == min(each.name for each in members)
+        return backup is not None and backup.restore_at_start and is_first and self.restore is not None
 
     @property
     def _is_ending(self) -> bool:
@@ -215,19 +255,33 @@ class Supervisor:
 
         def ask() -> bytes:
             in_backup = reason_not_to_found(backup, directory.founding.cluster) if backup is not None else ""
-            inquiry = Inquiry(
-                directory.founding, directory.member, listens=listens, has_met=has_met * note.exists(), backup=in_backup
-            )
-            try:
-                inquire(inquiry, node.peer_listeners, tls)
-            except (ClusterStarted, Damaged) as refused:
-                if not isinstance(refused, OnlyInBackup):
+            is_repeated = False
+            while True:
+                inquiry = Inquiry(
+                    directory.founding,
+                    directory.member,
+                    listens=listens or is_repeated,
+                    has_met=has_met * note.exists(),
+                    backup=in_backup,
+                )
+                try:
+                    inquire(inquiry, node.peer_listeners, tls)
+                except OnlyInBackup:
+                    if not self._restores:
+                        raise
+                    if not inquiry.unanswered:
+                        return b"restore"
+                    self._log.warning("restore_waits", may_have_data=[each.name for each in inquiry.unanswered])
+                    is_repeated = True
+                    continue
+                except (ClusterStarted, Damaged):
                     write_timeline(directory.path, NO_TIMELINE)
-                raise
-            self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
-            return b""
+                    raise
+                self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
+                return b""
 
-        run_in_child_process(ask, lambda: self._stopping)
+        if run_in_child_process(ask, lambda: self._stopping):
+            raise _RestoreIsDue
 
     def _peer_tls(self) -> PeerTls:
         """Return what connects this node to other members before its actors run."""

@@ -534,6 +534,15 @@ LOGGING_FLAGS: Final = (
         is_actd_only=True,
     ),
     Flag("backup-keep", Kind.TEXT, "30d", _S, "for how long every moment stays restorable", is_actd_only=True),
+    Flag("backup-interval", Kind.TEXT, "1s", _S, "time between two uploads of the log", is_actd_only=True),
+    Flag(
+        "backup-restore-at-start",
+        Kind.BOOLEAN,
+        "false",
+        _S,
+        "a node without data and without a cluster restores the backup",
+        is_actd_only=True,
+    ),
     Flag(
         "backup-recipients",
         Kind.LIST,

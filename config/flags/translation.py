@@ -84,6 +84,8 @@ CURVE_FLAGS: Final = {
 BACKUP_FLAGS: Final = {
     "url": "backup-url",
     "keep": "backup-keep",
+    "restore_at_start": "backup-restore-at-start",
+    "interval": "backup-interval",
     "recipients": "backup-recipients",
     "verify_every": "backup-verify-every",
     "identity_file": "backup-identity-file",

@@ -17,15 +17,17 @@ Position = tuple[_Number, _Number]
 
 
 class Time(Document):
-    """Asks for the revision that the store had at this millisecond. Any user may ask."""
+    """Asks for the revision that the store had at this millisecond. `now_ms` is the asker's clock. Any user may ask."""
 
     unix_ms: int
+    now_ms: int = 0
 
 
 class RevisionAt(Document):
-    """The last revision that was made at or before the time."""
+    """The last revision that was made at or before the time; or, if the cluster's times are doubtful, its bounds."""
 
-    revision: int
+    revision: int | None = None
+    between: tuple[int, int] | None = None
 
 
 class ChangesRequest(Document):

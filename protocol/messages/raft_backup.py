@@ -1,6 +1,6 @@
 """Messages of the backup actor. It has a link only to raft, which passes on what concerns the applier.
 
-A point is the store after an entry: its index, term, revision and Unix time in milliseconds.
+A point is the store after an entry: a `backup.names.Point`.
 """
 
 from typing import Final
@@ -8,7 +8,9 @@ from typing import Final
 from protocol.entries import Entry
 from protocol.message import LocalMessage
 from protocol.messages.raft_applier import SnapshotBuilt
+from protocol.timeline import Lineage
 
+PointFields = tuple[int, int, int, int, int]
 BACKUP: Final = "backup"
 """The name of the actor, and the beginning of the names of its directories in `snapshots/`."""
 VERIFIED_SUFFIX: Final = "-verified"
@@ -19,31 +21,34 @@ FAILING: Final = "actd_backup_failing"
 class PointApplied(LocalMessage):
     """On a node with a backup, the applier sends this after each `EntriesApplied`."""
 
-    point: tuple[int, int, int, int]
+    point: PointFields
 
 
 class ReadLog(LocalMessage):
     """The backup asks for the applied entries after a point; answered by `LogRead`."""
 
-    after: tuple[int, int, int, int]
+    after: PointFields
 
 
 class LogRead(LocalMessage):
     """Entries after the point of `ReadLog`. `end` is the point after them; None: there are none, or more follow.
 
     `is_cut`: the log does not have them any more, and `end` is the newest point. `is_foreign`: the log contradicts the
-    point. `generation` is that of the committed configuration, and `unix_ms` the members' time, if it is known.
+    point. `generation`, `lineage` and `voters` are those of the committed configuration, and `unix_ms` is the members'
+    time, if it is known; `is_sure` if it is not doubtful.
     """
 
     entries: tuple[Entry, ...] = ()
-    end: tuple[int, int, int, int] | None = None
+    end: PointFields | None = None
     is_cut: bool = False
     is_foreign: bool = False
     applied: int
     commit: int
-    is_fork: bool = False
+    lineage: Lineage = ()
+    voters: tuple[int, ...] = ()
     generation: int
     unix_ms: int | None
+    is_sure: bool = True
 
 
 class BeginGeneration(LocalMessage):

@@ -9,7 +9,7 @@ from protocol.documents.rpc import encode
 from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc import records
 from storage.mvcc.postponed import Slices
-from storage.mvcc.stamps import stamp_of
+from storage.mvcc.stamps import doubt_of, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 
@@ -70,7 +70,7 @@ def _change(engine: Engine, key: bytes, record: bytes) -> Change:
     is_expiry = stamp is not None and stamp.is_expiry
     return Change(
         revision=version.main,
-        unix_ms=stamp.unix_ms if stamp else None,
+        unix_ms=stamp.unix_ms if stamp and not doubt_of(engine, version.main) else None,
         user=stamp.user if stamp else "",
         kind=("put" if version.previous_main else "create") if is_put else "expire" if is_expiry else "delete",
         key=key,

@@ -41,7 +41,7 @@ from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
 from storage.mvcc.records import LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
 from storage.mvcc.sizes import SizesRequest, sizes_slices
-from storage.mvcc.stamps import revision_at
+from storage.mvcc.stamps import revisions_at
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
 from storage.v2.reads import v2_response_slices
@@ -149,7 +149,9 @@ def begin_read(
         if kind == ReadKind.READABLE_RANGES:
             return 0, store.permissions.readable_ranges(identity)
         if kind == ReadKind.REVISION_AT:
-            return 0, encode(RevisionAt(revision=revision_at(store.engine, store.state(), decode(Time, body).unix_ms)))
+            time = decode(Time, body)
+            first, last = revisions_at(store.engine, store.state(), time.unix_ms, time.now_ms)
+            return 0, encode(RevisionAt(revision=last) if first == last else RevisionAt(between=(first, last)))
         if kind in _PERMISSIONS:
             return 0, b""
         if kind == ReadKind.AS_USER:

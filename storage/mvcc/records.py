@@ -75,6 +75,9 @@ ORIGIN_KEY: Final = META + b"origin"
 WALKED_KEY: Final = META + b"walked"
 """Exists while a compaction is within the revision of its cursor: the log keys of its target and of its next row."""
 AUTH_KEY: Final = META + b"auth"
+LEAP_KEY: Final = META + b"leap"
+DOUBT_PREFIX: Final = META + b"doubt/"
+DOUBT_END: Final = META + b"doubt0"
 WINDOW_PREFIX: Final = META + b"window/"
 WINDOW_END: Final = META + b"window0"
 
@@ -104,7 +107,7 @@ _LOG_KEY: Final = Struct(">cQQ")
 _TWO_U64: Final = Struct(">QQ")
 _TRAILER: Final = Struct(">BQIQI")
 _OLD_VERSION: Final = Struct(">BQ")
-_STATE: Final = Struct(">HQQQqqqQQQ")
+_STATE: Final = Struct(">HQQQqqqQQQQ")
 _LEASE: Final = Struct(">BqQq")
 _CLUSTER_VERSION: Final = Struct(">H?")
 
@@ -171,7 +174,9 @@ class StoreState(NamedTuple):
     size_in_use: int = 0
     """Logical bytes of the stored versions."""
     unix_ms: int = 0
-    """The time of the last entry that has one; 0: none has."""
+    """The last time of an entry that is not doubtful; 0: there is none."""
+    doubts: int = 0
+    """How often a stretch of doubtful times has begun or ended, so it is odd within one."""
 
 
 def log_key(main: int, sub: int) -> bytes:
@@ -413,7 +418,8 @@ def unpack_cluster_version(data: bytes | None) -> ClusterVersion:
 
 
 def pack_state(state: StoreState) -> bytes:
-    return _STATE.pack(FORMAT_VERSION, *state)
+    packed = _STATE.pack(FORMAT_VERSION, *state)
+    return packed if state.doubts else packed[:-8]  # as release 0.3 reads it
 
 
 def unpack_state(data: bytes | None) -> StoreState:
@@ -424,8 +430,8 @@ def unpack_state(data: bytes | None) -> StoreState:
     """
     if data is None:
         return StoreState()
-    if len(data) == _STATE.size - 8:  # without the time
-        data += bytes(8)
+    if len(data) in (_STATE.size - 8, _STATE.size - 16):  # without doubts, or also without the time
+        data = data.ljust(_STATE.size, b"\0")
     if len(data) != _STATE.size:
         raise Corruption(f"store state of {len(data)} bytes, this build writes {_STATE.size}")
     version, *fields = _STATE.unpack(data)

@@ -4,22 +4,43 @@ The table ``w`` has one row for the revisions that one author has made in one en
 first, the entry's time, whether they are expiries, and the user's name. So a forward seek finds the row of a revision.
 Revisions from before cluster version 0.3, or from a snapshot file, have no row.
 
-Invariants: the rows depend only on the log, and their times never decrease. No hash and no size of the store counts
-them, because those are etcd's.
+A time is *doubtful* if its leader says so, or if it is earlier than the one before. Its revisions get the last sure
+time instead, and a row of their own names each stretch of them. Only a time that lies within the last leap of the sure
+times takes that back: all since the leap becomes a doubtful stretch (docs/decisions/0056).
+
+Invariants: the rows depend only on the log, and outside of doubtful stretches their times never decrease. No hash
+and no size of the store counts them, because those are etcd's.
 """
 
 from struct import Struct
 from typing import Final, NamedTuple
 
+from protocol.entries import Entry, has_doubtful_time, time_of
 from protocol.errors import ClientError, ErrorCode
+from protocol.versions import V0_4
 from storage.engine.engine import Engine
-from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY, StoreState, unpack_state
+from storage.mvcc.records import (
+    DOUBT_END,
+    DOUBT_PREFIX,
+    LEAP_KEY,
+    STAMP,
+    STAMP_END,
+    STATE_KEY,
+    StoreState,
+    unpack_state,
+)
 from storage.mvcc.write_batch import UnwrittenChanges
 
 USER_CHARACTERS_MAX: Final = 128
 """A longer name is cut, because a name can have the size of a request."""
 _KEY: Final = Struct(">cQ")
 _HEAD: Final = Struct(">QQ?")
+_DOUBT: Final = Struct(">QQQ")
+OPEN: Final = (1 << 63) - 1
+LEAP_MS: Final = 3_600_000
+"""A longer time between two entries is a leap: the cluster was down, or its clock was wrong at the start."""
+ASKER_SKEW_MS: Final = 60_000
+"""A time that is so far ahead of the clock of whoever asks has not come yet."""
 
 
 class Stamp(NamedTuple):
@@ -34,17 +55,71 @@ class Stamp(NamedTuple):
     """Whether the cluster itself has made them, because a lease or a node of v2 has expired."""
 
 
+class Doubt(NamedTuple):
+    """The revisions `first` to `last` were made after `after_ms` and before `until_ms`; nobody knows when.
+
+    Until a sure time follows, `last` and `until_ms` are `OPEN`.
+    """
+
+    first: int
+    last: int
+    after_ms: int
+    until_ms: int
+
+
 class StampWriter:
     """Adds the stamps of an entry's revisions to its changes."""
 
     def __init__(self, unwritten: UnwrittenChanges, state: StoreState) -> None:
         self.unix_ms = state.unix_ms
-        """The time of the last entry that has one; 0: none has."""
+        self.doubts = state.doubts
         self._unwritten = unwritten
         self._written: int = state.revision
         self._last: int = state.revision
         self._user = ""
         self._is_expiry = False
+
+    def begin_entry(self, entry: Entry, version: int) -> None:
+        """Take the time of the next entry. Nothing is unwritten yet."""
+        unix_ms = time_of(entry)
+        if unix_ms is None:
+            return
+        is_sure = not has_doubtful_time(entry)
+        if is_sure and unix_ms >= self.unix_ms:
+            first = self._written + 1
+            if self.doubts % 2:
+                doubt = self._open_doubt()
+                first = doubt.first
+                self._end_doubt(doubt, unix_ms)
+            if unix_ms - self.unix_ms > LEAP_MS and self.unix_ms and version >= V0_4:
+                self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
+            self.unix_ms = unix_ms
+        elif is_sure and (wrong := self._leap_over(unix_ms)) is not None:
+            self._unwritten.changes[LEAP_KEY] = None
+            self.doubts |= 1
+            self._end_doubt(wrong, unix_ms)
+            self.unix_ms = unix_ms
+        elif not self.doubts % 2:
+            self.doubts += 1
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, OPEN)
+
+    def _open_doubt(self) -> Doubt:
+        doubt = _doubt_from(self._unwritten.engine, OPEN)
+        assert doubt is not None, "the state counts an open doubt"
+        return doubt
+
+    def _leap_over(self, unix_ms: int) -> Doubt | None:
+        """Return the revisions since the last leap, if that has gone far over `unix_ms`."""
+        first, from_ms, to_ms = _DOUBT.unpack(self._unwritten.engine.get(LEAP_KEY) or bytes(_DOUBT.size))
+        return Doubt(first, OPEN, from_ms, OPEN) if from_ms <= unix_ms < to_ms - LEAP_MS // 2 else None
+
+    def _end_doubt(self, doubt: Doubt, unix_ms: int) -> None:
+        changes = self._unwritten.changes
+        for key in self._unwritten.engine.scan_keys(_doubt_key(doubt.first), DOUBT_END):
+            changes[key] = None
+        if doubt.first <= self._written:
+            changes[_doubt_key(self._written)] = _DOUBT.pack(doubt.first, doubt.after_ms, unix_ms)
+        self.doubts += 1
 
     def attribute(self, revision: int, user: str = "", *, is_expiry: bool = False) -> None:
         """Note the author of the revisions after the last call, up to `revision`."""
@@ -59,7 +134,7 @@ class StampWriter:
         self._write()
 
     def _write(self) -> None:
-        if self._last > self._written and self.unix_ms:
+        if self._last > self._written and (self.unix_ms or self.doubts):
             head = _HEAD.pack(self._written + 1, self.unix_ms, self._is_expiry)
             self._unwritten.changes[_KEY.pack(STAMP, self._last)] = head + self._user[:USER_CHARACTERS_MAX].encode()
         self._written = self._last
@@ -79,8 +154,42 @@ def stamp_of(engine: Engine, revision: int) -> Stamp | None:
     return stamp if stamp is not None and stamp.first <= revision else None
 
 
-def revision_at(engine: Engine, state: StoreState, unix_ms: int) -> int:
-    """Return the revision that the store had at the end of the millisecond `unix_ms`.
+def _doubt_key(last: int) -> bytes:
+    return DOUBT_PREFIX + last.to_bytes(8, "big")
+
+
+def _doubt_from(engine: Engine, revision: int) -> Doubt | None:
+    for key, data in engine.scan(_doubt_key(revision), DOUBT_END):
+        first, after_ms, until_ms = _DOUBT.unpack(data)
+        return Doubt(first, int.from_bytes(key[-8:], "big"), after_ms, until_ms)
+    return None
+
+
+def doubt_of(engine: Engine, revision: int) -> Doubt | None:
+    """Return the stretch in which a revision is, if its time is doubtful."""
+    doubt = _doubt_from(engine, revision)
+    return doubt if doubt is not None and doubt.first <= revision else None
+
+
+def last_doubt(engine: Engine) -> Doubt | None:
+    for key, _ in engine.scan(DOUBT_PREFIX, DOUBT_END, reverse=True):
+        return _doubt_from(engine, int.from_bytes(key[-8:], "big"))
+    return None
+
+
+def _earliest_ms(engine: Engine, revision: int) -> int:
+    """Return a time before which a revision was not made; 0 if none is known. These times never decrease."""
+    if (doubt := doubt_of(engine, revision)) is not None:
+        return doubt.after_ms
+    stamp = stamp_of(engine, revision)
+    return 0 if stamp is None else stamp.unix_ms
+
+
+def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 0) -> tuple[int, int]:
+    """Return the first and the last revision that the store can have had at the end of the millisecond `unix_ms`.
+
+    They differ if times are doubtful. `now_ms` is the clock of whoever asks, if that is known: a leader's clock that
+    was ahead shows against it before the next write corrects the store.
 
     Raises:
         ClientError: `COMPACTED`, if that revision is compacted or its time is unknown.
@@ -89,28 +198,36 @@ def revision_at(engine: Engine, state: StoreState, unix_ms: int) -> int:
     low, high = oldest - 1, int(state.revision)
     while low < high:  # the revisions above `high` are later, and those up to `low` are not known to be
         middle = (low + high + 1) // 2
-        stamp = stamp_of(engine, middle)
-        if stamp is not None and stamp.unix_ms > unix_ms:
+        if _earliest_ms(engine, middle) > unix_ms:
             high = middle - 1
         else:
             low = middle
+    doubt = doubt_of(engine, low) if low >= oldest else None
     # Revision 1 is the empty store, and nothing has changed the current revision since the time of the last entry.
     is_certain = low == 1 or (low == state.revision and 0 < state.unix_ms <= unix_ms)
     if low < oldest or not (is_certain or stamp_of(engine, low)):
         raise ClientError(ErrorCode.COMPACTED)
-    return low
+    first = doubt.first - 1 if doubt is not None and unix_ms < doubt.until_ms else low
+    if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:
+        return first, state.revision
+    return first, low
 
 
 def is_of_other_history(earlier: Engine, later: Engine) -> bool:
     """Return whether the times of two stores show that the later one lacks the last revision of the earlier one."""
-    revision, later_revision = [unpack_state(each.get(STATE_KEY)).revision for each in (earlier, later)]
+    state, later_state = (unpack_state(each.get(STATE_KEY)) for each in (earlier, later))
+    revision = state.revision
     ours, theirs = stamp_of(earlier, revision), _stamp_from(later, revision)
     if ours is None or theirs is None:
-        return later_revision < revision
-    return theirs.unix_ms != ours.unix_ms if theirs.first <= revision else theirs.unix_ms < ours.unix_ms
+        return later_state.revision < revision
+    if theirs.first <= revision:
+        return theirs.unix_ms != ours.unix_ms
+    return theirs.unix_ms < ours.unix_ms and state.doubts == later_state.doubts
 
 
 def delete_stamps(engine: Engine, changes: dict[bytes, bytes | None], first: int, end: int) -> None:
-    """Delete the stamps whose last revision is from `first` up to, but not including, `end`."""
+    """Delete the stamps and doubts whose last revision is from `first` up to, but not including, `end`."""
     for key in engine.scan_keys(_KEY.pack(STAMP, max(first, 0)), _KEY.pack(STAMP, max(end, 0))):
+        changes[key] = None
+    for key in engine.scan_keys(_doubt_key(max(first, 0)), _doubt_key(max(end, 0))):
         changes[key] = None

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from protocol.commands import Origin, decode_kinds_and_bodies
-from protocol.entries import Entry, EntryKind, decode_upkeep, time_of
+from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption
 from protocol.timeline import packed_lineage_in
 from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision
@@ -103,8 +103,13 @@ class MvccStore(CommandHandlers):
 
     @property
     def unix_ms(self) -> int:
-        """The time of the last applied entry that has one, in milliseconds since 1970; 0: none has."""
+        """As `StoreState.unix_ms`."""
         return self._stamps.unix_ms
+
+    @property
+    def doubts(self) -> int:
+        """As `StoreState.doubts`."""
+        return self._stamps.doubts
 
     @property
     def size(self) -> int:
@@ -141,7 +146,7 @@ class MvccStore(CommandHandlers):
             raise Corruption(f"entry {entry.index} follows entry {self.applied}: the log has a gap")
         if entry.term != self.term:
             self._set_term(entry.term)
-        self._stamps.unix_ms = time_of(entry) or self._stamps.unix_ms
+        self._stamps.begin_entry(entry, self.version)
         applied = None
         try:
             if self._to_skip and skip_row(entry)[0] in self._to_skip:
@@ -258,6 +263,7 @@ class MvccStore(CommandHandlers):
             writer.size,
             writer.size_in_use,
             self._stamps.unix_ms,
+            self._stamps.doubts,
         )
 
     # --- compaction ------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pyrage
 import pytest
 from clusters import wait_until
 from command_line import ctl
-from flag_nodes import FlagNode, single_node
+from flag_nodes import ACTD, FlagNode, single_node
 
 from actd import ActdError, Client
 from backup.archive import Archive
@@ -52,7 +53,7 @@ class Backed:
 
     def last_revisions(self) -> list[int]:
         """Of each generation."""
-        return [each.end.revision for each in Archive(open_bucket(self.bucket.as_uri())).catalog().histories.values()]
+        return [each.end.revision for each in Archive(open_bucket(self.bucket.as_uri())).catalog().with_data()]
 
 
 @pytest.fixture
@@ -84,6 +85,7 @@ def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(ba
     backed.await_metric("actd_backup_lag_seconds")
     backed.bucket.unlink()  # it returns empty
     wait_until(lambda: any("copies" in path.parts for path in backed.files()), 60, "a new copy is made")
+    backed.await_metric("actd_backup_vanished_timestamp_seconds")
     backed.put_and_await()
 
     piece = max((path for path in backed.files() if "pieces" in path.parts), key=lambda path: path.stat().st_size)
@@ -168,3 +170,28 @@ def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: 
     (backed.bucket / log.name).unlink(missing_ok=True)
     wait_until(lambda: "backup_verified" in backed.node.log.partition("unlike in")[2], 60, lambda: backed.node.log)
     assert read_range(backed.bucket.as_uri(), [], history.generation.cluster, revision, b"key", None)[0] == revision
+
+
+@pytest.mark.long
+def test_a_node_without_a_lasting_disk_restores_its_backup_at_each_start(backed: Backed) -> None:
+    backed.start("--backup-restore-at-start")
+    backed.put_and_await()
+    for value in ("first", "second"):
+        backed.client.put("precious", value)
+        backed.put_and_await()
+        assert backed.node.stop() == 0
+        shutil.rmtree(backed.node.directory / "s1")
+        backed.start()
+        assert "restored_from_backup" in backed.node.log
+        assert backed.client.get("precious").text == value
+
+
+@pytest.mark.long
+def test_the_interval_holds_writes_back_until_a_copy_is_made_on_command(backed: Backed) -> None:
+    backed.start("--backup-interval=1h")
+    first = backed.put_and_await()
+    last = backed.client.put("key", "held back").revision
+    wait_until(lambda: (backed.client.metrics().value("actd_backup_lag_seconds") or 0) >= 3, 60)
+    assert backed.last_revisions() == [first]
+    done = subprocess.run([ACTD, "backup", "copy", backed.bucket.as_uri()], capture_output=True, text=True, check=True)
+    assert f"copied: revision {last} of" in done.stdout

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import shutil
 import subprocess
 import sys
@@ -200,7 +201,9 @@ def test_an_altered_file_is_named_and_leaves_no_directory(saved: Backup, tmp_pat
     advice = refusal.rpartition(": use ")[2].split()
     assert "Restored revision 5 of" in run(restore.app, *damaged.arguments, *node, *advice)
     file.unlink()
-    _, restorable, recipients, rest = run(backup.app, "list", damaged.url).splitlines()
+    (listed,) = json.loads(run(backup.app, "list", damaged.url, "--json"))
+    assert [(span["from"]["revision"], span["to"]["revision"]) for span in listed["restorable"]] == [(3, 5)]
+    _, _, restorable, recipients, rest = run(backup.app, "list", damaged.url).splitlines()
     assert "from revision 3 of" in restorable
     assert "encrypted for age1" in recipients
     assert "to revision 5 of" in restorable
@@ -208,9 +211,12 @@ def test_an_altered_file_is_named_and_leaves_no_directory(saved: Backup, tmp_pat
 
 
 def test_mistakes_get_one_line(saved: Backup, tmp_path: Path) -> None:
-    file = f"--snapshot={tmp_path / 'file'}"
+    file, other = f"--snapshot={tmp_path / 'file'}", saved.key.with_name("other key")
+    write_key(other)
     for arguments, reason in [
         ((saved.url, file), "give its private key with --identity"),
+        ((saved.url, file, f"--identity={other}", "--dry-run"), "is encrypted for another key"),
+        ((*saved.arguments, file, "--to=now"), "writes may be missing"),
         ((saved.url, file, f"--identity={__file__}"), "has no private key"),
         ((*saved.arguments, file, "--to=noon"), "--to: "),
         ((*saved.arguments, file, "--to=2"), "earliest moment that can be restored is revision 3"),

@@ -8,6 +8,8 @@ import pytest
 from seeds import first_failure, run_until
 
 from actors.backup import BackupActor
+from actors.raft import probes
+from backup import catalog as catalogs
 from backup import plans
 from backup.archive import Archive
 from backup.bucket import BucketFailed
@@ -17,6 +19,7 @@ from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.runs.backup import STORIES, run_backup_seed
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.report import Report
+from testing.simulator.runs.shared_backup import EXACT, KEPT, NOT_CHOSEN, run_shared_backup_seed
 
 write_log, entries, deletions = Archive.write_log, Archive.entries, plans.deletions
 TWO_LEADERS = Options(nodes=3, fault_plan=FaultPlan(NO_NETWORK_FAULTS, {"false_refusal": 1.5}))
@@ -113,3 +116,40 @@ def test_planted_bug_is_found(plant: Callable, rule: str, monkeypatch: pytest.Mo
     first_failure(
         partial(run_backup_seed, options=TWO_LEADERS if plant is overlap_counts_as_duplicate else None), {rule}
     )
+
+
+@pytest.mark.slow
+def test_clusters_that_share_a_bucket_break_no_rule() -> None:
+    run_until(run_shared_backup_seed, runs_min=5, backup_restores=20, backup_refusals=5, fault_backup_clocks=2)
+
+
+def believes_a_clock_that_jumps(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(probes, "SETTLE_MS", 0)
+    patch.setattr("backup.replay.ASKER_SKEW_MS", 1 << 60)
+
+
+def takes_the_newest_generation(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(catalogs.History, "continues", lambda one, other: one.generation > other.generation)
+
+
+def deletes_what_is_older_than_its_own_keep(patch: pytest.MonkeyPatch) -> None:
+    def planted(catalog, own, now_ms, keep_ms):
+        old = [each for each in catalog.with_data() if each.generation < own and each.end.unix_ms < now_ms - keep_ms]
+        return [file for history in old for file in history.files]
+
+    patch.setattr(plans, "deletions", planted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("plant", "rule"),
+    [
+        (believes_a_clock_that_jumps, EXACT),
+        (takes_the_newest_generation, NOT_CHOSEN),
+        (deletes_what_is_older_than_its_own_keep, KEPT),
+    ],
+)
+def test_fault_of_release_0_3_is_found(plant: Callable, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plant(monkeypatch)
+    options = Options(nodes=3, faults=frozenset())
+    first_failure(partial(run_shared_backup_seed, options=options, accidents=("recovery_in_partition",)), {rule})

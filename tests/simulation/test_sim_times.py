@@ -1,24 +1,25 @@
-"""The times in the log never run backwards, and one wrong clock does not spoil them."""
+"""The sure times in the log never run backwards, and one wrong clock does not spoil them."""
 
 import pytest
 from plants import FLUSHES
 from seeds import first_failure, passed
 
 from actors.raft import probes
-from raft.log import Log
+from raft import proposals
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "rule"),
     [
-        ((Log, "note_time", lambda *_: None), "time never runs backwards"),
-        ((probes, "CLOCK_TOLERANCE_MS", 10**15), "one clock cannot spoil the time"),
+        ([(proposals, "STEP_MS_MAX", 0)], "time never runs backwards"),
+        ([(probes, "CLOCK_TOLERANCE_MS", 10**15), (probes, "STEP_MS_MAX", 10**15)], "one clock cannot spoil the time"),
     ],
     ids=["ignores earlier times", "trusts its own clock"],
 )
-def test_rule_holds_only_without_the_bug(monkeypatch: pytest.MonkeyPatch, bug: tuple, rule: str) -> None:
+def test_rule_holds_only_without_the_bug(monkeypatch: pytest.MonkeyPatch, bug: list[tuple], rule: str) -> None:
     with monkeypatch.context() as patches:
-        patches.setattr(*bug)
+        for patch in bug:
+            patches.setattr(*patch)
         caught = first_failure(lambda seed: FLUSHES.run(seed, None), {rule})
     passed(FLUSHES.run(caught.seed, None))

@@ -36,7 +36,7 @@ from tools.pki.authorities import Authorities, Caller, Side
 
 CLIENT_PORT: Final = 2379
 RENEWAL_LIFE_LEFT: Final = 1 / 3
-SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-recipients")
+SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-interval", "backup-recipients")
 CONFIG: Final = """\
 # One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help`.
 name: {name}

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable
 
-from protocol.entries import Entry, time_of
+from protocol.entries import Entry, has_doubtful_time, time_of
 from testing.simulator.runs.failures import SimulationFailed
 
 
 def check_times(entries: Iterable[Entry], latest_ms: int) -> int:
-    """Check the committed log, and return how many entries have a time. `latest_ms`: what no good clock has passed."""
-    timed = [(entry.index, unix_ms) for entry in entries if (unix_ms := time_of(entry)) is not None]
+    """Check the committed log; return how many entries have a sure time. `latest_ms`: what no good clock shows."""
+    timed = [(each.index, unix_ms) for each in entries if (unix_ms := time_of(each)) and not has_doubtful_time(each)]
     before = 0
     for index, unix_ms in sorted(timed):
         if unix_ms < before:

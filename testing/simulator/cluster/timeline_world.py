@@ -153,6 +153,7 @@ class TimelineWorld(World):
         call = self.history.calls[call_id]
         del self.calls_open[call_id]
         self.history.end(call, code, body)
+        call.end_us = self.now_us
         if code == ErrorCode.OK:
             self.acknowledged[call.request.message.key] = call
 

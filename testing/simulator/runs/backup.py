@@ -16,7 +16,7 @@ from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target
 from backup.replay import Replay
 from config.backup import BackupConfig
-from protocol.entries import time_of
+from protocol.entries import has_doubtful_time, time_of
 from protocol.message import Message
 from protocol.messages.raft_backup import BACKUP, BackupReported
 from storage.mvcc.records import KV, key_value_bytes
@@ -50,7 +50,7 @@ class WatchedBucket(MemoryBucket):
     """The files of a run, and the rules for each change of them."""
 
     def __init__(self, world: World, config: BackupConfig) -> None:
-        super().__init__()
+        super().__init__(world.unix_ms)
         self.changed_us = 0
         self._world, self._config = world, config
         self._archive = Archive(self)
@@ -61,7 +61,7 @@ class WatchedBucket(MemoryBucket):
         world.listeners.append(self._on_send)
 
     def history(self) -> History | None:
-        histories = list(self._archive.catalog().histories.values())
+        histories = self._archive.catalog().with_data()
         if len(histories) > 1:
             raise SimulationFailed("a cluster keeps its generation", f"{[each.generation for each in histories]}")
         return histories[0] if histories else None
@@ -74,7 +74,7 @@ class WatchedBucket(MemoryBucket):
 
     def put(self, name: str, data: bytes) -> None:
         super().put(name, data)
-        self.changed_us = self._world.now_us
+        self.changed_us = self.changed_us if "/seen/" in name else self._world.now_us
         self._world.counts["backup_merged"] += name.endswith(".zip")
         self._ever |= self.restorable()
 
@@ -82,7 +82,7 @@ class WatchedBucket(MemoryBucket):
         super().delete(name)
         self._world.counts["backup_copies_deleted"] += "/copies/" in name
         entries = self._world.logs.committed.entries
-        times = {index: time_of(entry) or 0 for index, entry in entries.items()}
+        times = {index: 0 if has_doubtful_time(entry) else time_of(entry) or 0 for index, entry in entries.items()}
         kept_after_ms = max(times.values()) - self._config.keep_ms
         for index in sorted(self._ever - self.restorable()):
             if times[index] > kept_after_ms or index == max(self._ever):
@@ -122,7 +122,9 @@ class BackupRun:
         disk = node.faulty_disk
         archive = Archive(FaultyBucket(self.bucket, self._faults, disk.wait))
         open_engine = partial(SimEngine, disk, cpu=node.cpu)
-        return BackupActor(self.world.cluster, self._config, archive, disk, open_engine, arguments, self._pace)
+        return BackupActor(
+            self.world.cluster, node.member, self._config, archive, disk, open_engine, arguments, self._pace
+        )
 
     def await_everything(self) -> None:
         """Wait until the last entry is restorable, and nothing has been uploaded for a while."""

@@ -40,6 +40,8 @@ class Options:
     """Copies, recoveries and empty disks make several clusters (`testing.simulator.runs.timelines`)."""
     backup: bool = False
     """The leader writes a backup into a bucket with faults (`testing.simulator.runs.backup`)."""
+    shared_backup: bool = False
+    """Several clusters write to one bucket, and clocks jump (`testing.simulator.runs.shared_backup`)."""
     overload: bool = False
     """Clients offer up to ten times the capacity (`testing.simulator.runs.overload`). Of the other options only
     `nodes`, `faults` and `config` apply then."""

@@ -5,9 +5,10 @@ these have ended, the operator chooses a timeline, and one cluster must have all
 """
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from config.backup import BackupConfig
 from protocol.errors import ErrorCode
 from testing.simulator.clients.recovery_operator import add_missing, choose, recover
 from testing.simulator.cluster.settings import plain_config
@@ -38,9 +39,17 @@ WHOLE_WITHIN_TIMEOUTS: Final = 50
 
 
 def run_timeline_seed(
-    seed: int, options: Options | None = None, *, show: Show | None = None, accidents: Sequence[str] = ()
+    seed: int,
+    options: Options | None = None,
+    *,
+    show: Show | None = None,
+    accidents: Sequence[str] = (),
+    with_backup: Callable[[TimelineWorld], None] | None = None,
 ) -> Report:
-    """Run one seed, with these kinds of accidents if any are given. A broken rule is in the report."""
+    """Run one seed, with these kinds of accidents if any are given. A broken rule is in the report.
+
+    `with_backup` gets the world before it runs, whose members then have a backup.
+    """
     options = options or Options()
     rng = random.Random(f"{seed}/timelines")
     size, is_grown = rng.choice(SIZES), rng.random() < GROWN_CHANCE
@@ -54,9 +63,12 @@ def run_timeline_seed(
     }
     storage = config.storage.model_copy(update={"wal_segment_bytes": 8192})
     config = config.model_copy(update={"raft": config.raft.model_copy(update=settings), "storage": storage})
+    config = config.model_copy(update={"backup": with_backup and BackupConfig(url="s3://shared")})
     allowed = rng.sample(FAULTS, rng.choice((0, 4, 8, len(FAULTS))))
     excluded = tuple(kind for kind in FAULT_KINDS if kind not in allowed and options.faults is None)
     world = TimelineWorld(seed, config, choose_faults(seed, config, options, excluded), show)
+    if with_backup is not None:
+        with_backup(world)
     kinds = accidents or rng.choices(list(ACCIDENTS), k=rng.choice((1, 2, 2, 3)))
     report = new_report(world, options)
     report.nodes = size
@@ -64,7 +76,8 @@ def run_timeline_seed(
         world.network.heal()
         _found(world, size)
         world.network.faults = world.fault_plan.network
-        world.skipped_ms = rng.choice(AGES_MS)
+        age_ms = rng.choice(AGES_MS)
+        world.skipped_ms = 0 if with_backup else age_ms  # times would be doubtful for the whole run
         _write(world, world.rng("writer"))
         world.run_until(world.now_us + world.timeout_us)
         world.faults.begin()

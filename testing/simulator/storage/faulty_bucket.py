@@ -5,17 +5,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from backup.bucket import BucketFailed
+from backup.bucket import BucketFailed, Stored
 
 CHANCES: Final = (0.0, 0.02, 0.1, 0.3)
 """A seed chooses from these how often each kind of fault hits a request."""
 
 
 class MemoryBucket(dict[str, bytes]):
-    """A bucket in a dict."""
+    """A bucket in a dict. `unix_ms` is its clock."""
 
-    def list(self, prefix: str) -> dict[str, int]:
-        return {name: len(data) for name, data in self.items() if name.startswith(prefix)}
+    def __init__(self, unix_ms: Callable[[], int] = lambda: 0) -> None:
+        super().__init__()
+        self.unix_ms = unix_ms
+        self.stored_ms: dict[str, int] = {}
+
+    def list(self, prefix: str) -> dict[str, Stored]:
+        found = (name for name in self if name.startswith(prefix))
+        return {name: Stored(len(self[name]), self.stored_ms.get(name, 0)) for name in found}
 
     def get(self, name: str) -> bytes:  # type: ignore[override]  # that of `Bucket`
         if name not in self:
@@ -23,7 +29,7 @@ class MemoryBucket(dict[str, bytes]):
         return self[name]
 
     def put(self, name: str, data: bytes) -> None:
-        self[name] = data
+        self[name], self.stored_ms[name] = data, self.unix_ms()
 
     def delete(self, name: str) -> None:
         self.pop(name, None)
@@ -75,7 +81,7 @@ class FaultyBucket:
         self._files = files
         self._request = partial(faults.request, wait)
 
-    def list(self, prefix: str) -> dict[str, int]:
+    def list(self, prefix: str) -> dict[str, Stored]:
         self._request(puts=False)
         return self._files.list(prefix)
 

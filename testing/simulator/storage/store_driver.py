@@ -192,6 +192,7 @@ class StoreDriver:
         self.entries: list[Entry] = []
         self.batch_number = 0
         self.term = Term(1)
+        self.is_doubtful = False
         self.unix_ms: int | None = None
         """The time of the next entries."""
         self.identity: Identity | None = None
@@ -266,7 +267,7 @@ class StoreDriver:
 
     def apply(self, kind: int, data: bytes) -> Any:
         """Apply one entry; check the store, and that the early reply equals the real one."""
-        data = data if self.unix_ms is None else with_time(data, self.unix_ms)
+        data = data if self.unix_ms is None else with_time(data, self.unix_ms, is_doubtful=self.is_doubtful)
         entry = Entry(self.term, Index(self.store.applied + 1), kind, data)
         self.entries.append(entry)
         store = self.store

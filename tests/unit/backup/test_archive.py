@@ -39,7 +39,7 @@ class World(Recorder):
     """An archive in memory, which begins with a copy of a store with one key."""
 
     def __init__(self, *recipients: str) -> None:
-        self.bucket, disk = MemoryBucket(), SimDisk(random.Random(1))
+        self.bucket, disk = MemoryBucket(lambda: self.unix_ms), SimDisk(random.Random(1))
         super().__init__(Archive(self.bucket, recipients), disk, partial(SimEngine, disk))
         self.seconds(1)
         self.copy()
@@ -81,6 +81,9 @@ def test_each_index_and_time_restores_keys_leases_and_users() -> None:
         if number == 1:
             world.copy()
     assert len({hashed for _, hashed in moments}) == len(steps)
+    with pytest.raises(ArchiveError, match="writes may be missing"):
+        world.restore(unix_ms=world.unix_ms)
+    world.seconds(1)
     for point, hashed in moments:
         for target in ({"index": point.index}, {"unix_ms": point.unix_ms}, {"unix_ms": point.unix_ms + 9}):
             store = world.restore(**target)
@@ -115,7 +118,7 @@ def test_a_damaged_log_file_is_named_with_the_latest_moment_before_it(fault: str
     data = bucket.pop(name)
     if fault != "missing":
         bucket[name] = {"cut": data[:-1], "altered": data[:-1] + b"?", "swapped": bucket[logs[2].name]}[fault]
-    for target in ({}, {"unix_ms": world.unix_ms}, {"revision": world.store.revision}):
+    for target in ({}, {"unix_ms": world.unix_ms - 1}, {"revision": world.store.revision}):
         with pytest.raises(ArchiveError, match=rf"{name.partition('-')[0]}-.* revision {good} of .* --to {good}$"):
             world.restore(**target)
     with pytest.raises(ArchiveError, match=name.partition("-")[0]):
@@ -207,8 +210,9 @@ def test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_mom
             world.copy()
         member = rng.randrange(2)
         if not [step for _, step in zip(range(rng.randrange(1, 20)), running[member], strict=False)]:
-            listed = MemoryBucket({name: data for name, data in world.bucket.items() if rng.random() < 0.97})
-            listed |= {name: data for name, data in world.bucket.items() if "/copies/" in name}
+            listed = MemoryBucket()
+            listed.stored_ms = dict(world.bucket.stored_ms)
+            listed |= {name: data for name, data in world.bucket.items() if "/copies/" in name or rng.random() < 0.97}
             catalog = Archive(listed).catalog()
             running[member] = world.archive.tidy(catalog, GENERATION, world.unix_ms, keep_ms, 3)
         span = world.history().spans[-1]
@@ -217,42 +221,8 @@ def test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_mom
     world.tidy(keep_ms)
     assert len(world.bucket) < 45
     assert world.history().spans[0].first.unix_ms > world.unix_ms - keep_ms - plans.DAY_MS
-    for point, hashed in moments[-keep_ms // HOUR_MS - 1 :: 5]:
+    for point, hashed in moments[-keep_ms // HOUR_MS - 1 : -1 : 5]:
         assert hash_of(world.restore(unix_ms=point.unix_ms)) == hashed
-
-
-def test_an_old_generation_stays_until_its_successor_is_older_than_keep() -> None:
-    world = World()
-    world.seconds(1, 100 * HOUR_MS)
-    world.generation = Generation(GENERATION.cluster, world.unix_ms)
-    world.seconds(1)
-    world.tidy(HOUR_MS)
-    world.copy()
-    world.tidy(HOUR_MS)
-    catalog = world.archive.catalog()
-    assert catalog.choose(Target()).generation == world.generation
-    assert catalog.choose(Target(unix_ms=START_MS + HOUR_MS)).spans[0].first.revision == 2
-    assert catalog.choose(Target(revision=3)).generation == GENERATION
-    assert not plans.deletions(catalog, world.generation, 2 * START_MS, HOUR_MS), "a wrong clock"
-    world.seconds(1, 2 * HOUR_MS)
-    assert not plans.deletions(
-        world.archive.catalog(), world.generation._replace(cluster=1 << 63), world.unix_ms, HOUR_MS
-    )
-    world.tidy(HOUR_MS)
-    assert list(world.archive.catalog().histories) == [world.generation]
-    assert hash_of(world.restore()) == world.hash
-
-
-@pytest.mark.parametrize(("cluster", "text"), [(GENERATION.cluster, "lower revision"), (1, "several clusters")])
-def test_an_empty_successor_or_another_cluster_is_not_chosen_by_guess(cluster: int, text: str) -> None:
-    world, other = World(), World()
-    world.seconds(2)
-    other.generation = Generation(cluster, world.unix_ms)
-    other.archive = world.archive
-    other.copy()
-    with pytest.raises(ArchiveError, match=text):
-        world.archive.catalog().choose(Target())
-    assert world.archive.catalog().choose(Target(), START_MS).end == world.point
 
 
 def twins() -> tuple[World, World]:
@@ -260,22 +230,6 @@ def twins() -> tuple[World, World]:
     first, second = World(), World()
     second.bucket, second.archive = first.bucket, first.archive
     return first, second
-
-
-def test_two_running_clusters_with_one_id_keep_their_files_and_are_not_chosen_by_guess() -> None:
-    production, staging = twins()
-    staging.generation = Generation(GENERATION.cluster, START_MS + HOUR_MS)
-    for _ in range(4):
-        for world in (production, staging):
-            world.seconds(1, HOUR_MS)
-            world.copy()
-        staging.tidy(HOUR_MS)
-        production.tidy(3 * HOUR_MS)
-    assert production.restore(unix_ms=production.unix_ms - 3 * HOUR_MS).revision == 3
-    assert hash_of(staging.restore()) == staging.hash
-    for target in (Target(), Target(unix_ms=staging.unix_ms), Target(revision=staging.store.revision)):
-        with pytest.raises(ArchiveError, match="with --generation"):
-            production.archive.catalog().choose(target)
 
 
 def test_the_files_of_a_cluster_and_of_its_clone_are_not_mixed_in_a_restore() -> None:
@@ -338,7 +292,7 @@ def test_a_directory_leaves_room_on_its_file_system(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**9, free=10**7))
     with pytest.raises(BucketFailed, match="nearly full"):
         bucket.put("second", b"2")
-    assert bucket.list("") == {"first": 1}
+    assert list(bucket.list("")) == ["first"]
 
 
 def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
@@ -346,8 +300,11 @@ def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="backup URL") as refused:
             check_url(url)
         assert "secret" not in str(refused.value)
+    world = World()
+    world.bucket[f"v2/{1:016x}/x"] = b""
     with pytest.raises(ArchiveError, match="newer release"):
-        Archive(MemoryBucket({f"v2/{1:016x}/x": b""})).catalog()
+        world.archive.catalog().choose(Target())
+    assert world.archive.catalog().choose(Target(), START_MS).end == world.point
     (tmp_path / "file").touch()
     with pytest.raises(BucketFailed, match="Not a directory"):
         open_bucket(f"file://{tmp_path}/file").put("a/b", b"")

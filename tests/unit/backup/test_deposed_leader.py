@@ -14,7 +14,7 @@ from config.backup import BackupConfig
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_backup import BeginGeneration, LogRead, ReadLog
-from protocol.types import Millis, Term
+from protocol.types import MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -33,7 +33,9 @@ class Leader:
         index = store.point.index
         self._read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
         config, pace = BackupConfig(url="s3://scripted", verify_every="1h"), Pace(first_verification_ms=5000)
-        self._actor = BackupActor(GENERATION.cluster, config, archive, disk, open_engine, {"name": "backup-1"}, pace)
+        self._actor = BackupActor(
+            GENERATION.cluster, MemberId(1), config, archive, disk, open_engine, {"name": "backup-1"}, pace
+        )
         self._now = Millis(0)
         self._mailbox: list[Message] = []
         self._actor.start(self._now)

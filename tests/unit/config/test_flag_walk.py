@@ -92,6 +92,7 @@ SAMPLES["initial-cluster"] = "n7=http://127.0.0.1:7,n8=http://127.0.0.1:8"
 SAMPLES |= {
     "backup-url": "s3://bucket",
     "backup-keep": "7d",
+    "backup-interval": "10s",
     "backup-recipients": str(pyrage.x25519.Identity.generate().to_public()),
     "backup-verify-every": "1d",
     "backup-identity-file": __file__,

@@ -14,7 +14,7 @@ from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import LeaseId
 from protocol.v2 import V2Action, V2Command, encode_v2_command
 from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY, unpack_state
-from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, is_of_other_history, revision_at, stamp_of
+from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, is_of_other_history, revisions_at, stamp_of
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import MEMBER, StoreDriver
@@ -27,7 +27,9 @@ def new_driver() -> StoreDriver:
 
 def at(driver: StoreDriver, unix_ms: int) -> int | None:
     try:
-        return revision_at(driver.store.engine, driver.store.state(), unix_ms)
+        first, last = revisions_at(driver.store.engine, driver.store.state(), unix_ms)
+        assert first == last
+        return last
     except ClientError:
         return None
 

@@ -1,0 +1,73 @@
+"""Whether a node without data may take the place of the cluster in a backup (docs/backup.md#restore-at-the-start).
+
+A cluster with this setting rewrites a note every `BEAT_MS`, also when it is idle, and so does a node that restores. A
+node goes on only after the bucket has not changed for three beats, and still has not after its own first note. Of two
+that try at once, at least one sees the note of the other, and begins again.
+
+Invariant: no clock is compared with another one.
+"""
+
+import random
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Final
+
+from backup.archive import Archive
+from backup.bucket import BucketFailed
+from backup.catalog import ArchiveError, History, Target
+
+BEAT_MS: Final = 5000
+SILENT_BEATS: Final = 3
+
+
+def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict[str, int]]:
+    """Return the generation to restore, and when each file of the cluster was written."""
+    catalog = archive.catalog(cluster)
+    history = catalog.choose(Target())
+    if history.about is None or not history.about.beats:
+        raise ArchiveError("the cluster in the backup does not show whether it runs; restore it with `actd restore`")
+    if len(history.about.voters) > members:
+        raise ArchiveError("the cluster in the backup has members that this node cannot ask; use `actd restore`")
+    return history, {name: unix_ms for each in catalog.histories.values() for name, unix_ms in each.stored_ms.items()}
+
+
+def claim(archive: Archive, cluster: int, members: int, pause: Callable[[float], None]) -> Callable[[], object]:
+    """Wait until nobody else writes to the backup; return a function that renews this node's claim to it.
+
+    Args:
+        archive: the backup.
+        cluster: the id of the node's cluster.
+        members: how many initial members, itself among them, are known to have no data.
+        pause: waits for some seconds.
+
+    Raises:
+        ActdError: the backup cannot be read, or does not tell what to restore.
+    """
+    number = random.SystemRandom().getrandbits(62)
+    while True:
+        history, before = _latest(archive, cluster, members)
+        pause((SILENT_BEATS + random.SystemRandom().random()) * BEAT_MS / 1000)
+        if _latest(archive, cluster, members)[1] != before:
+            continue
+        own = archive.write_note(history.generation, "seen", number)
+        if _latest(archive, cluster, members)[1] | {own: 0} == before | {own: 0}:
+            return partial(archive.write_note, history.generation, "seen", number)
+
+
+@contextmanager
+def renewing(renew: Callable[[], object]) -> Iterator[None]:
+    """Return a context in which a claim is renewed at each beat."""
+    ended = threading.Event()
+
+    def beat() -> None:
+        while not ended.wait(BEAT_MS / 1000):
+            with suppress(BucketFailed):
+                renew()
+
+    threading.Thread(target=beat, daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()

@@ -1,0 +1,148 @@
+"""Several clusters at one URL: who deletes what, and when a restore asks."""
+
+import copy
+
+import pytest
+from test_archive import HOUR_MS, World, twins
+
+from backup import plans, succession
+from backup.catalog import ArchiveError, Target
+from protocol.timeline import Origin
+
+DAY_MS = 24 * HOUR_MS
+
+
+def production_and_child(origin: Origin, *, keep_ms: int = HOUR_MS, lost: int = 0) -> tuple[World, World]:
+    """Return a cluster that keeps five hours, and one that has begun without its last `lost` writes."""
+    production, child = twins()
+    production.bucket.unix_ms = lambda: max(production.unix_ms, child.unix_ms)
+    production.describe(5 * HOUR_MS)
+    production.seconds(lost)
+    child.lineage, child.unix_ms = copy.copy(production.lineage), production.unix_ms + 1000
+    child.branch(origin, keep_ms)
+    child.seconds(2)
+    return production, child
+
+
+def run_for(world: World, hours: int, keep_ms: int = HOUR_MS) -> None:
+    for _ in range(hours):
+        world.seconds(1, HOUR_MS)
+        world.copy()
+        world.tidy(keep_ms)
+
+
+@pytest.mark.parametrize("origin", [Origin.RESTORE, Origin.RECOVERY])
+def test_a_child_with_all_entries_is_the_same_branch_with_a_gap_before_it(origin: Origin) -> None:
+    production, child = production_and_child(origin)
+    catalog = child.archive.catalog()
+    assert catalog.choose(Target()).generation == child.generation
+    assert [(depth, each.generation) for depth, each in catalog.tree()][1] == (1, child.generation)
+    before = Target(unix_ms=production.unix_ms - 1)
+    assert catalog.choose(before).generation == production.generation
+    with pytest.raises(ArchiveError, match="writes may be missing"):
+        production.restore(unix_ms=production.unix_ms + 500)
+
+
+@pytest.mark.parametrize("case", ["earlier moment", "parent still runs", "unrelated", "other cluster id"])
+@pytest.mark.parametrize("target", [Target(), Target(revision=2), Target(unix_ms=1 << 41)])
+def test_two_branches_are_shown_and_not_chosen_by_time_or_revision(case: str, target: Target) -> None:
+    origin = Origin.FOUNDING if case == "unrelated" else Origin.RESTORE
+    production, child = production_and_child(origin, lost=case == "earlier moment")
+    if case == "parent still runs":
+        production.describe(5 * HOUR_MS, branches=(child.generation.began_ms,))
+    elif case == "other cluster id":
+        child.generation = child.generation._replace(cluster=1)
+        child.branch(Origin.RESTORE, HOUR_MS)
+    catalog = child.archive.catalog()
+    with pytest.raises(
+        ArchiveError, match=f"(?s)several branches.*generation {child.generation.began_ms}.*--generation"
+    ):
+        catalog.choose(target)
+    assert catalog.choose(target, production.generation.began_ms).end == production.point
+
+
+def test_a_descendant_deletes_its_parent_after_the_keep_of_that() -> None:
+    production, child = production_and_child(Origin.RESTORE, keep_ms=6 * HOUR_MS)
+    run_for(child, 4, 6 * HOUR_MS)
+    assert production.restore().revision == production.store.revision
+    run_for(child, 2, 6 * HOUR_MS)
+    assert list(child.archive.catalog().histories) == [child.generation]
+
+
+@pytest.mark.parametrize("case", ["unrelated", "parent still runs", "release 0.3"])
+def test_nobody_else_deletes_a_generation(case: str) -> None:
+    production, child = production_and_child(Origin.FOUNDING if case == "unrelated" else Origin.RESTORE)
+    if case == "parent still runs":
+        production.describe(5 * HOUR_MS, branches=(child.generation.began_ms,))
+    elif case == "release 0.3":
+        del production.bucket[production.history().notes("about")[0].name]
+    files = production.history().files
+    run_for(child, 8, 6 * HOUR_MS)
+    assert production.history().files == files
+
+
+def test_a_descendant_with_a_shorter_keep_still_deletes_its_parent_in_the_end() -> None:
+    _, child = production_and_child(Origin.RESTORE)
+    run_for(child, 4)
+    assert len(child.archive.catalog().histories) == 2
+    run_for(child, 3)
+    assert list(child.archive.catalog().histories) == [child.generation]
+
+
+def test_the_end_is_refused_if_a_voter_has_not_seen_the_files() -> None:
+    """Each member has a directory of its own at the same path, and the next leader has written to its own."""
+    world = World()
+    world.describe(HOUR_MS, voters=(10, 11))
+    world.archive.write_note(world.generation, "seen", 10)
+    with pytest.raises(ArchiveError, match=r"members b have not seen.* --to 2$"):
+        world.history().check_seen()
+    world.archive.write_note(world.generation, "seen", 11)
+    world.history().check_seen()
+
+
+@pytest.mark.parametrize("wrong", ["the log's clock", "the bucket's clock", "both for a moment", "doubtful"])
+def test_one_wrong_clock_makes_no_file_old(wrong: str) -> None:
+    world = World()
+    run_for(world, 3, DAY_MS)
+    true_ms, year_ms = world.unix_ms, 365 * DAY_MS
+    if wrong == "the log's clock":
+        world.bucket.unix_ms = lambda: true_ms
+    elif wrong == "the bucket's clock":
+        world.bucket.unix_ms = lambda: true_ms + year_ms
+    world.is_doubtful = wrong == "doubtful"
+    world.seconds(1, 1 if wrong == "the bucket's clock" else year_ms)
+    if wrong != "both for a moment":
+        world.seconds(40, 1 if wrong == "the bucket's clock" else HOUR_MS)
+    assert not plans.deletions(world.archive.catalog(), world.generation, true_ms + 2 * year_ms, DAY_MS)
+
+
+@pytest.mark.parametrize("other", ["predecessor", "successor"])
+def test_a_node_claims_a_backup_only_when_nobody_else_writes(other: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    world, pauses = World(), []
+    world.describe(HOUR_MS, beats=True)
+    write_note = world.archive.write_note
+
+    def beat() -> None:
+        world.unix_ms += 5000
+        if len(pauses) < 3:
+            write_note(world.generation, "seen", 1)
+
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if other == "predecessor":
+            beat()
+
+    if other == "successor":  # it claims at the same moment
+        monkeypatch.setattr(world.archive, "write_note", lambda *arguments: beat() or write_note(*arguments))
+    succession.claim(world.archive, world.generation.cluster, 1, pause)
+    assert len(pauses) == 3
+
+
+@pytest.mark.parametrize(
+    ("about", "text"), [({}, "whether it runs"), ({"beats": True, "voters": (1, 2)}, "cannot ask")]
+)
+def test_a_backup_whose_cluster_may_still_exist_is_not_claimed(about: dict[str, object], text: str) -> None:
+    world = World()
+    world.describe(HOUR_MS, **about)
+    with pytest.raises(ArchiveError, match=text):
+        succession.claim(world.archive, world.generation.cluster, 1, lambda _seconds: None)

@@ -1,0 +1,99 @@
+"""With clocks that jump, the store and its backup answer each time exactly, or name revisions around it."""
+
+import random
+import re
+
+import pytest
+from test_archive import HOUR_MS, World
+
+from backup.catalog import ArchiveError
+from protocol.entries import EntryKind
+from raft.configuration import Configuration
+from storage.mvcc.stamps import revisions_at
+
+YEAR_MS = 365 * 24 * HOUR_MS
+
+
+class Story:
+    """Writes a second apart, with the true time of each revision."""
+
+    def __init__(self) -> None:
+        self.world = World()
+        self.true_ms, self.world.unix_ms = self.world.unix_ms, None
+        self.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+        self.made_ms = {self.world.store.revision: self.true_ms}
+        self.world.bucket.unix_ms = lambda: self.true_ms
+
+    def write(self, count: int, error_ms: int = 0, *, is_doubtful: bool = False, per_file: int = 1) -> None:
+        world = self.world
+        for number in range(1, count + 1):
+            self.true_ms += 1000
+            world.unix_ms, world.is_doubtful = self.true_ms + error_ms, is_doubtful
+            self.made_ms[world.put(b"key").response.header.revision] = self.true_ms
+            if number % per_file == 0 or number == count:
+                world.log()
+
+    def answers(self, unix_ms: int) -> tuple[tuple[int, int], tuple[int, int] | None]:
+        """Return the bounds of the store, and those of the backup if it names any."""
+        world = self.world
+        live = revisions_at(world.store.engine, world.store.state(), unix_ms, self.true_ms)
+        try:
+            return live, (world.restore(unix_ms=unix_ms, now_ms=self.true_ms).revision,) * 2
+        except ArchiveError as error:
+            bounds = re.search(r"from (\d+) to (\d+)", str(error))
+            return live, bounds and (int(bounds[1]), int(bounds[2]))
+
+    def check(self) -> list[int]:
+        """Ask between all writes; return the revisions that both have found exactly."""
+        exact = []
+        for revision, made_ms in self.made_ms.items():
+            answers = self.answers(made_ms + 500)
+            assert all(first <= revision <= last for first, last in filter(None, answers)), (revision, answers)
+            exact += [revision] * (answers == ((revision, revision),) * 2)
+        return exact
+
+
+@pytest.mark.parametrize("error_ms", [YEAR_MS, -YEAR_MS, 600_000, -600_000])
+def test_times_that_the_leader_doubts_answer_nothing_and_spoil_nothing(error_ms: int) -> None:
+    story = Story()
+    story.write(2)
+    story.write(2, error_ms, is_doubtful=True)
+    story.write(3)
+    assert story.check() == [2, 3, 7, 8]
+    assert story.answers(story.made_ms[5]) == ((4, 6), (4, 6))
+
+
+@pytest.mark.parametrize("error_ms", [YEAR_MS, 2 * HOUR_MS, -600_000, -YEAR_MS])
+def test_a_wrong_clock_that_nobody_has_seen_jump_is_found_out(error_ms: int) -> None:
+    """The member has started with it. Until its next write, only the clock of whoever asks shows that."""
+    story = Story()
+    story.write(2)
+    story.write(2, error_ms)
+    story.check()
+    story.write(3)
+    assert story.check() == [2, 3, 7, 8]
+
+
+def test_a_clock_that_is_hours_behind_does_not_overrule_a_busy_history() -> None:
+    story = Story()
+    for _ in range(10):
+        story.true_ms += HOUR_MS // 2
+        story.write(1)
+    story.write(2, -3 * HOUR_MS)
+    story.write(2)
+    assert story.check() == [*range(2, 12), 15]
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_every_answer_is_exact_or_refused(seed: int) -> None:
+    rng, story = random.Random(seed), Story()
+    for _ in range(6):
+        error_ms = rng.choice((0, 0, YEAR_MS, 3 * HOUR_MS, -YEAR_MS, -600_000))
+        story.write(rng.randint(1, 3), error_ms, is_doubtful=rng.random() < 0.4, per_file=rng.choice((1, 3)))
+        if rng.random() < 0.3:
+            story.world.copy()
+        if rng.random() < 0.3:
+            story.world.tidy()
+        story.write(rng.randint(1, 2))
+    story.write(2)
+    assert story.world.store.revision - 1 in story.check()

@@ -1,0 +1,133 @@
+"""A file that is added to a bucket is named, and neither changes nor prevents a restore. Late requests are repeated."""
+
+import contextlib
+import io
+import itertools
+import threading
+import zipfile
+from collections.abc import Callable
+
+import msgpack
+import pytest
+from archives import GENERATION
+from hypothesis import given
+from hypothesis import strategies as st
+from test_archive import KEY, World, hash_of
+
+from backup import bucket, names
+from backup.archive import zstd
+from backup.catalog import ArchiveError, Target, point_text
+
+FOLDER = GENERATION.folder
+BOMB = zstd.compress(bytes(names.FILE_BYTES_MAX + 1))
+
+
+def zipped(name: str, data: bytes) -> bytes:
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr(name, data)
+    return file.getvalue()
+
+
+def whole_log(world: World, data: bytes, suffix: str = names.PLAIN) -> dict[str, bytes]:
+    """Return a file with a valid checksum, whose name claims the entries of all others."""
+    return {names.sealed(f"{FOLDER}/log/000000000001-{world.point.text}", data, suffix): data}
+
+
+def last_copy(world: World, change: Callable[[bytes], bytes], *pieces: bytes) -> dict[str, bytes]:
+    history = world.history()
+    (piece,) = history.pieces_of(history.copies[0])
+    added = {names.sealed(f"{FOLDER}/pieces/1-ab", data, names.PLAIN): data for data in pieces}
+    manifest = change(world.bucket[history.copies[0].name])
+    for name in added:
+        manifest = manifest.replace(piece.encode(), name.rpartition("/")[2].encode())
+    return added | {names.sealed(f"{FOLDER}/copies/{world.point.text}-1", manifest, names.MANIFEST): manifest}
+
+
+ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
+    "empty, with a later term": lambda _: {f"{FOLDER}/log/000000000001-000000000001-t99-r1-1-7-00000000.zst": b""},
+    "its size, and a later term": lambda _: {f"{FOLDER}/log/000000000001-000000000001-t99-r1-1-0-00000000.zst": b""},
+    "far beyond the end": lambda _: {
+        f"{FOLDER}/log/000000000900-000000000999-t9-r9-99999999999999-0-00000000.zst": b""
+    },
+    "another generation": lambda _: {f"{FOLDER}9/copies/000000000001-t1-r1-1-1-0-00000000.json": b""},
+    "a log that unpacks too far": lambda world: whole_log(world, BOMB),
+    "a log that is no zstd": lambda world: whole_log(world, b"text"),
+    "a log with other rows": lambda world: whole_log(world, zstd.compress(msgpack.packb([[1]] * world.point.index))),
+    "a compressed zip": lambda world: whole_log(world, zipped("x", bytes(1 << 20)), names.MERGED[0]),
+    "a manifest with a path": lambda world: last_copy(world, lambda data: data.replace(b'"name":"', b'"name":"../')),
+    "a manifest of another moment": lambda world: last_copy(world, bytes),
+    "a piece that unpacks too far": lambda world: last_copy(world, bytes, BOMB),
+    "a note that is no JSON": lambda _: {names.sealed(f"{FOLDER}/about/9", b"[", names.MANIFEST): b"["},
+}
+
+
+@pytest.mark.parametrize("add", ADDED.values(), ids=ADDED)
+def test_an_invalid_file_is_named_and_decides_nothing(add: Callable[[World], dict[str, bytes]]) -> None:
+    world = World()
+    world.seconds(2)
+    added = add(world)
+    world.bucket |= added
+    list(world.archive.tidy(world.archive.catalog(), GENERATION, world.unix_ms, 1 << 40))
+    replay = world.replay()
+    generation = replay._archive.catalog().choose(Target()).generation
+    assert hash_of(replay.restore("restored", generation, Target())) == world.hash
+    replay._archive.catalog()
+    assert added.keys() & replay._archive.damaged.keys()
+
+
+def test_a_file_that_age_cannot_read_is_damaged_and_not_of_another_key() -> None:
+    world = World(str(KEY.to_public()))
+    world.seconds(2)
+    world.bucket |= whole_log(world, b"text", names.ENCRYPTED)
+    list(world.archive.tidy(world.archive.catalog(), GENERATION, world.unix_ms, 1 << 40))
+    assert hash_of(world.restore()) == world.hash
+
+
+NUMBERS = st.integers(0, 5).map(str) | st.text("0123456789٣", min_size=1, max_size=22)
+POINTS = st.builds("{}-t{}-r{}-{}{}".format, NUMBERS, NUMBERS, NUMBERS, NUMBERS, st.sampled_from(["", "d1", "d2"]))
+STEMS = st.one_of(
+    st.builds("log/{}-{}".format, NUMBERS, POINTS),
+    st.builds("copies/{}-{}".format, POINTS, NUMBERS),
+    st.builds("{}/{}".format, st.sampled_from(["about", "seen", "wanted"]), NUMBERS),
+    st.builds("pieces/{}-ab".format, NUMBERS),
+    st.text(),
+)
+VALUES = st.recursive(
+    st.integers() | st.text(max_size=3),
+    lambda inner: (
+        st.lists(inner, max_size=6)
+        | st.dictionaries(st.sampled_from(["hash", "files", "name", "size", "pieces", "lineage", "keep_ms"]), inner)
+    ),
+)
+CONTENTS = st.binary() | VALUES.map(lambda value: str(value).replace("'", '"').encode(errors="replace"))
+SUFFIXES = st.sampled_from([names.PLAIN, names.ENCRYPTED, names.MANIFEST, *names.MERGED])
+
+
+@given(st.lists(st.tuples(STEMS, CONTENTS | CONTENTS.map(zstd.compress), SUFFIXES), max_size=4))
+def test_any_names_and_contents_give_the_right_store_or_a_refusal(files: list[tuple[str, bytes, str]]) -> None:
+    world = World()
+    world.seconds(2)
+    for stem, data, suffix in files:
+        world.bucket[names.sealed(f"{FOLDER}/{stem.encode(errors='replace').decode()}", data, suffix)] = data
+    catalog = world.archive.catalog()
+    assert all(catalog.title(history) and point_text(history.end) for _, history in catalog.tree())
+    with contextlib.suppress(ArchiveError):
+        assert hash_of(world.restore()) == world.hash
+
+
+@pytest.mark.parametrize("answered", [(1,), (2,), ()])
+def test_a_late_request_is_sent_again_and_ends_at_its_deadline(
+    monkeypatch: pytest.MonkeyPatch, answered: tuple[int, ...]
+) -> None:
+    monkeypatch.setattr(bucket, "LATE_S", 0.3 if answered else 0.01)
+    monkeypatch.setattr(bucket, "DEADLINE_FACTOR", 200 if answered else 6)
+    numbers, ended = itertools.count(1), threading.Event()
+
+    def request() -> int:
+        number = next(numbers)
+        return number if number in answered else ended.wait()
+
+    with contextlib.nullcontext() if answered else pytest.raises(TimeoutError, match="no answer within"):
+        assert (bucket.within_deadline(request, 0),) == answered
+    ended.set()
