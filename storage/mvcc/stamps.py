@@ -82,7 +82,8 @@ class StampWriter:
     def begin_entry(self, entry: Entry, version: int) -> None:
         """Take the time of the next entry. Nothing is unwritten yet."""
         unix_ms = time_of(entry)
-        if unix_ms is None:
+        if unix_ms is None or version < V0_4:  # release 0.3 believes every time
+            self.unix_ms = unix_ms or self.unix_ms
             return
         is_sure = not has_doubtful_time(entry)
         if is_sure and unix_ms >= self.unix_ms:
@@ -91,7 +92,7 @@ class StampWriter:
                 doubt = self._open_doubt()
                 first = doubt.first
                 self._end_doubt(doubt, unix_ms)
-            if unix_ms - self.unix_ms > LEAP_MS and self.unix_ms and version >= V0_4:
+            if unix_ms - self.unix_ms > LEAP_MS and self.unix_ms:
                 self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
             self.unix_ms = unix_ms
         elif is_sure and (wrong := self._leap_over(unix_ms)) is not None:

@@ -170,12 +170,12 @@ def _has(history: History, index: int) -> bool:
     return any(span.first.index <= index <= span.last.index for span in history.spans)
 
 
-class _Connection(MemoryBucket):
+class _Connection:
     """The bucket as one actor uses it, which tells who deletes."""
 
     def __init__(self, bucket: SharedBucket, timeline: int) -> None:
         self._bucket, self._timeline = bucket, timeline
-        self.list, self.get, self.put = bucket.list, bucket.get, bucket.put  # type: ignore[method-assign]
+        self.list, self.get, self.put = bucket.list, bucket.get, bucket.put
 
     def delete(self, name: str) -> None:
         self._bucket.deleter = self._timeline

@@ -3,7 +3,9 @@
 import copy
 
 import pytest
+from archives import START_MS
 from test_archive import HOUR_MS, World, twins
+from test_doubtful_times import Story
 
 from backup import plans, succession
 from backup.catalog import ArchiveError, Target
@@ -102,7 +104,9 @@ def test_the_end_is_refused_if_a_voter_has_not_seen_the_files() -> None:
 
 @pytest.mark.parametrize("wrong", ["the log's clock", "the bucket's clock", "both for a moment", "doubtful"])
 def test_one_wrong_clock_makes_no_file_old(wrong: str) -> None:
-    world = World()
+    world = Story().world
+    world.unix_ms = START_MS + 2000
+    world.bucket.unix_ms = lambda: world.unix_ms
     run_for(world, 3, DAY_MS)
     true_ms, year_ms = world.unix_ms, 365 * DAY_MS
     if wrong == "the log's clock":
