@@ -3,6 +3,7 @@
 Invariant: every `ClusterConfig` is valid; relations between values are checked too.
 """
 
+import re
 from pathlib import Path, PurePath
 from typing import Literal, Self
 
@@ -168,7 +169,8 @@ class AuthConfig(BaseModel):
     @classmethod
     def _known(cls, value: str) -> str:
         parse_token_options(value)
-        return value
+        # The actors run in the data directory.
+        return re.sub(r"(?<=-key=)[^,]+", lambda path: str(Path(path[0]).absolute()), value)
 
     @property
     def token_options(self) -> TokenOptions:

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from actors.gateway.services.auth.signed_tokens import SignedTokens
 from actors.gateway.services.auth.tokens import TOKENS_MAX, SimpleTokens
 from config.auth import TokenOptions, parse_token_options
+from config.cluster import AuthConfig
 from protocol.caller import Identity, hash_token
 from protocol.errors import ConfigError
 from protocol.types import Millis
@@ -215,3 +216,8 @@ def test_auth_token_option_is_parsed() -> None:
     assert parse_token_options(text) == TokenOptions("jwt", "RS512", "a.pub", "a.key", 5400.5)
     assert parse_token_options("jwt,pub-key=a.pub,sign-method=PS256").ttl_s == 300
     assert parse_token_options("simple") == TokenOptions()
+
+
+def test_relative_key_files_are_those_of_the_directory_in_which_the_node_was_started() -> None:
+    options = parse_token_options(AuthConfig(token="jwt,pub-key=a.pub,priv-key=/b.key,sign-method=RS256").token)
+    assert (options.public_key, options.private_key) == (str(Path.cwd() / "a.pub"), "/b.key")
