@@ -187,7 +187,8 @@ def known_loss(data_dir: Path) -> Damaged | None:
     with suppress(OSError, ValueError, KeyError, TypeError):
         known = json.loads((data_dir / IDENTITY_FILE).read_bytes())
         if known.get("lost"):
-            return Damaged(Damage(known["lost"][0]), str(known["lost"][1]))
+            damage, reason, after = (*known["lost"], None)[:3]
+            return Damaged(Damage(damage), str(reason), None if after is None else int(after))
         store, _, damage = (data_dir / LOSS_FILE_OF_0_3).read_text().partition("\n")[0].partition(" ")
         if store == known["store"]:
             return Damaged(Damage(damage), "an earlier start has found that this directory lacks data")
@@ -586,7 +587,7 @@ class DataDirectory:
                 "peer_urls": self._led_urls,
                 "is_fork": self.is_fork,
                 "has_caught_up": memory.has_caught_up,
-                "lost": self._loss and (self._loss.damage, str(self._loss)),
+                "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},
                 "founders": [
                     {

@@ -513,9 +513,9 @@ class Supervisor:
             departure = self._departure = halted.departure
             self._damaged = Damaged(halted.damage, reason, departure and departure.unshared_after)
             # Each start finds the others itself, and decides anew whether to leave its timeline.
-            if halted.damage is not Damage.LOG and departure is None:
+            if halted.damage is Damage.OUTDATED or (halted.damage is not Damage.LOG and departure is None):
                 self._directory.remember_loss(self._damaged)
-            elif departure is not None:  # whom to ask, if the node is killed while it moves its data
+            if departure is not None:  # whom to ask, if the node is killed while it moves its data
                 self._directory.remember_peers(tuple(dict.fromkeys((*self._directory.peers, *departure.peer_urls))))
 
     def _give_up(self, reason: str) -> None:

@@ -216,7 +216,7 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
 
 def is_of_other_history(earlier: Engine, later: Engine) -> bool:
     """Return whether the times of two stores show that the later one lacks the last revision of the earlier one."""
-    state, later_state = (unpack_state(each.get(STATE_KEY)) for each in (earlier, later))
+    state, later_state = unpack_state(earlier.get(STATE_KEY)), unpack_state(later.get(STATE_KEY))
     revision = state.revision
     ours, theirs = stamp_of(earlier, revision), _stamp_from(later, revision)
     if ours is None or theirs is None:

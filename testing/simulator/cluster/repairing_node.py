@@ -66,7 +66,7 @@ class SelfRepair:
             raise SimulationFailed("only damage is repaired", f"{node.name} is whole, and halts: {damaged}")
         self.departure = departure
         damaged.unshared_after = departure and departure.unshared_after
-        if damaged.damage is not Damage.LOG and departure is None:
+        if damaged.damage is Damage.OUTDATED or (damaged.damage is not Damage.LOG and departure is None):
             self.refusal = damaged
         if is_stopping:
             node.lose_power("halted")

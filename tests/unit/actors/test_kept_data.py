@@ -136,3 +136,12 @@ def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:
     with closing(opened(tmp_path)) as directory:
         directory.open()
     assert (tmp_path / "data" / "wal").resolve(strict=True).is_relative_to(tmp_path / "ssd")
+
+
+def test_known_loss_and_its_mark_outlast_a_restart(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.remember_loss(Damaged(Damage.OUTDATED, "its cluster has grown", 0))
+    with closing(opened(tmp_path)) as directory, pytest.raises(Damaged) as raised:
+        directory.open()
+    assert (raised.value.damage, raised.value.unshared_after) == (Damage.OUTDATED, 0)
