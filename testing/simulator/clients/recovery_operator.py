@@ -67,7 +67,7 @@ def recover(world: TimelineWorld, site: Site) -> Script:
 def choose(world: TimelineWorld, winner: Site) -> None:
     """Run `actd timeline keep` with the timeline of `winner`: there if it has withdrawn, else at all other sites.
 
-    A site that waits for a repair by another timeline is treated as its log says.
+    A site that waits for a repair by another timeline is treated as its log says. A drill that holds one is ended.
     """
     timeline = TimelineId(winner.timeline)
     if winner.node.memory.withdrawn_for:
@@ -76,6 +76,10 @@ def choose(world: TimelineWorld, winner: Site) -> None:
         others = [site for site in world.sites if site.node.memory.timeline not in (NO_TIMELINE, timeline)]
         sites = [site for site in others if site.core is not None]
         world.given_up.update(site.node.memory.timeline for site in sites)
+        is_held_by_drill = any("may be a drill" in site.waits_for for site in world.sites)
+        for copy in [each for each in world.copies if is_held_by_drill and each.node.powered]:
+            copy.is_away = True
+            copy.node.lose_power("drill_ended")
         for site in others:
             if site.waits_for == ONLY_OTHER_TIMELINE:
                 world.note(site.node.name, "operator", "moves_directory_away")
