@@ -1,4 +1,4 @@
-"""The sure times in the log never run backwards, and one wrong clock does not spoil them."""
+"""Clocks that agree never turn the times in the log back, and one wrong clock does not spoil them."""
 
 import pytest
 from plants import FLUSHES
@@ -12,7 +12,7 @@ from raft import proposals
 @pytest.mark.parametrize(
     ("bug", "rule"),
     [
-        ([(proposals, "STEP_MS_MAX", 0)], "time never runs backwards"),
+        ([(proposals, "STEP_MS_MAX", 0)], "clocks that agree never turn the time back"),
         ([(probes, "CLOCK_TOLERANCE_MS", 10**15), (probes, "STEP_MS_MAX", 10**15)], "one clock cannot spoil the time"),
     ],
     ids=["ignores earlier times", "trusts its own clock"],
