@@ -237,6 +237,8 @@ class NodeDirectory:
         """Return a client for the user root. It prefers this node, unless that is a learner."""
         root, own = self.root, self.member().client_urls[0]
         urls = list(dict.fromkeys([*sorted(root.endpoints(), key=lambda url: url != own), own]))
+        if self.settings().boolean("fork") and own not in root.endpoints():
+            urls = [own]  # the others are of the cluster from which it was copied
         pem = root.certificate
         return Client(urls, ca=root.ca, cert=pem, key=pem, user="", timeout_s=timeout_s, discover=False)
 
