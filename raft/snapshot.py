@@ -5,8 +5,9 @@ never removes acknowledged entries that it does not contain.
 """
 
 from protocol.entries import LogMark, LogPosition
+from protocol.errors import LogsDiverged
 from protocol.types import NO_MEMBER, Index, Millis, Term
-from raft.configuration import Configuration
+from raft.configuration import REMOVED_REMEMBERED_MAX, Configuration
 from raft.core import Raft
 from raft.follower import acknowledge
 from raft.progress import ProgressState
@@ -119,3 +120,12 @@ def report_position(state: MemberState) -> None:
     """Tell the leader our commit index, so that it continues after the snapshot."""
     if state.leading is None and state.leader:
         acknowledge(state, state.commit)
+
+
+def check_later(state: MemberState, offered: Configuration) -> None:
+    """Raise `LogsDiverged` unless the members of a snapshot can follow from those that are committed here."""
+    if not any(0 < index <= state.commit for index, _ in state.configurations.entries):
+        return  # a new member begins with the table of the time when it joined
+    unknown = state.configurations.at(state.commit).members.keys() - offered.members.keys() - set(offered.removed)
+    if unknown and len(offered.removed) < REMOVED_REMEMBERED_MAX:
+        raise LogsDiverged(f"the snapshot knows nothing of member {min(unknown):x}")

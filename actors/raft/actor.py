@@ -665,7 +665,8 @@ class RaftActor(ActorEffects):
         if self._last_leadership is None or self._last_leadership[2] is not configuration:
             others = [record for member, record in configuration.members.items() if member != core.member]
             peer_urls = tuple(sorted([url for record in others for url in record.peer_urls]))
-            self.emit(SendOperator(lifecycle.MembersChanged(peer_urls=peer_urls)))
+            voters = tuple([voter for voter in configuration.all_voters() if voter != core.member])
+            self.emit(SendOperator(lifecycle.MembersChanged(peer_urls=peer_urls, voters=voters)))
         self._last_leadership = (core.term, core.leader, configuration)
         if core.leader not in (NO_MEMBER, self._previous_leader):
             self._previous_leader = core.leader

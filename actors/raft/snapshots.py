@@ -223,7 +223,7 @@ class SnapshotScheduler:
         """Start a receiver if this member needs the leader's snapshot.
 
         Raises:
-            PeerFault: the offer has an invalid configuration.
+            PeerFault: the offer has an invalid configuration, or one that cannot follow ours.
             UnsupportedVersion: the snapshot is too new or too old for this build.
         """
         configuration = Configuration.received(offer.configuration, core.newest_version)
@@ -243,6 +243,8 @@ class SnapshotScheduler:
             # offer.
             return
         configuration.require_supported(core.member)
+        if not is_in_log:
+            snapshot.check_later(core, configuration)
         if self._receiving == (sender, offer.transfer):
             # The reply was lost: the receiver repeats it.
             self._actor.emit(Send("snapshot_receiver", offer))

@@ -280,6 +280,8 @@ class DataDirectory:
         self.last_repair: RepairStory | None = None
         self.peers: tuple[str, ...] = ()
         """The peer URLs of the other members, as last known. The initial members may all be gone."""
+        self.voters: tuple[int, ...] = ()
+        """The ids of those that vote."""
         self.memory = Memory()
         self.is_fork = False
         """`--fork` has made it a cluster of its own, so the members in its flags are those of another one."""
@@ -486,6 +488,7 @@ class DataDirectory:
             self._incarnation = int(known["incarnation"])
             self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
             self.peers = tuple(map(str, known.get("peers", ())))
+            self.voters = tuple(int(each, 16) for each in known.get("voters", ()))
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
             met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = self._place not in ([], self._inodes())
@@ -530,10 +533,10 @@ class DataDirectory:
         self._write()
         return Incarnation(self._incarnation)
 
-    def remember_peers(self, peer_urls: tuple[str, ...]) -> None:
-        """Store `peers`. If the disk is full, the next incarnation stores them."""
-        if peer_urls != self.peers:
-            self.peers = peer_urls
+    def remember_peers(self, peer_urls: tuple[str, ...], voters: tuple[int, ...]) -> None:
+        """Store `peers` and `voters`. If the disk is full, the next incarnation stores them."""
+        if (peer_urls, voters) != (self.peers, self.voters):
+            self.peers, self.voters = peer_urls, voters
             with suppress(StartRefused):
                 self._write()
 
@@ -582,6 +585,7 @@ class DataDirectory:
                 "was_replaced": self._was_replaced,
                 "oldest_version": OLDEST,
                 "peers": self.peers,
+                "voters": [f"{voter:x}" for voter in self.voters],
                 "place": self._place,
                 "path": str(self.path.resolve()),
                 "peer_urls": self._led_urls,

@@ -74,7 +74,7 @@ class Repair:
         history: tuple[ClusterId, TimelineId],
         *,
         is_leaving: bool = False,
-        peers: Iterable[str] = (),
+        voters: Iterable[int] = (),
     ) -> None:
         """Create the question of a node.
 
@@ -86,7 +86,7 @@ class Repair:
             contacts: those of the members that its flags and its directory name.
             history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
             is_leaving: its data is whole, but of another timeline than that one.
-            peers: the peer URLs of the other members in its log, if they are known.
+            voters: the other voters in its log, if they are known.
         """
         self.damaged = damaged
         self.store = store
@@ -101,7 +101,7 @@ class Repair:
         """When `has_given_up` was first called after the last answer."""
         self._member, self._old_store = old
         self._peer_urls = peer_urls
-        self._peers = set(connect_urls(tuple(peers)))
+        self._voters = set(voters)
         self._tickets: deque[bytes] = deque(maxlen=TICKETS_MAX)
         self._cluster, self._timeline = history
         self._reports = 0
@@ -204,13 +204,16 @@ class Repair:
         if reply.verdict == "replaced":
             self.joined = JoinedCluster.from_reply(header, reply.members)
             if self.damaged.unshared_after is None and not self._is_leaving:
-                self.damaged.unshared_after = 0 if self._can_have_gone_on(header, reply) else shared_until
+                self.damaged.unshared_after = (
+                    0 if shared_until is None and self._can_have_gone_on(header, reply) else shared_until
+                )
 
     def _can_have_gone_on(self, header: PeerHeader, reply: peer.RepairReply) -> bool:
-        """Whether an older copy knows other members, with which it can have had a quorum beside the cluster's."""
-        others = [url for view in reply.members if view.member != header.receiver for url in view.peer_urls]
-        is_older = self.damaged.damage is Damage.OUTDATED
-        return is_older and bool(self._peers) and self._peers != set(connect_urls(tuple(others)))
+        """Whether an older copy knows other voters, with which it can have had a quorum beside the cluster's."""
+        voters = {view.member for view in reply.members if not view.is_learner} - {header.receiver}
+        return (
+            self.damaged.damage in (Damage.OUTDATED, Damage.REMOVED) and bool(self._voters) and self._voters != voters
+        )
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
         others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))

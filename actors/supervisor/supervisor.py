@@ -207,8 +207,8 @@ class Supervisor:
         member = directory.member if directory.store != NO_STORE else NO_MEMBER
         old, history = (member, directory.store), (directory.founding.cluster, departure.timeline)
         is_leaving, store = departure.timeline != directory.memory.timeline, new_store_id()
-        peers = directory.peers
-        repair = Repair(damaged, old, store, node.peer_urls, contacts, history, is_leaving=is_leaving, peers=peers)
+        voters = directory.voters
+        repair = Repair(damaged, old, store, node.peer_urls, contacts, history, is_leaving=is_leaving, voters=voters)
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
         tls = self._peer_tls()
@@ -403,7 +403,7 @@ class Supervisor:
             elif isinstance(message, gateway_raft.LeadershipChanged):
                 self._send_to_launcher(message)
             elif isinstance(message, lifecycle.MembersChanged):
-                self._directory.remember_peers(message.peer_urls)
+                self._directory.remember_peers(message.peer_urls, message.voters)
             elif isinstance(message, lifecycle.Remember):
                 self._directory.remember(message.memory)
             elif isinstance(message, peer.LogState | recovery.Circumstances):
@@ -516,7 +516,8 @@ class Supervisor:
             if halted.damage is Damage.OUTDATED or (halted.damage is not Damage.LOG and departure is None):
                 self._directory.remember_loss(self._damaged)
             if departure is not None:  # whom to ask, if the node is killed while it moves its data
-                self._directory.remember_peers(tuple(dict.fromkeys((*self._directory.peers, *departure.peer_urls))))
+                peers = tuple(dict.fromkeys((*self._directory.peers, *departure.peer_urls)))
+                self._directory.remember_peers(peers, self._directory.voters)
 
     def _give_up(self, reason: str) -> None:
         if not self._failure:

@@ -77,9 +77,13 @@ class ActorHalted(LocalMessage):
 
 
 class MembersChanged(LocalMessage):
-    """Raft tells its supervisor the peer URLs of the other members, which a repair will have to ask."""
+    """Raft tells its supervisor the peer URLs of the other members, which a repair will have to ask.
+
+    `voters` are the ids of the others that vote.
+    """
 
     peer_urls: tuple[str, ...]
+    voters: tuple[int, ...] = ()
 
 
 class Remember(LocalMessage):

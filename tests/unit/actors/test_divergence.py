@@ -1,16 +1,20 @@
 """Two histories of one timeline never mix: what a member does about a leader that its own log contradicts."""
 
+from dataclasses import replace
+
 import pytest
 from test_peer_admission import bound_driver, protected_state, raft_of
-from test_raft import N1, N3
+from test_raft import N1, N2, N3
 
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition
+from protocol.errors import LogsDiverged
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import NO_TIMELINE
 from protocol.types import ClusterId, Index, StoreId, Term
+from raft import snapshot
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
@@ -40,11 +44,25 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
 
 
 @pytest.mark.parametrize(("known", "after"), [((2, 3), None), ((2,), 0), ((2, 3, 4), 0)])
-def test_outdated_data_is_marked_if_it_knows_other_members(known: tuple[int, ...], after: int | None) -> None:
+@pytest.mark.parametrize("damage", [Damage.OUTDATED, Damage.REMOVED])
+def test_older_data_is_marked_if_it_knows_other_voters(
+    damage: Damage, known: tuple[int, ...], after: int | None
+) -> None:
     """With those it can have had a quorum, at any of its starts."""
     views = raft_of(bound_driver()).configuration.views()
-    peers, damaged = [f"http://n{number}:2380" for number in known], Damaged(Damage.OUTDATED, "")
-    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE), peers=peers)
+    damaged = Damaged(damage, "")
+    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE), voters=known)
     reply = peer.RepairReply(store=StoreId(3), verdict="replaced", reason="", ticket=b"", members=views)
     repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1), reply)
     assert damaged.unshared_after == after
+
+
+def test_snapshot_that_knows_nothing_of_a_committed_member_is_refused() -> None:
+    driver = bound_driver()
+    core = raft_of(driver)
+    older = replace(
+        core.configuration, voters=(N1, N2), members={each: core.configuration.members[each] for each in (N1, N2)}
+    )
+    snapshot.check_later(core, core.configuration.alone(N1, older.members[N1]))
+    with pytest.raises(LogsDiverged, match=f"member {N3:x}"):
+        snapshot.check_later(core, older)
