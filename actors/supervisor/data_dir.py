@@ -187,8 +187,8 @@ def known_loss(data_dir: Path) -> Damaged | None:
     with suppress(OSError, ValueError, KeyError, TypeError):
         known = json.loads((data_dir / IDENTITY_FILE).read_bytes())
         if known.get("lost"):
-            damage, reason, after = (*known["lost"], None)[:3]
-            return Damaged(Damage(damage), str(reason), None if after is None else int(after))
+            damage, reason, *after = known["lost"]
+            return Damaged(Damage(damage), str(reason), next((int(each) for each in after if each is not None), None))
         store, _, damage = (data_dir / LOSS_FILE_OF_0_3).read_text().partition("\n")[0].partition(" ")
         if store == known["store"]:
             return Damaged(Damage(damage), "an earlier start has found that this directory lacks data")
