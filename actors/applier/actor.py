@@ -342,6 +342,7 @@ class ApplierActor:
         """The store is damaged, and not in use any more."""
         self._is_store_empty = False
         interval_ms = 0 if open_checkpoint is None else config.storage.scrub_interval_ms
+        self._unix_ms = unix_ms
         self._open_checkpoint = open_checkpoint or open_engine
         self._scrub = Scrub(interval_ms, disk, self._checkpoints, self._open_checkpoint, unix_ms)
         self._pace = Pace(self._bulk_work())
@@ -506,7 +507,9 @@ class ApplierActor:
             return self._start_without_store(Damage.STORE, str(error))
         self._use(store)
         revision = Revision(store.revision)
-        opened = StoreOpened(applied=store.applied, revision=revision, unix_ms=store.unix_ms, is_copy=store.is_copy)
+        # Raft asks whether there were writes after some time, and doubtful ones can be from any time up to now.
+        unix_ms = max(store.unix_ms, self._unix_ms()) if store.doubts % 2 else store.unix_ms
+        opened = StoreOpened(applied=store.applied, revision=revision, unix_ms=unix_ms, is_copy=store.is_copy)
         return [
             Send("raft", opened),
             self._reports.update_gateway(store, self._now),
