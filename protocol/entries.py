@@ -40,7 +40,7 @@ HASH_CHECK_FORMAT_VERSION: Final = 2
 INCONSISTENT_STORE: Final = -1
 """Value of `crc` if the member's own tables contradict each other."""
 
-TIME_FORMAT_VERSION: Final = 1
+TIME_FORMAT_VERSION: Final = 2
 TIME_MARK: Final = b"\xc1"
 """The one byte with which no msgpack begins."""
 STEP_MS_MAX: Final = 2000

@@ -51,7 +51,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         "command": "ASSIGN_HASHED_TOKEN",
         "message": "TimelineReport TimelineChosen UnverifiedHeartbeatReply",
         "change": "ALLOW_REPAIR",
-        "format": "hash-check/2 store-origin/1 entry-time/2 time-doubt/1",
+        "format": "hash-check/2 store-origin/1 entry-time/2",
     },
 }
 """The names of what each version has added, by category. The first also has those of all versions before it."""

@@ -142,8 +142,7 @@ def main(
         extreme_settings=_names("--extreme-settings", extreme_settings, SETTING_VALUES),
     )
     if worker:
-        _work(options)
-        return
+        return _work(options)
     _check_seeds(seed, seeds, is_recorded=record is not None, can_record=not (status or options.core))
     _check_mode(options, minimize=minimize)
     console, began = Console(stderr=True), time.perf_counter()
@@ -151,7 +150,7 @@ def main(
         reports = [_run_one(console, seed, options, print if status else None, record)]
     else:
         reports = _run_range(console, _parse_range(seeds or ""), options, jobs, seconds)
-    _conclude(console, reports, options, time.perf_counter() - began, minimize=minimize)
+    return _conclude(console, reports, options, time.perf_counter() - began, minimize=minimize)
 
 
 def _run_one(console: Console, seed: int, options: Options, show: Show | None, record: Path | None) -> Report:

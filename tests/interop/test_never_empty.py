@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from clusters import START_S, wait_until
 from flag_nodes import ACTD, READY, FlagNode, etcdctl
 from programs import program
 
+from actd import Client
 from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("etcdctl")]
@@ -156,6 +158,10 @@ def test_node_of_a_cluster_file_with_a_lost_disk_repairs_itself(tmp_path: Path) 
         for node in nodes:
             node.start()
         wait_until(lambda: all("actd is up" in node.log for node in nodes), START_S, lambda: second.log)
+        with Client(
+            f"tcp://{tomllib.loads(tables[1])['nodes'][0]['zmq']}", discover=False, timeout_s=START_S
+        ) as client:
+            client.put("key", "the log binds a member before it takes its writes")
         second.stop()
         shutil.rmtree(tmp_path / "n2")
         second.start()

@@ -192,7 +192,9 @@ def days_left(certificate: Path) -> int:
 def test_root_and_a_restricted_user_work_with_etcdctl_and_their_variables(machines: Machines) -> None:
     def etcdctl(credentials: Credentials, line: str) -> str:
         script = f". {credentials.variables}; etcdctl --dial-timeout=60s --command-timeout=60s {line} 2>&1"
-        return subprocess.run(["sh", "-c", script], capture_output=True, text=True).stdout
+        lines = subprocess.run(["sh", "-c", script], capture_output=True, text=True).stdout.splitlines(keepends=True)
+        # A member that has not applied the last change of users yet makes etcdctl try again, as with etcd.
+        return "".join(line for line in lines if "revision of auth store is old" not in line)
 
     node = machines.nodes[1]
     command(user.app, "alice", "--prefix=/alice/", f"--dir={node.path}")

@@ -152,4 +152,5 @@ def deletes_what_is_older_than_its_own_keep(patch: pytest.MonkeyPatch) -> None:
 def test_fault_of_release_0_3_is_found(plant: Callable, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     options = Options(nodes=3, faults=frozenset())
-    first_failure(partial(run_shared_backup_seed, options=options, accidents=("recovery_in_partition",)), {rule})
+    accident = "recovery_after_loss" if rule == KEPT else "recovery_in_partition"
+    first_failure(partial(run_shared_backup_seed, options=options, accidents=(accident,)), {rule})
