@@ -135,7 +135,7 @@ def takes_the_newest_generation(patch: pytest.MonkeyPatch) -> None:
 def deletes_what_is_older_than_its_own_keep(patch: pytest.MonkeyPatch) -> None:
     def planted(catalog, own, now_ms, keep_ms):
         old = [each for each in catalog.with_data() if each.generation < own and each.end.unix_ms < now_ms - keep_ms]
-        return [file for history in old for file in history.files]
+        return [file for history in old for file in history.files if "/about/" not in file.name]
 
     patch.setattr(plans, "deletions", planted)
 

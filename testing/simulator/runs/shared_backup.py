@@ -49,7 +49,8 @@ class SharedBucket(MemoryBucket):
         self._archive = Archive(self)
         self._keeps: dict[int, str] = {}
         """By timeline."""
-        self._kinds = ("clock", "clock", "clocks", "added", *["lost"] * self._rng.randrange(2))
+        # While clocks jump nothing is deleted, and with lost files not all rules can be checked.
+        self._kinds = ("added", *self._rng.choice(((), ("clock", "clocks"), ("clock", "clocks", "lost"))))
         self._is_spoiled = False
         """A file was lost, so moments can be missing for that reason."""
         self.deleter = 0
@@ -89,6 +90,8 @@ class SharedBucket(MemoryBucket):
     def delete(self, name: str) -> None:
         parsed = names.parse(name)
         history = self._archive.catalog().histories.get(parsed[0]) if parsed is not None and name in self else None
+        if history is not None and "/about/" in name and history.spans and len(history.notes("about")) == 1:
+            raise SimulationFailed(KEPT, f"{name} is deleted before the files whose `keep` it has")
         super().delete(name)
         if history is None or history.about is None or not history.about.lineage or self._is_spoiled:
             return
