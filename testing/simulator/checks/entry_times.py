@@ -12,11 +12,11 @@ def check_times(entries: Iterable[Entry], latest_ms: int) -> int:
     before = 0
     for entry, unix_ms in sorted(timed):
         # The store doubts a time that goes back, so only a jump may do that.
-        if 0 < before - unix_ms <= STEP_MS_MAX:
+        if 0 < before - unix_ms <= STEP_MS_MAX and not has_doubtful_time(entry):
             text = f"entry {entry.index} has {unix_ms}, after {before}"
             raise SimulationFailed("clocks that agree never turn the time back", text)
         if unix_ms > latest_ms and not has_doubtful_time(entry):
             text = f"entry {entry.index} has {unix_ms}, at {latest_ms}"
             raise SimulationFailed("one clock cannot spoil the time", text)
-        before = unix_ms
+        before = 0 if has_doubtful_time(entry) else unix_ms
     return len(timed)
