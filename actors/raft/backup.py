@@ -39,6 +39,7 @@ RESTART_MS: Final = 1000
 RESTART_MS_MAX: Final = 60_000
 """The pause before the actor starts again doubles with each crash, until one has run for this long."""
 CHECK_MS: Final = 600_000
+"""Between two checks that this member sees the backup, if the last one has passed."""
 
 
 class BackupFeed:

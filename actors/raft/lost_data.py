@@ -24,6 +24,7 @@ from raft.core import Raft
 STARTING_ELECTION_TIMEOUTS: Final = 10
 """A rollback takes effect at a start, and the members that know better speak within this time."""
 DIVERGED_MAX: Final = 16
+"""The most members that are remembered, because a sender chooses its own id."""
 
 
 def empty_directory(member: MemberId) -> str:
