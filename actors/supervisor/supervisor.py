@@ -169,7 +169,9 @@ class Supervisor:
 
     def _open_directory(self) -> None:
         directory = self._directory
-        if not (self._restores and (directory.path / RESTORING_DIR).exists()):
+        # Other members can have got data since a restore was killed, so only a node without any repeats it unasked.
+        is_alone = len(directory.founding.initial_members) == 1
+        if not (self._restores and is_alone and (directory.path / RESTORING_DIR).exists()):
             with suppress(_RestoreIsDue):
                 return directory.open()
             directory.close()

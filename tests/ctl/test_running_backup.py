@@ -11,9 +11,10 @@ import pyrage
 import pytest
 from clusters import wait_until
 from command_line import ctl
-from flag_nodes import ACTD, FlagNode, single_node
+from flag_nodes import ACTD, FlagCluster, FlagNode, single_node
 
 from actd import ActdError, Client
+from actors.supervisor.data_dir import RESTORING_DIR
 from backup.archive import Archive
 from backup.bucket import open_bucket
 from backup.reading import read_range
@@ -181,9 +182,20 @@ def test_a_node_without_a_lasting_disk_restores_its_backup_at_each_start(backed:
         backed.put_and_await()
         assert backed.node.stop() == 0
         shutil.rmtree(backed.node.directory / "s1")
+        if value == "second":  # as a killed restore leaves it
+            (backed.node.directory / "s1" / RESTORING_DIR).mkdir(parents=True)
         backed.start()
         assert "restored_from_backup" in backed.node.log
         assert backed.client.get("precious").text == value
+
+
+def test_a_killed_restore_is_not_repeated_at_the_start_if_other_members_can_have_data(tmp_path: Path) -> None:
+    with contextlib.closing(FlagCluster(tmp_path).nodes[0]) as node:
+        (tmp_path / "s1" / RESTORING_DIR).mkdir(parents=True)
+        node.arguments += [f"--backup-url={(tmp_path / 'bucket').as_uri()}", "--backup-restore-at-start"]
+        node.start()
+        assert node.await_end() != 0
+        assert "its restore has not finished" in node.log
 
 
 @pytest.mark.long
