@@ -16,7 +16,7 @@ from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure
 from protocol.errors import ActdError, LogsDiverged
 from protocol.message import Message
-from protocol.messages.peer import ClusterDescription
+from protocol.messages.peer import AppendEntriesReply, ClusterDescription
 from protocol.timeline import TimelineId
 from protocol.types import MemberId, Millis
 from raft.core import Raft
@@ -59,10 +59,13 @@ class Divergence:
 
     def note(self, core: Raft, sender: MemberId, message: Message, diverged: LogsDiverged, own: TimelineId) -> None:
         """Report the contradiction in a message; halt if it shows that this directory is the older one."""
+        views = message.members if isinstance(message, ClusterDescription) else ()
+        # Learners alone show no other quorum, and could not repair this member.
+        voters = [view.member for view in views if not view.is_learner]
+        has_other_voters = not isinstance(message, AppendEntriesReply) and voters != [core.member]
         is_only_voter = core.configuration.all_voters() == (core.member,)
-        evidence = Evidence(has_quorum=True, is_outgrown=is_only_voter and core.now < self._starting_until)
-        if decide(evidence) is Verdict.LEAVE:
-            views = message.members if isinstance(message, ClusterDescription) else ()
+        is_outgrown = is_only_voter and has_other_voters and core.now < self._starting_until
+        if decide(Evidence(has_quorum=True, is_outgrown=is_outgrown)) is Verdict.LEAVE:
             # Nothing tells at which of its starts the directory was rolled back, so all its writes are marked.
             departure = Departure(own, tuple([url for view in views for url in view.peer_urls]), 0)
             self._actor.halt(halt_for_loss(core, diverged, departure))

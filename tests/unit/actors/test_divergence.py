@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from test_peer_admission import bound_driver, protected_state, raft_of
-from test_raft import N1, N2, N3
+from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
+from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
@@ -15,6 +15,7 @@ from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import NO_TIMELINE
 from protocol.types import ClusterId, Index, StoreId, Term
 from raft import snapshot
+from raft.configuration import Configuration, MemberRecord
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
@@ -66,3 +67,16 @@ def test_snapshot_that_knows_nothing_of_a_committed_member_is_refused() -> None:
     snapshot.check_later(core, core.configuration.alone(N1, older.members[N1]))
     with pytest.raises(LogsDiverged, match=f"member {N3:x}"):
         snapshot.check_later(core, older)
+
+
+@pytest.mark.parametrize("is_learner", [False, True])
+def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_learner: bool) -> None:
+    driver = RaftDriver()
+    records = {each: MemberRecord(f"n{each}", (f"http://n{each}:2380",), (), STORES[each]) for each in (N1, N2)}
+    own = Configuration((N1,), learners=(N2,), members=records)
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
+    driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    added = peer.MemberView(STRANGER, "n3", ("http://n3:2380",), (), is_learner=is_learner)
+    driver.turn(peer.ClusterDescription(members=(*own.views(), added), refusal="", store=STORES[N1]), sender=STRANGER)
+    assert [halt.damage for halt in driver.halts()] == ([] if is_learner else [Damage.OUTDATED])
+    assert (STRANGER in driver.actor.divergence.reasons) == is_learner
