@@ -18,6 +18,9 @@ from protocol.versions import NEWEST
 from raft.configuration import Configuration, MemberRecord
 from raft.quorum import VoteResult, vote_result
 
+Moves = dict[MemberId, tuple[str, ...]]
+"""New peer URLs of members."""
+
 
 class RecoveryRefused(ActdError):
     """A recovery is needless or would do harm; the text says why, and what to do."""
@@ -27,7 +30,7 @@ class RecoveryRefused(ActdError):
 class Move:
     """A quorum answers, but some members are not where the member table says."""
 
-    peer_urls: dict[MemberId, tuple[str, ...]]
+    peer_urls: Moves
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,15 @@ def moved_urls(record: MemberRecord, own_urls: tuple[str, ...]) -> tuple[str, ..
     return record.peer_urls if is_default else own_urls
 
 
+def displaced(members: dict[MemberId, MemberRecord], moves: Moves) -> Moves:
+    """Return URLs that lead nowhere for the members whose address `moves` gives to another: no two can have one."""
+    found: Moves = {}
+    for member, record in members.items():
+        if any(other != member and set(urls) & set(record.peer_urls) for other, urls in moves.items()):
+            found[member] = (f"https://{member:x}.invalid:2380",)
+    return found
+
+
 def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: bool = False) -> Move | Restart:
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
 
@@ -78,7 +90,7 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: boo
         moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
         if not moves:
             raise RecoveryRefused("the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults")
-        return Move(moves)
+        return Move({each: nowhere for each, nowhere in displaced(members, moves).items() if each not in urls} | moves)
     for state in states.values():
         if state.leader != NO_MEMBER:
             raise RecoveryRefused(

@@ -16,7 +16,7 @@ from protocol.damage import Damage
 from protocol.errors import ActdError, ConfigError
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, MemberId
-from raft.recovery import Move, RecoveryRefused, Restart, configuration_of, make_plan, newest
+from raft.recovery import Move, RecoveryRefused, Restart, configuration_of, displaced, make_plan, newest
 from tools.command import Command
 from tools.local_node import DataDir, Node, States, connected, table_of
 
@@ -103,8 +103,10 @@ def _listed(members: list[MemberId], names: dict[MemberId, str]) -> str:
 def has_moved(node: Node, plan: Move, states: States) -> bool:
     """Return whether the new addresses are committed; request those that are missing."""
     members = table_of(states).members
-    left = [(member, urls) for member, urls in plan.peer_urls.items() if members[member].peer_urls != urls]
-    for member, urls in left:
+    left = {member: urls for member, urls in plan.peer_urls.items() if members[member].peer_urls != urls}
+    # Members that have each other's addresses give them up first.
+    in_the_way = {member: urls for member, urls in displaced(members, left).items() if member in left}
+    for member, urls in (in_the_way or left).items():
         node.link.send(MoveMember(member=member, peer_urls=urls))
     best = newest(states.values())
     return not left and best.commit == best.last.index

@@ -49,6 +49,7 @@ from protocol.v2 import decode_v2_command
 from raft import membership
 from raft.configuration import Configuration, MemberRecord
 from raft.core import Raft
+from raft.recovery import moved_urls
 from raft.state import FAR_FUTURE
 
 ANNOUNCED_ELECTION_TIMEOUTS: Final = 10
@@ -97,6 +98,9 @@ class PeerAddresses:
         """Addresses that other members have sent, for members whose address is not in this log."""
         self._announced: dict[MemberId, dict[str, Millis]] = {}
         """Further URLs of members, each with the end of its use."""
+        self._planned: Addresses = {}
+        """The URLs in a confirmed plan of `actd recover`. Until `_planned_until` they count instead of the table's."""
+        self._planned_until = Millis(0)
         self._replaced: Addresses = {}
         """Earlier ids of silent members, with the addresses of these."""
         self.leaving: dict[MemberId, MemberRecord] = {}
@@ -134,7 +138,7 @@ class PeerAddresses:
             self._seek_replaced(core)
         if now >= self.announce_at:
             self._announce(core, now)
-        if self._announced:
+        if self._announced or self._planned:
             self.update_peers(core)
 
     def update_peers(self, core: Raft) -> None:
@@ -143,6 +147,8 @@ class PeerAddresses:
             self._announced[member] = {url: until for url, until in urls.items() if until > core.now}
             if not self._announced[member]:
                 del self._announced[member]
+        if core.now >= self._planned_until:
+            self._planned = {}
         peers = self.addresses(core)
         if peers != self._dialled:
             self._dialled = {**peers}
@@ -153,6 +159,7 @@ class PeerAddresses:
         """Return the URLs to try for each member."""
         records = core.configuration.returning | self.leaving | core.configuration.members
         urls = {member: connect_urls(record.peer_urls) for member, record in sorted(records.items())} | self._described
+        urls |= {member: each for member, each in self._planned.items() if member in core.configuration.members}
         taken = {url for each in urls.values() for url in each}
         for member, announced in self._announced.items():
             urls[member] = urls.get(member, ()) + tuple([url for url in announced if url not in taken])
@@ -178,6 +185,22 @@ class PeerAddresses:
     def on_announced(self, core: Raft, sender: MemberId, peer_urls: tuple[str, ...]) -> None:
         """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
         self._note_announced(core, sender, peer_urls)
+        self.update_peers(core)
+
+    def on_planned(self, core: Raft, peer_urls: Iterable[tuple[MemberId, tuple[str, ...]]]) -> None:
+        """Use the addresses of a confirmed plan, in which members can have those of each other.
+
+        A member that has a leader keeps the table's, and only tries these too: the plan can be that of a copy.
+        """
+        members = core.configuration.members
+        valid = {each: parse_peer_urls(urls[:ANNOUNCED_URLS_MAX]) for each, urls in peer_urls if each in members}
+        plan = {each: urls for each, urls in valid.items() if urls}
+        if core.leader == NO_MEMBER or self._planned:
+            self._planned = {each: connect_urls(moved_urls(members[each], urls)) for each, urls in plan.items()}
+            self._planned_until = Millis(core.now + ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        for member, urls in plan.items():
+            if member != core.member:
+                self._note_announced(core, member, urls)
         self.update_peers(core)
 
     def _note_announced(self, core: Raft, member: MemberId, peer_urls: tuple[str, ...]) -> None:

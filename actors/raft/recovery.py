@@ -102,10 +102,9 @@ class Recovery:
             return  # its log alone is no state to continue with
         members = core.configuration.members
         if isinstance(message, peer.RequestLogState):
-            for member, urls in message.peer_urls if len(message.peer_urls) > 1 else ():
+            if len(message.peer_urls) > 1:
                 self._timelines.speak(core)
-                if urls and member != core.member and member in members:
-                    self._addresses.on_announced(core, member, urls)
+                self._addresses.on_planned(core, message.peer_urls)
         elif core.leader == NO_MEMBER and core.log.last == message.last and core.member in core.configuration.members:
             self._continue_alone(core, sender, now)
         state = peer.LogState(

@@ -13,8 +13,9 @@ from verbs_cluster import join
 from protocol.entries import EntryKind
 from protocol.messages import gateway_raft, peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
-from protocol.types import MemberId, Term
-from raft.recovery import RecoveryRefused, Restart, make_plan
+from protocol.types import NO_STORE, MemberId, Term
+from raft.configuration import MemberRecord
+from raft.recovery import RecoveryRefused, Restart, displaced, make_plan
 
 ELECTION_MS = 5000
 """Time in which a leader is elected, or found to be lost."""
@@ -191,6 +192,14 @@ def test_member_whose_removal_was_half_done_stays_out() -> None:
     assert node.core.configuration.joint
     apply(node, plan_at(node))
     assert list(awaited(node)) == [other.member]
+
+
+def test_members_whose_addresses_others_take_get_some_that_lead_nowhere() -> None:
+    first, second, third = (MemberId(each) for each in (1, 2, 3))
+    members = {each: MemberRecord("", (f"http://n{each}:2380",), (), NO_STORE) for each in (first, second, third)}
+    swap = {first: members[second].peer_urls, second: members[first].peer_urls}
+    assert displaced(members, swap) == {each: (f"https://{each}.invalid:2380",) for each in swap}
+    assert displaced(members, {first: (*members[first].peer_urls, "http://new:2380")}) == {}
 
 
 def test_cluster_with_a_quorum_is_refused() -> None:

@@ -220,6 +220,18 @@ def test_announced_url_is_tried_after_the_tables_until_it_expires() -> None:
     assert driver.actor.addresses.addresses(core)[N3] == ("http://n3:2380",)
 
 
+@pytest.mark.parametrize(("role", "is_used"), [(as_leader, False), (as_candidate, True)])
+def test_plan_swaps_addresses_only_without_a_leader(role: Callable[[], RaftDriver], is_used: bool) -> None:
+    driver = role()
+    core = raft_of(driver)
+    before = driver.actor.addresses.addresses(core)
+    swapped = {N2: before[N3], N3: before[N2]}
+    driver.turn(peer.RequestLogState(number=0, peer_urls=tuple(swapped.items())), sender=N3)
+    assert driver.actor.addresses.addresses(core) == (before | swapped if is_used else before)
+    driver.wait(Millis(driver.now + ANNOUNCED_ELECTION_TIMEOUTS * driver.config.election_timeout_ms))
+    assert driver.actor.addresses.addresses(core) == before
+
+
 HARMFUL = {
     "follower": ("far term", "no configuration", "unknown kind", "rewritten history", "snapshot"),
     "leader": (
