@@ -92,7 +92,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return refuse(
                 f"{arguments[0]} is not supported: actd has no proxy; clients can connect to any member", EXIT_REFUSED
             )
-        if read_command_line(arguments, FLAGS).get("version", "false") in ("true", "1", "t", "T", "True", "TRUE"):
+        command_line = read_command_line(arguments, FLAGS)
+        if command_line.get("version", "false") in ("true", "1", "t", "T", "True", "TRUE"):
             sys.stdout.write(version_text())
             return 0
         settings = read_settings(arguments, os.environ, lambda path: Path(path).read_text())
@@ -107,7 +108,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)
         node = plan(settings, resolve, has_data=has_data)
-        keeper = keeper_of(settings)
+        keeper = keeper_of(settings, Path(command_line.get("config-file", "")))
         for problem in check_tls(node.node, is_alone=len(node.founding.initial_members) == 1):
             settings.warn("certificate_problem", reason=problem)
         check_keys(node.node)
@@ -138,12 +139,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return run(node, settings, systemd, keeper)
 
 
-def keeper_of(settings: Settings) -> "Keeper | None":
+def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
     if not renews_itself(settings.text("cert-file")):
         return None
+    from tools.pki.directory import NodeDirectory
     from tools.pki.keeper import Keeper  # other nodes do without its memory
 
+    if (node := NodeDirectory(config_file.parent)).config == config_file.absolute() and node.pki.exists():
+        node.settings()  # refuses a copy that names the files of its original
     return Keeper(Path(settings.text("cert-file")).absolute().parents[1])
 
 

@@ -172,9 +172,16 @@ class NodeDirectory:
     # --- the configuration --------------------------------------------------------------------------
 
     def settings(self) -> Settings:
+        """Return the node's flags. Raise `ConfigError` if there is no node, or they name the files of another one."""
         if not self.config.exists():
             raise ConfigError(f"{self.path}: has no node; name its directory with --dir, or run `actd init` or `join`")
-        return read_settings(["--config-file", str(self.config)], {}, lambda path: Path(path).read_text())
+        settings = read_settings(["--config-file", str(self.config)], {}, lambda path: Path(path).read_text())
+        for other in (data_dir_of(settings).parent, Path(settings.text("cert-file")).absolute().parent.parent):
+            if (other / self.config.name).exists() and not other.samefile(self.path):
+                raise ConfigError(
+                    f"{self.path}: is a copy of {other}, and would use its files; replace that path in {self.config}"
+                )
+        return settings
 
     def member(self) -> Member:
         """Return the name and the URLs of this node."""

@@ -1,5 +1,6 @@
 """Keepers in threads, without their nodes: whom they trust, what they log, and the rounds of a rotation."""
 
+import shutil
 import socket
 import ssl
 import threading
@@ -177,3 +178,12 @@ def test_fork_asks_no_member_of_the_cluster_from_which_it_was_copied(nodes: list
     with mock.patch("tools.pki.directory.Client") as client:
         fork.client(1)
     assert client.call_args.args == (list(fork.member().client_urls),)
+
+
+def test_copy_of_a_node_does_not_use_the_files_of_its_original(nodes: list[NodeDirectory], tmp_path: Path) -> None:
+    original = nodes[0]
+    copy = NodeDirectory(shutil.copytree(original.path, tmp_path / "copy"))
+    with pytest.raises(ConfigError, match=f"is a copy of {original.path}"):
+        copy.member()
+    copy.config.write_text(copy.config.read_text().replace(f"{original.path}/", f"{copy.path}/"))
+    assert copy.data == copy.path / "data"
