@@ -121,6 +121,20 @@ def check_links(data_dir: Path, original: Path) -> None:
                 )
 
 
+def check_movable(data_dir: Path) -> None:
+    """Check that a repair can move the data aside, before the cluster replaces the member for it.
+
+    Raises:
+        StartRefused: it cannot.
+    """
+    for name in (WAL_DIR, STORE_DIR):
+        if (place := (data_dir / name).resolve()).is_mount():
+            raise StartRefused(
+                f"{place}: is a mount point, which a repair cannot move aside. Move its files into a folder on that "
+                f"volume, and make {data_dir / name} a link to that folder"
+            )
+
+
 def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
     """Write the note if nothing is in its place, or warn of etcd's data there. Return what is there now.
 
@@ -302,8 +316,10 @@ class DataDirectory:
         self.umask = PRIVATE_UMASK
         """After `open`: the original umask of the process, for files that other users need."""
 
-    def open(self, *, is_restoring: bool = False) -> None:
+    def open(self, *, is_restoring: bool = False, is_forced: bool = False) -> None:
         """Lock the directory and read its identity file; create both if they do not exist.
+
+        `is_forced`: an operator begins a cluster with this data, so it may be outdated.
 
         Raises:
             StartRefused: the directory cannot be used; the text says why and what to do.
@@ -319,7 +335,7 @@ class DataDirectory:
         self.memory = Memory(read_timeline(self.path))
         if identity.exists():
             self._read(identity)
-            self._check_complete()
+            self._check_complete(is_forced=is_forced)
             if not self._is_version_checked:
                 self._check_version()
             self._check_log_place()
@@ -365,10 +381,10 @@ class DataDirectory:
             missing = f"has {' and '.join(left)} but no {IDENTITY_FILE}, so a part of this member's data is missing"
             raise Damaged(Damage.LOG, f"{self.path}: {missing}")
 
-    def _check_complete(self) -> None:
+    def _check_complete(self, *, is_forced: bool) -> None:
         """Refuse a directory with an identity if the member has lost its log, or other members have said so."""
         self._loss = known_loss(self.path)
-        if self._loss is not None:
+        if self._loss is not None and not (is_forced and self._loss.damage is Damage.OUTDATED):
             raise self._loss
         if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
             log = (self.path / WAL_DIR).resolve()
@@ -549,8 +565,8 @@ class DataDirectory:
             if memory[1:] != before[1:]:
                 self._write()
 
-    def remember_loss(self, loss: Damaged) -> None:
-        """Store what other members have shown this directory to lack. Raises as `write_timeline`."""
+    def remember_loss(self, loss: Damaged | None) -> None:
+        """Store what other members have shown this directory to lack, if anything. Raises as `write_timeline`."""
         self._loss = loss
         self._write()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import structlog
 
-from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.data_dir import DataDirectory, known_loss
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogPosition
 from protocol.errors import StartRefused
@@ -42,7 +42,8 @@ def force_new_cluster(
         DiskFailed: the log cannot be written.
     """
     directory = DataDirectory(path, config, name, founding)
-    directory.open()
+    directory.open(is_forced=True)
+    is_outdated = known_loss(path) is not None
     owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
     with closing(directory), closing(Wal.open(PosixDisk(path), owner, config.storage.wal_segment_bytes)) as wal:
         _check_store(path, wal, config.storage)
@@ -52,7 +53,7 @@ def force_new_cluster(
         alone = latest.alone(directory.member, (first.members | latest.members)[directory.member])
         origin = Origin.FORK if fork else Origin.FORCE
         # With the flag left on, a fork can have got members of its own.
-        is_forced = latest.lineage[-1].origin == Origin.FORCE and len(latest.members) == 1
+        is_forced = latest.lineage[-1].origin == Origin.FORCE and len(latest.members) == 1 and not is_outdated
         is_repeated = any(each.origin == Origin.FORK for each in latest.lineage) if fork else is_forced
         if fork and (wal.last_index == 0 or latest.version < V0_4):
             raise StartRefused(f"{path}: has no timeline yet; copy a member of a cluster that has version 0.4 or later")
@@ -79,6 +80,8 @@ def force_new_cluster(
             own = alone.members[directory.member]
             directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), alone.lineage[-1].id)
         directory.remember(Memory(alone.lineage[-1].id) if alone != latest else directory.memory)
+        if is_outdated and len(alone.members) == 1:
+            directory.remember_loss(None)
     removed = tuple(member for member in latest.all_members() if member not in alone.members)
     if fork:
         structlog.get_logger().info("forked", timeline=timeline_text(alone.lineage[-1].id), is_new=alone != latest)

@@ -40,6 +40,7 @@ from actors.supervisor.data_dir import (
     RESTORING_DIR,
     TIMELINE_FILE,
     DataDirectory,
+    check_movable,
     new_store_id,
     write_timeline,
 )
@@ -213,6 +214,7 @@ class Supervisor:
         repair = Repair(damaged, old, store, node.peer_urls, contacts, history, is_leaving=is_leaving, voters=voters)
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
+        check_movable(directory.path)
         tls = self._peer_tls()
 
         def ask() -> bytes:

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.data_dir import DataDirectory, known_loss, read_timeline
 from actors.supervisor.force_new_cluster import force_new_cluster
 from config.cluster import ClusterConfig
+from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, HardState, LogMark
 from protocol.errors import Corruption, StartRefused, UnsupportedVersion
 from protocol.types import NO_MEMBER, Index, Term
@@ -67,6 +68,24 @@ def test_hold_is_kept_and_a_newer_log_is_refused(tmp_path: Path) -> None:
     assert last_entry_after_force(tmp_path / "held", replace(first, is_held=True)).is_held
     with pytest.raises(UnsupportedVersion):
         last_entry_after_force(tmp_path / "newer", replace(first, version=NEWEST + 1))
+
+
+def test_outdated_member_begins_a_timeline_each_time_it_is_forced(tmp_path: Path) -> None:
+    """Its later cluster can be lost for good."""
+    config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
+    timelines = set()
+    for index in (1, 3):
+        with closing(DataDirectory(tmp_path, config, "n1")) as directory:
+            directory.open()
+            owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+            with closing(Wal.open(PosixDisk(tmp_path), owner, 1 << 16)) as wal:
+                entry = Entry(Term(index), Index(index), EntryKind.NOOP, b"")
+                wal.append(HardState(entry.term, NO_MEMBER, entry.index), (entry,))
+            directory.remember_loss(Damaged(Damage.OUTDATED, "its cluster has grown"))
+        force_new_cluster(tmp_path, config, "n1", config.founding())
+        assert known_loss(tmp_path) is None
+        timelines.add(read_timeline(tmp_path))
+    assert len(timelines) == 2
 
 
 def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:

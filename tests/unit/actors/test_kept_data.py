@@ -11,7 +11,7 @@ import pytest
 from test_data_dir import config
 
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import DataDirectory, new_store_id
+from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.errors import StartRefused
@@ -136,6 +136,14 @@ def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:
     with closing(opened(tmp_path)) as directory:
         directory.open()
     assert (tmp_path / "data" / "wal").resolve(strict=True).is_relative_to(tmp_path / "ssd")
+
+
+def test_log_at_a_mount_point_is_refused_before_a_repair(tmp_path: Path) -> None:
+    (tmp_path / "store").mkdir()
+    check_movable(tmp_path)
+    (tmp_path / "wal").symlink_to("/")
+    with pytest.raises(StartRefused, match="is a mount point"):
+        check_movable(tmp_path)
 
 
 def test_known_loss_and_its_mark_outlast_a_restart(tmp_path: Path) -> None:
