@@ -42,7 +42,8 @@ class WrongValue:
                 # Clients can delete the key, and then the value is only in the history, until that is compacted.
                 row = store.engine.rows.get(self._log_key) or _row(node)
                 self._is_right[node.name] = row is not None and RIGHT in row
-            elif self._is_right.get(node.name) and _differs(node):
+            # A power cut can undo the fault after its hash was logged. Then a right store replaces a right one.
+            elif self._is_right.get(node.name) and _differs(node) and not all(self._is_right.values()):
                 raise SimulationFailed(RULE, f"{node.name} has the right value, and gives up its store")
         leader = world.leader()
         if self._is_injected or not world.faults_active or leader is None or "gateway" not in leader.processes:
