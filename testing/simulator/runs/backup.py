@@ -29,6 +29,7 @@ from testing.simulator.cluster.actor_process import Process
 from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.settings import draw_config, draw_extreme_settings
 from testing.simulator.cluster.world import World
+from testing.simulator.runs import repair
 from testing.simulator.runs.auth import run_auth_seed
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.leases import run_lease_seed
@@ -207,7 +208,11 @@ def run_backup_seed(seed: int, options: Options | None = None, *, show: Show | N
         config=config.model_copy(update={"backup": backup}),
         on_world=lambda world: runs.append(BackupRun(world)),
     )
-    report = run_story(seed, options, show=show)
+    if run_story is run_repair_seed:  # a wrong value is also in the copies, so no restore could be compared
+        story = rng.choice([each for each in repair.STORIES if each != "wrong_value"])
+        report = run_repair_seed(seed, options, show=show, story=story)
+    else:
+        report = run_story(seed, options, show=show)
     report.extreme_settings = sorted(extreme)
     if report.failure is None:
         (run,), calls = runs, (report.calls, report.acknowledged)
