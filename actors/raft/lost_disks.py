@@ -33,7 +33,8 @@ def disk_verdict(
     """Return what the rule says about a repair of `member`. `is_disposable` is the setting `disposable_disks`.
 
     An older directory counts as an empty one: below a mount point there can be either.
-    Only voters count: no quorum rests on a learner, and an operator has asked for the return of an awaited member.
+    Only voters count, and spares, because a voter that waits becomes one, and another takes its place. No quorum rests
+    on a learner, and an operator has asked for the return of an awaited member.
     But a recovery at another address holds all of those, because it can be a drill.
     """
     damage = request.damage
@@ -41,11 +42,11 @@ def disk_verdict(
     is_lost = damage in (Damage.EMPTY.value, Damage.OUTDATED.value) or is_predecessor
     if damage == Damage.EMPTY.value and member in configuration.returning and member in configuration.held():
         return "hold"
-    if not is_lost or is_disposable or not configuration.is_voter(member):
+    own = configuration.members.get(member)
+    if not is_lost or is_disposable or own is None or not (configuration.is_voter(member) or own.spare or own.is_held):
         return "exempt"
     if configuration.version < V0_4:
         return "exempt"  # the table cannot store the mark
-    own = configuration.members[member]
     others = [record for other, record in configuration.members.items() if other != member]
     is_second = own.is_held or any(record.has_lost_disk or record.is_held for record in others)
     return "hold" if is_second and not own.is_allowed else "count"

@@ -40,6 +40,8 @@ CASES = {
     "a person has agreed": (cluster("is_held is_allowed", "has_lost_disk"), ME, "count"),
     "a person has agreed for another member": (cluster(other="is_held is_allowed"), ME, "hold"),
     "a learner": (SECOND, LEARNER, "exempt"),
+    "a spare": (SECOND.with_member(LEARNER, record(LEARNER, "spare")), LEARNER, "hold"),
+    "held, and no voter any more": (cluster().with_member(LEARNER, record(LEARNER, "is_held")), LEARNER, "hold"),
     "a member that `actd recover` awaits": (SECOND, AWAITED, "exempt"),
     "cluster version 0.3": (replace(cluster(), version=V0_3), ME, "exempt"),
 }
