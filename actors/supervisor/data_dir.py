@@ -22,7 +22,7 @@ import secrets
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
@@ -299,6 +299,8 @@ class DataDirectory:
         self.memory = Memory()
         self.is_fork = False
         """`--fork` has made it a cluster of its own, so the members in its flags are those of another one."""
+        self._origin_urls: list[str] = []
+        """The peer URLs of the members of that one."""
         self._loss: Damaged | None = None
         self._place: list[int] = []
         """The inodes that the directory had when it was made, or last had a leader. A copy has others."""
@@ -336,6 +338,11 @@ class DataDirectory:
         if identity.exists():
             self._read(identity)
             self._check_complete(is_forced=is_forced)
+            if not is_forced and set(self._own_urls) & set(self._origin_urls):
+                raise StartRefused(
+                    f"{self.path}: is a fork, and this is the address of a member of the cluster from which it was "
+                    "copied. Move it away, and that member repairs itself; to serve this data here, add --fork"
+                )
             if not self._is_version_checked:
                 self._check_version()
             self._check_log_place()
@@ -377,6 +384,12 @@ class DataDirectory:
     def _check_empty(self) -> None:
         """Refuse a directory without an identity if it has other parts of a member."""
         check_member_path(self.path)
+        log = self.path / WAL_DIR
+        if self._wal_dir and self._log_parent == self.path:  # the operator has made the folder that it names
+            if log.is_mount():
+                raise StartRefused(f"{log}: is a mount point; mount the log's volume outside of the data directory")
+            with suppress(OSError):
+                log.rmdir()
         if left := [name for name in PosixDisk(self.path).list("") if _is_data(self.path / name)]:
             missing = f"has {' and '.join(left)} but no {IDENTITY_FILE}, so a part of this member's data is missing"
             raise Damaged(Damage.LOG, f"{self.path}: {missing}")
@@ -476,7 +489,8 @@ class DataDirectory:
             parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             if (parent / WAL_DIR).exists():
                 raise StartRefused(
-                    f"{parent}: has the log of another data directory; remove it, or use another wal_dir"
+                    f"{parent}: has the log of another data directory, so see whether {self.path} is mounted. Only if "
+                    "that data is gone for good, move this log away"
                 )
             for name in (PARTIAL_DIR, WAL_DIR):
                 (self.path / name).unlink(missing_ok=True)
@@ -506,6 +520,7 @@ class DataDirectory:
             self.peers = tuple(map(str, known.get("peers", ())))
             self.voters = tuple(int(each, 16) for each in known.get("voters", ()))
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
+            self._origin_urls = list(map(str, known.get("origin_urls", ())))
             met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = self._place not in ([], self._inodes())
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
@@ -570,9 +585,10 @@ class DataDirectory:
         self._loss = loss
         self._write()
 
-    def become_alone(self, own: InitialMember, timeline: TimelineId) -> None:
+    def become_alone(self, own: InitialMember, timeline: TimelineId, origin_urls: Iterable[str]) -> None:
         """Forget all other members and their timelines, after `--fork`. Raises as `write_timeline`."""
         self.founding, self.peers = InitialCluster(self.founding.cluster, (own,)), ()
+        self._origin_urls = sorted({*self._origin_urls, *origin_urls} - set(own.peer_urls))
         self.memory, self.is_fork, self._was_replaced = Memory(timeline), True, True
         write_timeline(self.path, timeline)
         self._write()
@@ -606,6 +622,7 @@ class DataDirectory:
                 "path": str(self.path.resolve()),
                 "peer_urls": self._led_urls,
                 "is_fork": self.is_fork,
+                "origin_urls": self._origin_urls,
                 "has_caught_up": memory.has_caught_up,
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},

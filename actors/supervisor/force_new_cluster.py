@@ -16,7 +16,7 @@ from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, timeline_text
 from protocol.types import Index, MemberId, Term
 from protocol.versions import V0_4
-from raft.configuration import LoggedConfigurations, founding_configuration
+from raft.configuration import LoggedConfigurations, MemberRecord, founding_configuration
 from raft.recovery import moved_urls
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -52,17 +52,16 @@ def force_new_cluster(
         # `first` describes the member if it was removed.
         alone = latest.alone(directory.member, (first.members | latest.members)[directory.member])
         origin = Origin.FORK if fork else Origin.FORCE
-        # With the flag left on, a fork can have got members of its own.
-        is_forced = latest.lineage[-1].origin == Origin.FORCE and len(latest.members) == 1 and not is_outdated
-        is_repeated = any(each.origin == Origin.FORK for each in latest.lineage) if fork else is_forced
         if fork and (wal.last_index == 0 or latest.version < V0_4):
             raise StartRefused(f"{path}: has no timeline yet; copy a member of a cluster that has version 0.4 or later")
         own_urls, record = config.node(name).peer_urls, alone.members[directory.member]
         is_elsewhere = moved_urls(record, own_urls) != record.peer_urls
-        if fork and not (is_repeated or directory.memory.is_copy or is_elsewhere):
-            raise StartRefused(f"{path}: seems to be the member itself, at its own address; fork a copy of it")
         # New inodes at the same address are a move to another volume, and must not split the cluster.
-        if wal.last_index == 0 or (is_repeated and not (directory.memory.is_copy and is_elsewhere)):
+        is_new_copy = directory.memory.is_copy and is_elsewhere
+        is_repeated = latest.lineage[-1].origin == origin and len(latest.members) == 1 and not is_outdated
+        if fork:
+            is_repeated = _is_forked(directory, record, own_urls, is_only_member=is_repeated)
+        if wal.last_index == 0 or (is_repeated and not is_new_copy):
             alone = latest  # without data it would serve an empty store
         else:
             if fork:
@@ -78,7 +77,8 @@ def force_new_cluster(
             wal.append(HardState(term, directory.member, entry.index), (entry,))
         if fork and (alone != latest or not directory.is_fork):
             own = alone.members[directory.member]
-            directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), alone.lineage[-1].id)
+            urls = [url for each in latest.members.values() for url in each.peer_urls]
+            directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), alone.lineage[-1].id, urls)
         directory.remember(Memory(alone.lineage[-1].id) if alone != latest else directory.memory)
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
@@ -92,6 +92,32 @@ def force_new_cluster(
         removed=[f"{member:x}" for member in removed],
     )
     return removed
+
+
+def _is_forked(
+    directory: DataDirectory, record: MemberRecord, own_urls: tuple[str, ...], *, is_only_member: bool
+) -> bool:
+    """Return whether `--fork` was left on from an earlier start. `is_only_member`: of a timeline that a fork began.
+
+    Raises:
+        StartRefused: the directory can be that of a member whose cluster the fork would split.
+    """
+    is_copy, is_elsewhere = directory.memory.is_copy, moved_urls(record, own_urls) != record.peer_urls
+    has_its_url = not set(own_urls).isdisjoint(record.peer_urls)
+    if is_only_member:
+        return has_its_url
+    if not directory.is_fork:  # other members of a fork have its lineage, but were not forked
+        if not (is_copy or is_elsewhere):
+            raise StartRefused(
+                f"{directory.path}: seems to be the member itself, at its own address; fork a copy of it"
+            )
+        return False
+    if is_copy != is_elsewhere and not has_its_url:
+        raise StartRefused(
+            f"{directory.path}: is a fork already, with other peer URLs. If its member has moved, remove the flag; for "
+            "another fork, copy the directory (`cp -aL`) and give the copy its own --initial-advertise-peer-urls"
+        )
+    return True
 
 
 def _check_store(path: Path, wal: Wal, config: StorageConfig) -> None:

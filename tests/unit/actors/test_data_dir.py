@@ -182,6 +182,15 @@ def test_unreadable_identity_file_is_refused_and_named(tmp_path: Path, text: str
     assert (tmp_path / "identity.json").read_text() == text
 
 
+def test_empty_folder_that_wal_dir_names_is_no_lost_data(tmp_path: Path) -> None:
+    (tmp_path / "wal").mkdir()
+    plain = config()
+    node = plain.nodes[0].model_copy(update={"wal_dir": str(tmp_path / "wal")})
+    with closing(DataDirectory(tmp_path, plain.model_copy(update={"nodes": (node,)}), "n1")) as directory:
+        directory.open()
+    assert any((tmp_path / "wal").iterdir())
+
+
 def test_log_of_new_member_is_created_in_wal_dir(tmp_path: Path) -> None:
     """Another member cannot take it. A later start without the setting finds it, and another place has no effect."""
 

@@ -1,5 +1,6 @@
 """A member that has lost the others for good becomes the only one of its cluster."""
 
+import shutil
 from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -10,8 +11,9 @@ from actors.supervisor.data_dir import DataDirectory, known_loss, read_timeline
 from actors.supervisor.force_new_cluster import force_new_cluster
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged
-from protocol.entries import Entry, EntryKind, HardState, LogMark
+from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark
 from protocol.errors import Corruption, StartRefused, UnsupportedVersion
+from protocol.timeline import Origin
 from protocol.types import NO_MEMBER, Index, Term
 from protocol.versions import NEWEST
 from raft.configuration import Configuration, founding_configuration
@@ -86,6 +88,32 @@ def test_outdated_member_begins_a_timeline_each_time_it_is_forced(tmp_path: Path
         assert known_loss(tmp_path) is None
         timelines.add(read_timeline(tmp_path))
     assert len(timelines) == 2
+
+
+def test_copy_of_a_later_member_of_a_fork_is_forked_once(tmp_path: Path) -> None:
+    """Its lineage has a fork, but not this directory."""
+    config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
+    forked = founding_configuration(config.founding().initial_members).branched(Origin.FORK, LOG_START, Index(0), 1, 1)
+    with closing(DataDirectory(tmp_path / "n1", config, "n1")) as directory:
+        directory.open()
+        directory.next_incarnation()
+        owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+        with closing(Wal.open(PosixDisk(directory.path), owner, 1 << 16)) as wal:
+            entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, forked.encode())
+            wal.append(HardState(entry.term, NO_MEMBER, entry.index), (entry,))
+    with pytest.raises(StartRefused, match="the member itself"):
+        force_new_cluster(directory.path, config, "n1", config.founding(), fork=True)
+    copy = shutil.copytree(directory.path, tmp_path / "copy")
+    assert len(force_new_cluster(copy, config, "n1", config.founding(), fork=True)) == 2
+    timeline = read_timeline(copy)
+    force_new_cluster(copy, config, "n1", config.founding(), fork=True)
+    assert forked.lineage[-1].id != timeline == read_timeline(copy)
+    back = config.model_copy(update={"nodes": (config.nodes[1].model_copy(update={"name": "n1"}),)})
+    with (
+        closing(DataDirectory(copy, back, "n1", config.founding())) as other,
+        pytest.raises(StartRefused, match="fork"),
+    ):
+        other.open()
 
 
 def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:
