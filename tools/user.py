@@ -72,7 +72,7 @@ def main(
     node.renew()
     node.remember(members)
     rights = "read" if read_only else "read and write"
-    rights = rights if is_new else f"also {rights}"
+    rights = rights if is_new else f"now {rights}"
     typer.echo(f"{name} can {rights} the keys below {', '.join(prefix)}. To use actdctl or etcdctl as {name}:\n")
     typer.echo(f"    . {credentials.variables}\n")
     typer.echo("For another machine, copy that directory, and run `actd renew DIRECTORY` there now and once a day.")

@@ -4,6 +4,7 @@
     data/         the data directory
     pki/          authorities.json, with the authorities' keys; the node's certificates and trusted CAs
     users/NAME/   credentials: ca.pem, client.pem, and `env` with the variables for actdctl and etcdctl
+    deleted-users/  those of users that no longer exist; they are not renewed
 
 Invariants: a key is in one file with its certificate, so that both are replaced at once; trusted CAs are written before
 the certificates that need them; one process at a time writes.
@@ -14,8 +15,9 @@ import json
 import os
 import re
 import shlex
+import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -162,6 +164,19 @@ class NodeDirectory:
 
     def _users(self) -> list[Credentials]:
         return [Credentials(path) for path in sorted(self.path.glob("users/*")) if path.is_dir()]
+
+    def retire_users(self, list_users: Callable[[], Collection[str]]) -> list[str]:
+        """Move the credentials of deleted users aside, or a later user of the name gets them. Return the names."""
+        folders = [user.path for user in self._users() if user.path != self.root.path]  # first: `actd user` may run
+        existing = list_users() if folders else ()
+        gone = [folder for folder in folders if folder.name not in existing]
+        with self._locked():
+            for folder in filter(Path.exists, gone):
+                retired = self.path / "deleted-users" / folder.name
+                retired.parent.mkdir(exist_ok=True, mode=0o700)
+                shutil.rmtree(retired, ignore_errors=True)
+                folder.rename(retired)
+        return [folder.name for folder in gone]
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

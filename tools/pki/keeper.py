@@ -132,6 +132,8 @@ class Keeper:
         # The node itself reports why it does not answer.
         with suppress(actd.ActdError), self._node.client(CALL_S_MAX) as client:
             self._node.remember(client.members(linearizable=False))
+            for user in self._node.retire_users(client.auth.users):
+                self._log.warning("credentials_retired", user=user, reason="the user was deleted")
 
     # --- requests -----------------------------------------------------------------------------------
 

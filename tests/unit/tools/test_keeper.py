@@ -187,3 +187,11 @@ def test_copy_of_a_node_does_not_use_the_files_of_its_original(nodes: list[NodeD
         copy.member()
     copy.config.write_text(copy.config.read_text().replace(f"{original.path}/", f"{copy.path}/"))
     assert copy.data == copy.path / "data"
+
+
+def test_credentials_of_a_deleted_user_are_not_renewed(nodes: list[NodeDirectory]) -> None:
+    node = nodes[0]
+    for name in ("kept", "deleted"):
+        node.credentials(name).path.mkdir()
+    assert node.retire_users(lambda: ["kept"]) == ["deleted"]
+    assert node.renew() == [node.credentials("kept").certificate]
