@@ -19,7 +19,7 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
-from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, start_of
+from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Listing, Span, start_of
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE
 from backup.replay import Replay, finish, store_hash_slices
@@ -104,7 +104,9 @@ class BackupActor:
         self._member = member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start)
-        self._descendants = 0
+        self._rivals = 0
+        """Other generations for which a restore would ask."""
+        self._has_compared = False
         self._is_time_sure = False
         self._wanted: set[str] = set()
         """The requests for a copy that this actor has served."""
@@ -397,7 +399,7 @@ class BackupActor:
         written = self._end.index
         catalog: Catalog = yield self._list
         history = self._history(catalog)
-        if self._spans and not history.manifests:
+        if self._spans and max((span.last.index for span in history.spans), default=0) < self._spans[-1].last.index:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
         if history.is_forked:
@@ -407,8 +409,27 @@ class BackupActor:
         branches = {began_ms: about for began_ms, about in others if about and about.follows(self._about)}
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
         self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
-        self._descendants = sum(not self._about.follows(about) for about in branches.values())
+        self._rivals = sum(bool(about and about.lineage and not self._about.follows(about)) for _, about in others)
+        if self._config.restore_at_start:  # which stops at any choice
+            self._rivals = max(self._rivals, len(catalog.tips()) - 1)
+        self._compare_spans(history, written)
         return catalog
+
+    def _compare_spans(self, history: History, written: int) -> None:
+        """Raise the alarm if a span begins at a copy that was within one, and `keep` does not explain that."""
+        own = self._about
+        noted = own if self._has_compared else history.about or own
+        # A copy can be ahead of the log files.
+        firsts = [span.first for span in history.spans if span.first.index <= written][-STARTS_MAX:]
+        age_ms = self._unix_ms - firsts[0].unix_ms if firsts else 0
+        is_aged = not self._is_time_sure or age_ms >= min(noted.keep_ms, own.keep_ms)
+        new = {first.index for first in firsts[is_aged:]} - set(noted.starts)
+        if noted.starts and (not history.spans or any(noted.starts[0] < index <= noted.copied for index in new)):
+            self._on_vanished()
+        copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
+        starts = tuple(first.index for first in firsts)
+        self._about = self._about.model_copy(update={"starts": starts, "copied": copied})
+        self._has_compared = True
 
     def _tend(self) -> Task[bool]:
         """Make a copy if one is due, then merge and thin out; return whether the backup is whole."""
@@ -429,8 +450,11 @@ class BackupActor:
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
         if "log" in self._failures or self._stop_at is not None:
             return catalog
+        requests = [*history.notes("wanted"), *history.notes("damaged")]
+        wanted = [note for note in requests if note.name not in self._wanted]
+        if any(note.kind == "damaged" for note in wanted):
+            self._on_vanished()
         yield partial(self._introduce, history)
-        wanted = [note for note in history.notes("wanted") if note.name not in self._wanted]
         if is_sound and not wanted and not self._is_copy_old(history):
             return catalog
         path, check_space = snapshot_path(self._checkpoint), self._space_check()
@@ -439,7 +463,8 @@ class BackupActor:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
             point, hashed, files = yield partial(self._describe, path)
-            catalog = yield self._list
+            # Whoever asks for a copy may know of damage, so that one shares no pieces.
+            catalog = Catalog((), Listing()) if wanted else (yield self._list)
             taken_ms = max(self._unix_ms, point.unix_ms)
             steps = self._archive.write_copy(catalog, self._generation, self._disk, files, point, hashed, taken_ms)
             yield from _step_by_step(steps, check_space)
@@ -447,7 +472,7 @@ class BackupActor:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
         self._log("info", "backup_copied", index=point.index, revision=point.revision)
         self._copied, self._is_doubted = point.index, False
-        self._wanted = {note.name for note in history.notes("wanted")}
+        self._wanted = {note.name for note in requests}
         for note in wanted:
             with suppress(ActdError):  # the bucket may refuse deletions
                 yield partial(self._archive.delete_note, note)
@@ -487,7 +512,7 @@ class BackupActor:
         replay = Replay(self._archive, self._disk, self._open_engine)
         replay.on_progress = self._space_check()
         try:
-            last: Point = yield partial(replay.verify, self._generation, path=path, minds_gaps=False)
+            last: Point = yield partial(replay.verify, self._generation, path=path)
         except (ArchiveError, Corruption) as error:
             if not self._is_whole or self._history((yield from self._look())).end.term > self._end.term:
                 return False
@@ -505,7 +530,7 @@ class BackupActor:
         gauges = self._verified | {f'{FAILING}{{task="{task}"}}': 1 for task in sorted(self._failures)}
         optional = {
             "actd_backup_vanished_timestamp_seconds": self._about.vanished_ms // 1000,
-            "actd_backup_branches": self._descendants,
+            "actd_backup_branches": self._rivals,
             "actd_backup_interval_seconds": self._config.interval_ms // 1000 * (self._config.interval_ms > 1000),
         }
         gauges |= {name: value for name, value in optional.items() if value}

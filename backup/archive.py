@@ -28,9 +28,9 @@ from protocol.errors import ConfigError
 from storage.engine.disk import Disk, DiskFile
 
 if sys.version_info >= (3, 14):
-    from compression import zstd
+    from compression import zstd as zstd
 else:
-    from backports import zstd
+    from backports import zstd as zstd
 
 PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10
@@ -128,7 +128,7 @@ class Archive:
         number = max([0, *(note.number for note in history.notes("about"))]) + 1
         self._put(f"{history.generation.folder}/about/{number}", about.model_dump_json().encode(), names.MANIFEST)
 
-    def write_note(self, generation: Generation, kind: Literal["seen", "wanted"], number: int) -> str:
+    def write_note(self, generation: Generation, kind: Literal["seen", "wanted", "damaged"], number: int) -> str:
         """Write a note without content, and return its name."""
         return self._put(f"{generation.folder}/{kind}/{number}", b"{}", names.MANIFEST)
 
@@ -153,7 +153,7 @@ class Archive:
         if history := catalog.histories.get(generation):
             newest = history.copies[-1] if history.copies else None
             shared, since = (history.pieces_of(newest), newest.point.index) if newest else (set(), 0)
-            pieces = history.pieces.items()
+            pieces = sorted(history.pieces.items(), key=lambda each: each[0] in shared)  # of two, the one in use
             present = {each.fingerprint: name for name, each in pieces if name in shared or each.copy_index >= since}
         files = []
         for path in paths:

@@ -162,11 +162,11 @@ class Directory:
     """A directory that only its owner can read. obstore has one too, but does not sync its files."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
+        self.root = root
 
     def list(self, prefix: str) -> dict[str, Stored]:
-        with _failing(self._root):
-            return dict(self._files(self._root / prefix))
+        with _failing(self.root):
+            return dict(self._files(self.root / prefix))
 
     def _files(self, folder: Path) -> Iterator[tuple[str, Stored]]:
         """Links and pipes are left out, because reading them can take for ever."""
@@ -175,23 +175,23 @@ class Directory:
                 with suppress(FileNotFoundError):
                     status = path.lstat()
                     if stat.S_ISREG(status.st_mode):
-                        yield str(path.relative_to(self._root)), Stored(status.st_size, status.st_mtime_ns // 10**6)
+                        yield str(path.relative_to(self.root)), Stored(status.st_size, status.st_mtime_ns // 10**6)
                     elif stat.S_ISDIR(status.st_mode) and path.name != "lost+found":
                         yield from self._files(path)
 
     def get(self, name: str) -> bytes:
-        with _failing(self._root, passes=FileNotFoundError), (self._root / name).open("rb") as file:
+        with _failing(self.root, passes=FileNotFoundError), (self.root / name).open("rb") as file:
             return file.read() if os.fstat(file.fileno()).st_size <= FILE_BYTES_MAX else b""
 
     def put(self, name: str, data: bytes) -> None:
-        path = self._root / name
-        with _failing(self._root):
+        path = self.root / name
+        with _failing(self.root):
             for folder in reversed([each for each in path.parents if not each.exists()]):
                 folder.mkdir(mode=0o700, exist_ok=True)
                 PosixDisk(folder.parent).sync_dir(".")
             usage = shutil.disk_usage(path.parent)
             if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX):
-                raise DiskFailed(f"{self._root}: its file system is nearly full; make room, or keep less")
+                raise DiskFailed(f"{self.root}: its file system is nearly full; make room, or keep less")
             descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as file:
@@ -204,5 +204,5 @@ class Directory:
             PosixDisk(path.parent).sync_dir(".")
 
     def delete(self, name: str) -> None:
-        with _failing(self._root):
-            (self._root / name).unlink(missing_ok=True)
+        with _failing(self.root):
+            (self.root / name).unlink(missing_ok=True)

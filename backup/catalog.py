@@ -20,10 +20,21 @@ from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers
 from protocol.types import Count, Index, Term
 
 NOWHERE: Final = Point(0, 0, 0, 0)
+ENTRY_PREFIX: Final = "entry:"
+STARTS_MAX: Final = 100
 
 
 class ArchiveError(ActdError):
     """The archive cannot do what was asked; the text says why, and what it can do."""
+
+
+class OutOfReach(ArchiveError):
+    """Names the last moment before the wanted one by its entry, because users and leases change within a revision."""
+
+    def __init__(self, advice: str, last: Point) -> None:
+        super().__init__(f"{advice}{ENTRY_PREFIX}{last.index}")
+        self.for_keys = ArchiveError(f"{advice}{last.revision}")
+        """The same for a command that reads only keys."""
 
 
 class StoreFile(BaseModel):
@@ -57,7 +68,10 @@ class About(BaseModel):
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     vanished_ms: Count = 0
-    """When a leader last found its files gone."""
+    """When a leader last found that restorable moments were gone."""
+    starts: tuple[int, ...] = Field((), max_length=STARTS_MAX)
+    copied: Count = 0
+    """The indexes at which its last spans have begun, and that of its last copy. They show that files are gone."""
 
     def follows(self, other: "About") -> bool:
         """Return whether its timeline is that of `other`, or descends from that."""
@@ -253,10 +267,11 @@ class History:
         following = min([log.first for log in self.logs if log.first > last.index], default=self.end.index + 1)
         gap = f"{self.generation.folder}/log/{last.index + 1:012}-*: is missing (entries up to {following - 1})"
         problem = problem or self._first_damage(last.index) or (gap if last.index < self.end.index else "")
-        return ArchiveError(
+        return OutOfReach(
             f"{problem or 'the backup ends before that, so writes may be missing'}. "
             "The latest moment before it that can be restored is "
-            f"{point_text(last)}: use --generation {self.generation.began_ms} --to {last.revision}"
+            f"{point_text(last)}: use --generation {self.generation.began_ms} --to ",
+            last,
         )
 
     def _first_damage(self, after: int | None = None) -> str:
@@ -320,6 +335,11 @@ class Catalog:
         """Return the generations that have a valid copy or log file."""
         return [history for history in self.histories.values() if history.end != NOWHERE]
 
+    def tips(self) -> list[History]:
+        """Return the generations with data that no other one continues."""
+        found = self.with_data()
+        return [each for each in found if not any(other.continues(each) for other in found)]
+
     def parent(self, history: History) -> tuple[History | None, Timeline | None]:
         """Return the nearest generation of an earlier timeline, and the timeline that has branched from it."""
         lineage = history.about.lineage if history.about else ()
@@ -365,7 +385,7 @@ class Catalog:
         if not found:
             missing = f"there is no generation {began_ms}; see `actd backup list`"
             raise ArchiveError(missing if began_ms else "there is no backup")
-        tips = [each for each in found if not any(other.continues(each) for other in found)]
+        tips = self.tips() if began_ms is None else found
         if len(tips) != 1 or len({each.generation.cluster for each in found}) > 1:
             rows = "".join(f"\n  {'  ' * depth}{self.title(history)}" for depth, history in self.tree())
             raise ArchiveError(f"this backup has several branches:{rows}\nChoose one with --generation")

@@ -28,7 +28,7 @@ _NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}}
 _LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
 _COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
 _PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")
-_NOTE: Final = re.compile(r"(about|seen|wanted)/([0-9]{1,20})")
+_NOTE: Final = re.compile(r"(about|seen|wanted|damaged)/([0-9]{1,20})")
 
 
 class Point(NamedTuple):
@@ -98,7 +98,7 @@ class Note(NamedTuple):
     """A small file about a generation.
 
     Of the kind `about` the highest number counts. `seen` has the id of a member that has found the generation at its
-    URL, and `wanted` asks for a full copy.
+    URL, `wanted` asks for a full copy, and `damaged` does so after a verification has failed.
     """
 
     name: str

@@ -33,6 +33,8 @@ def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator
     for log in history.logs:
         if group and (log.level != group[-1].level or log.first > group[-1].last.index + 1):
             group = []
+        if group and log.last.doubts != group[-1].last.doubts:  # the names must show each time that was taken back
+            group = []
         if sum(each.size for each in group) + log.size > LOG_BYTES_MAX:
             if len(group) > 1:
                 yield group

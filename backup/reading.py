@@ -10,7 +10,7 @@ from typing import Final
 
 from backup.archive import Archive, read_identities
 from backup.bucket import open_bucket
-from backup.catalog import Target
+from backup.catalog import OutOfReach, Target
 from backup.replay import Replay
 from config.cluster import StorageConfig
 from protocol.protobuf.mvcc_pb2 import KeyValue
@@ -57,7 +57,10 @@ def read_range(
     archive, target = open_archive(url, identity_files), Target.of(to)
     history = archive.catalog(cluster).choose(target, generation)
     with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
-        store = replay.restore(STORE_DIR, history.generation, target)
+        try:
+            store = replay.restore(STORE_DIR, history.generation, target)
+        except OutOfReach as error:
+            raise error.for_keys from None
         with closing(store.engine):
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [KeyValue.FromString(key_value_bytes(record)) for record in records]

@@ -18,14 +18,14 @@ from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has
 from protocol.errors import Corruption, DiskFailed, InvariantViolation
 from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
-from protocol.versions import NEWEST, require_readable
+from protocol.versions import NEWEST, V0_4, require_readable
 from storage.alarms import ALARM_END, ALARM_PREFIX
 from storage.dedup import window_key
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
 from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
-from storage.mvcc.stamps import ASKER_SKEW_MS, last_doubt
+from storage.mvcc.stamps import ASKER_SKEW_MS, doubt_the_end, last_doubt, last_leap
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 
@@ -83,12 +83,10 @@ class Replay:
             except FileDamaged:  # another copy may do
                 history = self._history(generation)
 
-    def verify(
-        self, generation: Generation, *, every_copy: bool = False, path: str = WORK_DIR, minds_gaps: bool = True
-    ) -> Point:
+    def verify(self, generation: Generation, *, every_copy: bool = False, path: str = WORK_DIR) -> Point:
         """Restore the last two copies, or all, and replay the log from each to the next; return the end of the log.
 
-        Without `minds_gaps`, a file that is known to be damaged is no error if a later copy has taken its place.
+        A file that is known to be damaged is no error if others have taken its place.
 
         Raises:
             ArchiveError: a file is damaged, or a store does not have the hash that the cluster has recorded.
@@ -105,8 +103,6 @@ class Replay:
                 elif history.leads_to(copy.point, Target(index=following.point.index)):
                     self._advance(store, history, Target(index=following.point.index))
                     _compare(store, history, following, "the copy before it and the log")
-        for name, reason in self._history(generation).damaged.items() if minds_gaps else ():
-            raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
         return history.end
 
     def _history(self, generation: Generation) -> History:
@@ -222,6 +218,8 @@ class _Stop:
         """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""
         store, wanted_ms, unix_ms = self._store, self.to.unix_ms or 0, time_of(entry) or 0
         is_sure = store.doubts % 2 == 0 and store.unix_ms <= wanted_ms
+        if store.unix_ms > self.latest_ms:  # it will be taken back
+            is_sure, self._sure_revision = False, min(self._sure_revision, max(last_leap(store.engine).first - 1, 1))
         if is_sure:
             self._sure_revision = store.revision
         if has_doubtful_time(entry) or not wanted_ms < unix_ms <= self.latest_ms:
@@ -253,6 +251,8 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None) -> Stor
     if revision is not None:
         cursor = Revision(store.cursor if store.compacting else max(store.finished, 0))
         state = state._replace(revision=Revision(revision), compacted=Revision(revision), cursor=cursor)
+    elif store.version >= V0_4:
+        state = doubt_the_end(store.engine, state)
     # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
     for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):
         store.engine.write([(key, None) for key in store.engine.scan_keys(start, end)])

@@ -12,11 +12,14 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import pairwise
 from typing import Final
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import ArchiveError, History, Target
+from backup.catalog import ArchiveError, Catalog, History, Target
+from backup.names import Generation
+from protocol.timeline import Origin
 
 BEAT_MS: Final = 5000
 SILENT_BEATS: Final = 3
@@ -71,3 +74,14 @@ def renewing(renew: Callable[[], object]) -> Iterator[None]:
         yield
     finally:
         ended.set()
+
+
+def successor_of(catalog: Catalog, timeline: int) -> Generation | None:
+    """Return a generation that was restored from `timeline`, and beside which that one has not run."""
+    abouts = {each.generation: each.about for each in catalog.with_data() if each.about and each.about.lineage}
+    beside = {began_ms for about in abouts.values() if about.lineage[-1].id == timeline for began_ms in about.branches}
+    for generation, about in reversed(abouts.items()):
+        children = [child for parent, child in pairwise(about.lineage) if parent.id == timeline]
+        if children and children[0].origin == Origin.RESTORE and generation.began_ms not in beside:
+            return generation
+    return None

@@ -5,6 +5,7 @@ environment variables ([backup.md](../backup.md)).
 """
 
 import json
+import re
 import tempfile
 import time
 from collections.abc import Iterator
@@ -16,8 +17,9 @@ import typer
 
 from actd.moments import parse_moment
 from actd.units import size_text
-from backup.archive import FileDamaged
-from backup.catalog import ArchiveError, Catalog, History, Target, point_text, start_of
+from backup.archive import FileDamaged, KeyMissing
+from backup.bucket import BucketFailed
+from backup.catalog import ENTRY_PREFIX, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.names import ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -35,7 +37,7 @@ REVISION_MARGIN: Final = 1_000_000_000
 COPY_POLL_S: Final = 2
 
 Url = Annotated[str, typer.Argument(envvar="ACTD_BACKUP_URL", help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
-To = Annotated[str, typer.Option(help='a revision or a time, such as "10 minutes ago"; by default the latest')]
+To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "10 minutes ago"; default: the end')]
 Identities = Annotated[list[Path] | None, typer.Option(help="file with the private key of an encrypted backup")]
 Chosen = Annotated[int | None, typer.Option(help="one of `actd backup list`, if the choice is not clear")]
 
@@ -49,7 +51,8 @@ class Source:
         self, url: str, to: str, identities: list[Path] | None, generation: int | None, cluster: int | None = None
     ) -> None:
         try:
-            self._target = Target.of(parse_moment(to) if to else None)
+            entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
+            self._target = Target(index=int(entry[1])) if entry else Target.of(parse_moment(to) if to else None)
         except ValueError as error:
             raise ConfigError(f"--to: {error}") from None
         self._archive = open_archive(url, identities or ())
@@ -129,9 +132,24 @@ class Source:
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
 
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
-        copies = self._history.copies if every_copy else self._history.last_copies()
+        """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""
+        generation, history = self._history.generation, self._history
+        copies = history.copies if every_copy else history.last_copies()
         with self._replaying(directory, self._bytes_from(*copies)) as replay:
-            return replay.verify(self._history.generation, every_copy=every_copy)
+            try:
+                end = replay.verify(generation, every_copy=every_copy)
+            except ArchiveError as error:
+                if every_copy or isinstance(error, KeyMissing):
+                    raise
+                try:
+                    self._archive.write_note(generation, "damaged", time.time_ns())
+                except BucketFailed:
+                    raise ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`") from None
+                raise ArchiveError(f"{error}. The cluster is asked for a new copy") from None
+        history = self._archive.catalog(generation.cluster).histories.get(generation, history)
+        for name, reason in history.damaged.items():
+            raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
+        return end
 
 
 def _as_json(catalog: Catalog, history: History) -> dict[str, object]:

@@ -24,8 +24,12 @@ import structlog
 import typer
 
 from actors.supervisor.data_dir import NODE_FILE_NAMES, PRIVATE_UMASK, RESTORING_DIR, DataDirectory
+from backup.archive import Archive
+from backup.bucket import open_bucket
+from backup.catalog import About, History
+from backup.names import Generation, Point
 from backup.reading import open_archive
-from backup.replay import finish
+from backup.replay import finish, store_hash_slices
 from backup.succession import claim, renewing
 from config.cluster import ClusterConfig, StorageConfig
 from config.flags.sources import read_settings
@@ -37,7 +41,7 @@ from protocol.node import InitialCluster
 from protocol.timeline import LINEAGE_MAX, Origin, Timeline, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
 from protocol.versions import V0_4
-from raft.configuration import founding_configuration
+from raft.configuration import Configuration, founding_configuration
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -186,8 +190,13 @@ def restoring(target: Path) -> Iterator[Path]:
         os.close(lock)
 
 
-def restore_from_backup(source: Source, node: NewNode, bump: int | None = None) -> RestoredStore:
-    """Create the data directory of the only voter. The other initial members have lost theirs, and may return."""
+def restore_from_backup(
+    source: Source, node: NewNode, bump: int | None = None, *, begins_generation: bool = False
+) -> RestoredStore:
+    """Create the data directory of the only voter. The other initial members have lost theirs, and may return.
+
+    If it `begins_generation`, its own backup has a full copy before it serves, so it can be lost at any moment.
+    """
     directory = DataDirectory(node.data_dir, node.config, node.name, node.founding)
     with restoring(node.data_dir) as work:
         restored = source.restore(work, bump)
@@ -203,10 +212,30 @@ def restore_from_backup(source: Source, node: NewNode, bump: int | None = None) 
         configuration = configuration.branched(Origin.RESTORE, last, last.index, secrets.randbits(64), unix_ms)
         if configuration.timelines:
             configuration = replace(configuration, timelines=(*parent, configuration.timelines[-1])[-LINEAGE_MAX:])
+        if begins_generation:
+            configuration = replace(configuration, generation=_save_first_copy(node, work, configuration))
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(node.data_dir / STORE_DIR)
     return restored
+
+
+def _save_first_copy(node: NewNode, work: Path, configuration: Configuration) -> int:
+    """Write the restored store in `work` to a new generation of the node's backup, and return that."""
+    backup, now_ms = node.config.backup, time.time_ns() // 1_000_000
+    assert backup is not None, "it has just been restored from that"
+    archive = Archive(open_bucket(backup.url), backup.recipients)
+    catalog = archive.catalog(node.founding.cluster)
+    if any(each.recipients for each in catalog.with_data()) and not backup.recipients:
+        raise ConfigError("the backup is encrypted, but this node has no recipients; set them")
+    generation = Generation(node.founding.cluster, max(now_ms, *(each.began_ms + 1 for each in catalog.histories)))
+    about = About(lineage=configuration.timelines, keep_ms=backup.keep_ms, voters=configuration.voters, beats=True)
+    archive.write_note(generation, "seen", configuration.voters[0])
+    archive.write_about(History(generation, []), about)
+    with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
+        point, hashed = Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
+        list(archive.write_copy(catalog, generation, PosixDisk(work), engine.files(), point, hashed, now_ms))
+    return generation.began_ms
 
 
 def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster, data_dir: Path) -> None:
@@ -222,7 +251,7 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
         identities = [Path(backup.identity_file)] if backup.identity_file else []
         source = Source(backup.url, "", identities, None, founding.cluster)
         source.print_plan()
-        restored = restore_from_backup(source, NewNode(config, name, founding, data_dir))
+        restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), begins_generation=True)
     log.warning("restored_from_backup", summary=summary(restored))
 
 

@@ -626,13 +626,13 @@ def _backup_place(reading: Reading, url: str) -> Iterator[Finding]:
     leader = reading.leader or reading.answering[0]
     vanished = leader.value("actd_backup_vanished_timestamp_seconds")
     if vanished and reading.time - vanished < DAY_S:
-        evidence = f"At {time_text(vanished)} a leader found no copy at its URL. A new one follows by itself."
-        remedy = "Unless you have changed the URL: find out who deletes files, and whether all members see the same."
-        yield Finding("backup_vanished", "bad", "The backup has vanished", evidence, remedy, listing)
+        evidence = f"At {time_text(vanished)} files were found missing or damaged. A new copy follows if it is needed."
+        remedy = "Unless you have changed the URL: find out what deletes files, such as a lifecycle rule. What is left:"
+        yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
     if leader.value("actd_backup_branches"):
-        evidence = "It was restored or recovered from this one, which still runs. A restore will ask which is meant."
-        remedy = "If it is a drill, give it another URL, and delete the folder of its generation:"
-        yield Finding("backup_branch", "warn", "Another cluster writes to the backup", evidence, remedy, listing)
+        evidence = "A restore will ask which is meant, and a restore at the start will fail."
+        remedy = "It can have writes that this cluster lacks. If not, give its cluster another URL, and delete it:"
+        yield Finding("backup_branch", "warn", "The backup has another branch", evidence, remedy, listing)
 
 
 # --- clients -------------------------------------------------------------------------------------------

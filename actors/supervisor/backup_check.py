@@ -1,34 +1,87 @@
-"""Whether the backup shows that a node without data would found its cluster a second time."""
+"""What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
+import time
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 import structlog
 
 from config.backup import BackupConfig
-from protocol.errors import ActdError
+from protocol.errors import ActdError, StartRefused
+from protocol.timeline import TimelineId
 from protocol.types import ClusterId
 
 LIST_TIMEOUT_S: Final = 5.0
+RETRY_S: Final = 2.0
 
 
 def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     """Return why the node must not found `cluster`; "" if the backup has nothing of it. Call it in a child process.
 
-    A bucket that does not answer stops no cluster, not even a new one.
-    """
-    from backup.bucket import open_bucket  # only here, because it starts threads
-    from backup.names import Copy, LogFile, cluster_folder, parse
+    A bucket that does not answer stops no cluster, not even a new one. But with `restore_at_start` an empty directory
+    is normal and says nothing, so the node waits for the bucket.
 
-    try:
-        listing = ThreadPoolExecutor(1).submit(lambda: open_bucket(config.url).list(cluster_folder(cluster)))
-        names = listing.result(LIST_TIMEOUT_S)
-    except (ActdError, TimeoutError):
-        structlog.get_logger().warning("backup_not_checked", reason="it cannot be listed, so it may have this cluster")
-        return ""
-    if not any(isinstance(file, Copy | LogFile) for _, file in filter(None, map(parse, names))):
-        return ""
-    return (
+    Raises:
+        StartRefused: it is to restore at its start, and the backup has only other clusters.
+    """
+    from backup.names import Copy, LogFile, parse  # only here, because the buckets start threads
+
+    while True:
+        try:
+            listing = ThreadPoolExecutor(1).submit(_list, config, cluster)
+            names = listing.result(None if config.restore_at_start else LIST_TIMEOUT_S)
+            break
+        except (ActdError, TimeoutError) as error:
+            reason = f"it cannot be listed, so it may have this cluster: {str(error) or 'no answer'}"
+            structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
+            if not config.restore_at_start:
+                return ""
+            time.sleep(RETRY_S)
+    files = filter(None, map(parse, names))
+    clusters = {generation.cluster for generation, file in files if isinstance(file, Copy | LogFile)}
+    if clusters and cluster not in clusters:
+        raise StartRefused(
+            f"this node has no data, and its backup has only cluster {min(clusters):x}, not {cluster:x}. The id comes "
+            "from the initial peer URLs and the token, so give it the earlier ones; or another backup URL"
+        )
+    return bool(clusters) * (
         f"this node has no data, and the backup has a history of cluster {cluster:x}. Restore it (`actd restore`); to "
         "begin with an empty store, give another backup URL"
+    )
+
+
+def _list(config: BackupConfig, cluster: ClusterId) -> Iterable[str]:
+    """Return the files of the cluster; with `restore_at_start` those of all, because a new address changes its id."""
+    from backup.bucket import Directory, open_bucket
+    from backup.names import cluster_folder
+
+    bucket = open_bucket(config.url)
+    if not config.restore_at_start:
+        return bucket.list(cluster_folder(cluster))
+    if isinstance(bucket, Directory) and not bucket.root.is_dir():
+        raise ActdError(f"{bucket.root}: is no directory; mount its volume, or make it for the first start")
+    return bucket.list("")
+
+
+def reason_not_to_serve(config: BackupConfig, cluster: ClusterId, timeline: TimelineId) -> str:
+    """Return why data of `timeline` is outdated; "" if the backup does not show that. Call it in a child process.
+
+    With `restore_at_start` a node can go on elsewhere, and later return to the directory that it has left.
+    """
+    from backup.archive import Archive
+    from backup.bucket import open_bucket
+    from backup.succession import successor_of
+
+    try:
+        catalog = ThreadPoolExecutor(1).submit(lambda: Archive(open_bucket(config.url)).catalog(cluster))
+        successor = successor_of(catalog.result(LIST_TIMEOUT_S), timeline)
+    except (ActdError, TimeoutError):
+        structlog.get_logger().warning("backup_not_checked", reason="it cannot be read, so it may have later data")
+        return ""
+    if successor is None:
+        return ""
+    return (
+        f"this data is older than generation {successor.began_ms} of the backup, which was restored after it. Move the "
+        "directory away, and the node restores that one; if that was a drill, delete its folder in the backup"
     )

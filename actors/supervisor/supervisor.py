@@ -15,6 +15,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -25,7 +26,7 @@ from actors.runtime.actor import ActorMetrics
 from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, OnlyInBackup, ask_members, inquire
 from actors.runtime.main import Role
 from actors.runtime.tuning import raise_open_files_limit
-from actors.supervisor.backup_check import reason_not_to_found
+from actors.supervisor.backup_check import reason_not_to_found, reason_not_to_serve
 from actors.supervisor.children import (
     HELPER_REQUESTERS,
     HELPERS,
@@ -174,7 +175,8 @@ class Supervisor:
         is_alone = len(directory.founding.initial_members) == 1
         if not (self._restores and is_alone and (directory.path / RESTORING_DIR).exists()):
             with suppress(_RestoreIsDue):
-                return directory.open()
+                directory.open()
+                return self._check_not_succeeded()
             directory.close()
             (directory.path / LOCK_FILE).unlink()
 
@@ -188,6 +190,13 @@ class Supervisor:
 
         run_in_child_process(restore, lambda: self._stopping)
         return directory.open()
+
+    def _check_not_succeeded(self) -> None:
+        backup, directory = self._config.backup, self._directory
+        if backup is not None and backup.restore_at_start and directory.memory.timeline != NO_TIMELINE:
+            ask = partial(reason_not_to_serve, backup, directory.founding.cluster, directory.memory.timeline)
+            if reason := run_in_child_process(lambda: ask().encode(), lambda: self._stopping):
+                raise StartRefused(reason.decode())
 
     @property
     def _restores(self) -> bool:

@@ -6,7 +6,8 @@ Revisions from before cluster version 0.3, or from a snapshot file, have no row.
 
 A time is *doubtful* if its leader says so, or if it is earlier than the one before. Its revisions get the last sure
 time instead, and a row of their own names each stretch of them. Only a time that lies within the last leap of the sure
-times takes that back: all since the leap becomes a doubtful stretch (docs/decisions/0056).
+times takes that back: all since the leap becomes a doubtful stretch. Unless the two differ by more than any time zones,
+either can be the wrong one, so the stretch lasts until the clock has passed both (docs/decisions/0056).
 
 Invariants: the rows depend only on the log, and outside of doubtful stretches their times never decrease. No hash
 and no size of the store counts them, because those are etcd's.
@@ -39,6 +40,8 @@ _DOUBT: Final = Struct(">QQQ")
 OPEN: Final = (1 << 63) - 1
 LEAP_MS: Final = 3_600_000
 """A longer time between two entries is a leap: the cluster was down, or its clock was wrong at the start."""
+ZONES_MS: Final = 26 * 3_600_000
+"""The most by which a clock is wrong that shows the time of another zone."""
 ASKER_SKEW_MS: Final = 60_000
 """A time that is so far ahead of the clock of whoever asks has not come yet."""
 
@@ -67,6 +70,25 @@ class Doubt(NamedTuple):
     until_ms: int
 
 
+class Leap(NamedTuple):
+    """The sure time has gone from `from_ms` to `to_ms` before the revision `first`.
+
+    If `first` is 0, that was taken back, and no time before `to_ms` is sure.
+    """
+
+    first: int
+    from_ms: int
+    to_ms: int
+
+    def passes_over(self, unix_ms: int) -> bool:
+        return self.first > 0 and self.from_ms <= unix_ms < self.to_ms - LEAP_MS // 2
+
+
+def last_leap(engine: Engine) -> Leap:
+    first, from_ms, to_ms = _DOUBT.unpack(engine.get(LEAP_KEY) or bytes(_DOUBT.size))
+    return Leap(first, from_ms, to_ms)
+
+
 class StampWriter:
     """Adds the stamps of an entry's revisions to its changes."""
 
@@ -86,6 +108,9 @@ class StampWriter:
             self.unix_ms = unix_ms or self.unix_ms
             return
         is_sure = not has_doubtful_time(entry)
+        if is_sure and self.doubts % 2:
+            leap = last_leap(self._unwritten.engine)
+            is_sure = leap.first > 0 or unix_ms >= leap.to_ms
         if is_sure and unix_ms >= self.unix_ms:
             first = self._written + 1
             if self.doubts % 2:
@@ -95,11 +120,8 @@ class StampWriter:
             if unix_ms - self.unix_ms > LEAP_MS and self.unix_ms:
                 self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
             self.unix_ms = unix_ms
-        elif is_sure and (wrong := self._leap_over(unix_ms)) is not None:
-            self._unwritten.changes[LEAP_KEY] = None
-            self.doubts |= 1
-            self._end_doubt(wrong, unix_ms)
-            self.unix_ms = unix_ms
+        elif is_sure and (leap := last_leap(self._unwritten.engine)).passes_over(unix_ms):
+            self._take_back(leap, unix_ms)
         elif not self.doubts % 2:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, OPEN)
@@ -109,17 +131,29 @@ class StampWriter:
         assert doubt is not None, "the state counts an open doubt"
         return doubt
 
-    def _leap_over(self, unix_ms: int) -> Doubt | None:
-        """Return the revisions since the last leap, if that has gone far over `unix_ms`."""
-        first, from_ms, to_ms = _DOUBT.unpack(self._unwritten.engine.get(LEAP_KEY) or bytes(_DOUBT.size))
-        return Doubt(first, OPEN, from_ms, OPEN) if from_ms <= unix_ms < to_ms - LEAP_MS // 2 else None
+    def _take_back(self, leap: Leap, unix_ms: int) -> None:
+        """Doubt all since a leap, because the sure time `unix_ms` lies within it."""
+        changes, doubt = self._unwritten.changes, Doubt(leap.first, OPEN, leap.from_ms, OPEN)
+        if leap.to_ms - unix_ms > ZONES_MS:
+            changes[LEAP_KEY] = None
+            self.doubts |= 1
+            self._end_doubt(doubt, unix_ms)
+            self.unix_ms = unix_ms
+        else:
+            changes[LEAP_KEY] = _DOUBT.pack(0, leap.from_ms, self.unix_ms)
+            self._drop_doubts(leap.first)
+            changes[_doubt_key(OPEN)] = _DOUBT.pack(leap.first, leap.from_ms, OPEN)
+            self.doubts += 1 + self.doubts % 2  # a time falls only where this rises
+            self.unix_ms = leap.from_ms
+
+    def _drop_doubts(self, first: int) -> None:
+        for key in self._unwritten.engine.scan_keys(_doubt_key(first), DOUBT_END):
+            self._unwritten.changes[key] = None
 
     def _end_doubt(self, doubt: Doubt, unix_ms: int) -> None:
-        changes = self._unwritten.changes
-        for key in self._unwritten.engine.scan_keys(_doubt_key(doubt.first), DOUBT_END):
-            changes[key] = None
+        self._drop_doubts(doubt.first)
         if doubt.first <= self._written:
-            changes[_doubt_key(self._written)] = _DOUBT.pack(doubt.first, doubt.after_ms, unix_ms)
+            self._unwritten.changes[_doubt_key(self._written)] = _DOUBT.pack(doubt.first, doubt.after_ms, unix_ms)
         self.doubts += 1
 
     def attribute(self, revision: int, user: str = "", *, is_expiry: bool = False) -> None:
@@ -212,6 +246,16 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:
         return first, state.revision
     return first, low
+
+
+def doubt_the_end(engine: Engine, state: StoreState) -> StoreState:
+    """Let no time until the next entry name the last revision, because writes can be missing; return the new state."""
+    if state.doubts % 2:
+        return state
+    doubt = doubt_of(engine, state.revision) or Doubt(max(state.revision, 2), OPEN, state.unix_ms, OPEN)
+    after_ms = min(doubt.after_ms, _earliest_ms(engine, state.revision) or OPEN)
+    engine.write([(_doubt_key(state.revision), None), (_doubt_key(OPEN), _DOUBT.pack(doubt.first, after_ms, OPEN))])
+    return state._replace(doubts=state.doubts + 1)
 
 
 def is_of_other_history(earlier: Engine, later: Engine) -> bool:

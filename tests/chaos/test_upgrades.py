@@ -2,12 +2,14 @@
 
 import contextlib
 import random
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from clusters import Cluster, put_until_acknowledged, running, wait_until
+from flag_nodes import ACTD
 from test_every_scenario import shown
 
 from actd import Client
@@ -169,3 +171,27 @@ def test_data_of_release_0_2_is_refused_until_release_0_3_has_upgraded_it(tmp_pa
         client.compact(revision, physical=True)
         assert {pair.key.decode(): pair.text for pair in client.get_prefix("key").pairs} == values
         assert len(set(cluster.hashes(put_until_acknowledged(client, "last", "")).values())) == 1
+
+
+def test_backup_of_release_0_3_is_restored(tmp_path: Path) -> None:
+    url = (tmp_path / "bucket").as_uri()
+    with running(Cluster(tmp_path / "run", 1, backup={"url": url})) as cluster, cluster.client() as client:
+        cluster.cwd = build_commit(recorded_commits()["0.3.0"], tmp_path / "0.3.0")
+        cluster.start()
+
+        def await_backup(revision: int) -> None:
+            metric = "actd_backup_restorable_revision"
+            wait_until(lambda: (client.metrics().value(metric, end="to") or 0) >= revision, 60, "it is in the backup")
+
+        await_backup(put_until_acknowledged(client, "in the copy", "1"))
+        wanted = put_until_acknowledged(client, "in the log", "2")
+        await_backup(client.delete("in the log").revision)
+        cluster.kill_everything()
+        shutil.rmtree(cluster.data)
+
+        cluster.cwd = ROOT
+        subprocess.run([ACTD, "backup", "verify", url], check=True)
+        subprocess.run([ACTD, "restore", url, cluster.file, f"--data-dir={cluster.data}", f"--to={wanted}"], check=True)
+        cluster.start()
+        assert [pair.text for pair in client.get_prefix("in the").pairs] == ["1", "2"]
+        await_backup(put_until_acknowledged(client, "new", ""))

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pyrage
 import pytest
-from clusters import wait_until
+from clusters import Cluster, put_until_acknowledged, running, wait_until
 from command_line import ctl
 from flag_nodes import ACTD, FlagCluster, FlagNode, single_node
 
@@ -160,6 +160,37 @@ def test_a_new_key_alone_restores_the_backup_and_a_member_without_one_writes_not
     assert backed.files() == files
 
 
+def test_a_later_leader_notices_that_the_oldest_files_are_gone(backed: Backed) -> None:
+    """As after a lifecycle rule. The latest moment is still restorable."""
+    archive = Archive(open_bucket(backed.bucket.as_uri()))
+    for copies in (1, 2):
+        backed.start()
+        backed.put_and_await()
+        wait_until(lambda: "backup_copied" in backed.node.log, 60, "a copy is made")
+        assert not backed.client.metrics().value("actd_backup_vanished_timestamp_seconds")
+        assert backed.node.stop() == 0
+        (history,) = archive.catalog().with_data()
+        archive.write_note(history.generation, "wanted", copies)
+    (backed.bucket / history.copies[0].name).unlink()
+    backed.start()
+    backed.await_metric("actd_backup_vanished_timestamp_seconds")
+
+
+def test_damage_that_the_command_has_found_is_an_alarm_and_no_part_of_the_next_copy(backed: Backed) -> None:
+    url = backed.bucket.as_uri()
+    backed.start()
+    revision, cluster = backed.put_and_await(), backed.client.cluster_id
+    assert backed.node.stop() == 0
+    for piece in (path for path in backed.files() if "pieces" in path.parts):
+        piece.write_bytes(bytes(piece.stat().st_size))
+    done = subprocess.run([ACTD, "backup", "verify", url], capture_output=True, text=True, check=False)
+    assert (done.returncode, "asked for a new copy" in done.stderr) == (2, True)
+    backed.start()
+    backed.await_metric("actd_backup_vanished_timestamp_seconds")
+    wait_until(lambda: not any("damaged" in path.parts for path in backed.files()), 60, "the copy is made")
+    assert read_range(url, [], cluster, revision, b"key", None)[0] == revision
+
+
 def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: Backed) -> None:
     backed.start("--backup-verify-every=1s")
     backed.put_and_await()
@@ -175,18 +206,63 @@ def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: 
 
 @pytest.mark.long
 def test_a_node_without_a_lasting_disk_restores_its_backup_at_each_start(backed: Backed) -> None:
+    backed.bucket.mkdir()
     backed.start("--backup-restore-at-start")
     backed.put_and_await()
     for value in ("first", "second"):
         backed.client.put("precious", value)
         backed.put_and_await()
         assert backed.node.stop() == 0
-        shutil.rmtree(backed.node.directory / "s1")
+        (backed.node.directory / "s1").rename(backed.node.directory / value)
         if value == "second":  # as a killed restore leaves it
             (backed.node.directory / "s1" / RESTORING_DIR).mkdir(parents=True)
         backed.start()
         assert "restored_from_backup" in backed.node.log
         assert backed.client.get("precious").text == value
+    backed.put_and_await()
+    assert backed.node.stop() == 0
+    shutil.rmtree(backed.node.directory / "s1")
+    (backed.node.directory / "first").rename(backed.node.directory / "s1")
+    backed.node.start()
+    assert backed.node.await_end() != 0
+    assert "this data is older than generation" in backed.node.log
+
+
+@pytest.mark.long
+def test_three_members_without_lasting_disks_restore_once(tmp_path: Path) -> None:
+    (tmp_path / "bucket").mkdir()
+    settings = {"url": (tmp_path / "bucket").as_uri(), "restore_at_start": True}
+    with running(Cluster(tmp_path / "run", backup=settings)) as cluster, cluster.client(timeout_s=120) as client:
+        cluster.start_separately()
+        revision, archive = put_until_acknowledged(client, "precious", "v"), Archive(open_bucket(settings["url"]))
+
+        def is_saved() -> bool:
+            histories = archive.catalog().with_data()
+            return any(each.end.revision == revision and len(each.notes("seen")) == 3 for each in histories)
+
+        wait_until(is_saved, 60, "all members have seen the backup")
+        cluster.kill_everything()
+        shutil.rmtree(cluster.data)
+        cluster.launch_separately()
+        wait_until(lambda: cluster.log.count("repair_finished") == 2, 180, lambda: cluster.log[-3000:])
+        assert cluster.log.count("restored_from_backup") == 1
+        assert client.get("precious").text == "v"
+
+
+def test_a_node_that_restores_at_its_start_founds_only_at_an_empty_backup(backed: Backed) -> None:
+    backed.node.arguments.append("--backup-restore-at-start")
+    backed.node.start()
+    wait_until(lambda: backed.node.log.count("backup_not_checked") > 1, 60, lambda: backed.node.log)
+    assert "starting_without_data" not in backed.node.log
+    backed.bucket.mkdir()
+    backed.node.await_ready()
+    backed.put_and_await()
+    assert backed.node.stop() == 0
+    shutil.rmtree(backed.node.directory / "s1")
+    backed.node.arguments.append("--initial-cluster-token=as with another address")
+    backed.node.start()
+    assert backed.node.await_end() != 0
+    assert "its backup has only cluster" in backed.node.log
 
 
 def test_a_killed_restore_is_not_repeated_at_the_start_if_other_members_can_have_data(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 import pyrage
 import pytest
-from archives import GENERATION, START_MS, Recorder
 from built_programs import conda_program
 from clusters import STABLE_LEADER, START_S, Cluster, accessible_to_others, free_ports, running, wait_until
 from etcd_server import CTL_ENVIRONMENT, running_etcd
@@ -33,10 +32,12 @@ from backup.reading import read_range
 from config.cluster import StorageConfig
 from protocol.entries import EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.v2 import V2Action, V2Command
 from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from testing.launcher.process import Process
+from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
 from tools import backup, init, restore
 from tools.command import Command
 from tools.pki.directory import NodeDirectory
@@ -208,6 +209,43 @@ def test_an_altered_file_is_named_and_leaves_no_directory(saved: Backup, tmp_pat
     assert "encrypted for age1" in recipients
     assert "to revision 5 of" in restorable
     assert f"NOT restorable up to its end, revision {LAST_REVISION}" in rest
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_a_million_entries_in_merged_files_are_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That is the longest log after a copy. It has users, leases and v2 keys."""
+    url = f"file://{tmp_path}/bucket"
+    monkeypatch.setattr(Recorder, "check", lambda _self: None)  # it reads the whole store after each entry
+    archive = Archive(open_bucket(url))
+    store = Recorder(archive, PosixDisk(tmp_path), lambda path: RocksEngine(tmp_path, path, StorageConfig()))
+    with contextlib.closing(store.store.engine):
+        store.unix_ms = None
+        store.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+        store.unix_ms = START_MS
+        store.copy()
+        for second in range(1, 4001):
+            store.unix_ms += 1000
+            store.grant(second, 3600)
+            store.apply_v2(V2Command(V2Action.SET, b"/v2/%d" % second, b"v", now_ns=store.unix_ms * 10**6))
+            store.one(rpc.AuthUserAddRequest(name=f"user{second % 50}", hashedPassword="eA=="))
+            for number in range(247):
+                store.put(b"/k/%d" % ((247 * second + number) % 100_000), b"%100d" % second, lease=second)
+            store.log()
+        for _ in range(3):
+            list(archive.tidy(archive.catalog(), GENERATION, store.unix_ms, 1 << 40))
+        point, hashed = store.point, store.hash_kv().response.hash
+    assert point.index > 1_000_000
+    assert {log.level for log in archive.catalog().histories[GENERATION].logs} == {0, 1, 2}
+    with running(Cluster(tmp_path / "cluster", 1)) as cluster:
+        began = time.monotonic()
+        printed = run(restore.app, url, cluster.file, f"--data-dir={cluster.data}", "--bump-revision=0")
+        print(f"restored in {time.monotonic() - began:.0f} s")
+        assert "keys 104000, leases 4000, users 50" in printed
+        cluster.start()
+        assert cluster.hashes(point.revision) == {"n1": hashed}
+        with urllib.request.urlopen(f"http://{cluster.client_address('n1')}/v2/keys/v2/4000") as response:
+            assert json.load(response)["node"]["value"] == "v"
 
 
 def test_mistakes_get_one_line(saved: Backup, tmp_path: Path) -> None:

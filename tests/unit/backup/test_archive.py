@@ -1,17 +1,18 @@
 """The archive restores the moment that is asked for, or names what is wrong; merging and thinning lose no moment."""
 
+import itertools
 import os
 import random
 import shutil
 import subprocess
 import sys
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 
 import pyrage
 import pytest
-from archives import GENERATION, START_MS, Recorder
 
 from backup import plans
 from backup.archive import Archive
@@ -30,6 +31,7 @@ from storage.mvcc.store import MvccStore
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
 
 KEY = pyrage.x25519.Identity.generate()
 HOUR_MS = 3_600_000
@@ -119,7 +121,9 @@ def test_a_damaged_log_file_is_named_with_the_latest_moment_before_it(fault: str
     if fault != "missing":
         bucket[name] = {"cut": data[:-1], "altered": data[:-1] + b"?", "swapped": bucket[logs[2].name]}[fault]
     for target in ({}, {"unix_ms": world.unix_ms - 1}, {"revision": world.store.revision}):
-        with pytest.raises(ArchiveError, match=rf"{name.partition('-')[0]}-.* revision {good} of .* --to {good}$"):
+        with pytest.raises(
+            ArchiveError, match=rf"{name.partition('-')[0]}-.* revision {good} of .* --to entry:{good - 1}$"
+        ):
             world.restore(**target)
     with pytest.raises(ArchiveError, match=name.partition("-")[0]):
         world.replay().verify(GENERATION)
@@ -144,8 +148,10 @@ def test_an_older_copy_replaces_a_damaged_one_and_verify_reports_it(folder: str)
     first, second = sorted(name for name in world.bucket if folder in name)
     world.bucket[second] = world.bucket[second][::-1]
     assert hash_of(world.restore()) == world.hash
-    with pytest.raises(ArchiveError, match=second):
-        world.replay().verify(GENERATION)
+    replay = world.replay()
+    with pytest.raises(ArchiveError, match=second) if folder == "pieces" else nullcontext():
+        replay.verify(GENERATION)
+    assert second in replay._archive.damaged
     world.bucket[first] = b""
     with pytest.raises(ArchiveError, match=f"{first}: has 0 bytes.*Nothing"):
         world.restore()
@@ -163,7 +169,7 @@ def test_a_copy_closes_a_gap_and_moments_in_the_gap_are_refused() -> None:
         (start.revision, world.point),
     ]
     assert hash_of(world.restore()) == world.hash
-    with pytest.raises(ArchiveError, match=f"--to {before.last.revision}"):
+    with pytest.raises(ArchiveError, match=f"--to entry:{before.last.index}"):
         world.restore(unix_ms=lost.last.unix_ms)
     with pytest.raises(ArchiveError, match="earliest moment that can be restored is revision 2"):
         world.restore(unix_ms=START_MS)
@@ -196,6 +202,31 @@ def test_a_restore_continues_when_its_files_are_merged_under_it() -> None:
     replay = world.replay()
     replay.on_progress = lambda _size: world.tidy()
     assert hash_of(replay.restore("restored", GENERATION, Target())) == world.hash
+
+
+@pytest.mark.parametrize("files_read", range(5))
+def test_a_restore_is_exact_or_refused_while_old_files_are_deleted_under_it(files_read: int) -> None:
+    """The end is still there, from a later copy. A moment that has become older than `keep` is not."""
+    for is_end in (True, False):
+        world, read = World(), itertools.count()
+        world.seconds(5, HOUR_MS)
+        revision = world.store.revision
+        world.seconds(1, HOUR_MS)
+
+        def go_on(_size: int, world: World = world, read: Iterator[int] = read) -> None:
+            if next(read) == files_read:
+                world.copy()
+                world.seconds(3, HOUR_MS)
+                world.tidy(HOUR_MS)
+
+        replay, hashes = world.replay(), {world.hash}
+        replay.on_progress = go_on
+        if is_end:
+            assert hash_of(replay.restore("restored", GENERATION, Target())) in {*hashes, world.hash}
+        else:
+            with pytest.raises(ArchiveError, match="can be restored is"):
+                replay.restore("restored", GENERATION, Target(revision=revision))
+        assert world.history().spans[0].first.revision > revision
 
 
 @pytest.mark.parametrize("keep_ms", [5 * HOUR_MS, 60 * HOUR_MS])
@@ -242,7 +273,7 @@ def test_the_files_of_a_cluster_and_of_its_clone_are_not_mixed_in_a_restore() ->
     original.archived += 1  # the clone's file seems to have that entry
     original.log()
     assert original.history().is_forked
-    with pytest.raises(ArchiveError, match=r"one of two clusters.* --to 2$"):
+    with pytest.raises(ArchiveError, match=r"one of two clusters.* --to entry:1$"):
         original.restore()
     assert original.restore(revision=2).revision == 2
 

@@ -3,13 +3,13 @@
 import copy
 
 import pytest
-from archives import START_MS
 from test_archive import HOUR_MS, World, twins
 from test_doubtful_times import Story
 
 from backup import plans, succession
 from backup.catalog import ArchiveError, Target
 from protocol.timeline import Origin
+from testing.simulator.storage.recorder import START_MS
 
 DAY_MS = 24 * HOUR_MS
 
@@ -96,7 +96,7 @@ def test_the_end_is_refused_if_a_voter_has_not_seen_the_files() -> None:
     world = World()
     world.describe(HOUR_MS, voters=(10, 11))
     world.archive.write_note(world.generation, "seen", 10)
-    with pytest.raises(ArchiveError, match=r"members b have not seen.* --to 2$"):
+    with pytest.raises(ArchiveError, match=r"members b have not seen.* --to entry:1$"):
         world.history().check_seen()
     world.archive.write_note(world.generation, "seen", 11)
     world.history().check_seen()

@@ -4,7 +4,6 @@ import random
 from functools import partial
 
 import pytest
-from archives import GENERATION, Recorder
 
 from actors.backup import SOON_MS, BackupActor, Pace
 from actors.runtime.actor import Source
@@ -18,6 +17,7 @@ from protocol.types import MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.recorder import GENERATION, Recorder
 
 
 class Leader:

@@ -7,6 +7,7 @@ import pytest
 from test_archive import HOUR_MS, World
 
 from backup.catalog import ArchiveError
+from backup.replay import begin_new_cluster
 from protocol.entries import EntryKind
 from raft.configuration import Configuration
 from storage.mvcc.stamps import revisions_at
@@ -63,7 +64,7 @@ def test_times_that_the_leader_doubts_answer_nothing_and_spoil_nothing(error_ms:
     assert story.answers(story.made_ms[5]) == ((4, 6), (4, 6))
 
 
-@pytest.mark.parametrize("error_ms", [YEAR_MS, 2 * HOUR_MS, -600_000, -YEAR_MS])
+@pytest.mark.parametrize("error_ms", [YEAR_MS, 30 * HOUR_MS, -600_000, -YEAR_MS])
 def test_a_wrong_clock_that_nobody_has_seen_jump_is_found_out(error_ms: int) -> None:
     """The member has started with it. Until its next write, only the clock of whoever asks shows that."""
     story = Story()
@@ -72,6 +73,36 @@ def test_a_wrong_clock_that_nobody_has_seen_jump_is_found_out(error_ms: int) -> 
     story.check()
     story.write(3)
     assert story.check() == [2, 3, 7, 8]
+
+
+@pytest.mark.parametrize(("night_h", "first_error_h", "second_error_h"), [(14, 0, -5), (0, 5, 0)])
+def test_of_two_clocks_that_differ_by_hours_either_can_be_wrong(
+    night_h: int, first_error_h: int, second_error_h: int
+) -> None:
+    """The log is the same if a clock is behind after a night without entries, and if the one before it was ahead."""
+    story = Story()
+    story.write(2)
+    story.true_ms += night_h * HOUR_MS
+    story.write(2, first_error_h * HOUR_MS)
+    story.world.copy()
+    story.write(2, second_error_h * HOUR_MS)
+    story.check()
+    for _ in range(12):
+        story.true_ms += HOUR_MS // 2
+        story.write(1)
+    story.world.tidy()
+    exact = story.check()
+    assert exact[:2] == [2, 3]
+    assert exact[2] > 8
+
+
+def test_a_restored_store_names_no_revision_for_a_time_in_the_gap() -> None:
+    story = Story()
+    story.write(2)
+    store = story.world.restore()
+    state = begin_new_cluster(store, store.term + 1, None)
+    assert revisions_at(store.engine, state, story.made_ms[3] + 500) == (3, 3)
+    assert revisions_at(store.engine, state, story.true_ms + 500) == (3, 4)
 
 
 def test_a_clock_that_is_hours_behind_does_not_overrule_a_busy_history() -> None:
@@ -95,5 +126,7 @@ def test_every_answer_is_exact_or_refused(seed: int) -> None:
         if rng.random() < 0.3:
             story.world.tidy()
         story.write(rng.randint(1, 2))
+    story.check()
+    story.true_ms += 4 * HOUR_MS
     story.write(2)
     assert story.world.store.revision - 1 in story.check()

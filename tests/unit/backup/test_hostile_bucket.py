@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 import msgpack
 import pytest
-from archives import GENERATION
 from hypothesis import given
 from hypothesis import strategies as st
 from test_archive import KEY, World, hash_of
@@ -17,6 +16,7 @@ from test_archive import KEY, World, hash_of
 from backup import bucket, names
 from backup.archive import zstd
 from backup.catalog import ArchiveError, Target, point_text
+from testing.simulator.storage.recorder import GENERATION
 
 FOLDER = GENERATION.folder
 BOMB = zstd.compress(bytes(names.FILE_BYTES_MAX + 1))

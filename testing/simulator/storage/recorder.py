@@ -1,4 +1,4 @@
-"""A store whose history is written to an archive, as the backup actor does, for tests without a cluster."""
+"""A store whose history is written to an archive, as the backup actor does, for tests and fuzzing."""
 
 import random
 from collections.abc import Callable
@@ -10,6 +10,7 @@ from backup.names import Generation, LogFile, Point
 from backup.replay import finish, store_hash_slices
 from protocol.entries import LOG_START, LogPosition
 from protocol.timeline import Origin, branched
+from protocol.types import Index
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from testing.simulator.storage.store_driver import CLUSTER, StoreDriver
@@ -24,10 +25,15 @@ class Recorder(StoreDriver):
     def __init__(self, archive: Archive, disk: Disk, open_engine: Callable[[str], Engine]) -> None:
         super().__init__(lambda: open_engine("store"))
         self.archive, self.disk, self.generation = archive, disk, GENERATION
-        self._open_engine = open_engine
+        self._open_at = open_engine
         self.unix_ms = START_MS
         self.archived = 0
         self.lineage = branched((), Origin.FOUNDING, LOG_START, LOG_START.index, random.getrandbits(64), START_MS)
+
+    @property
+    def now_ms(self) -> int:
+        assert self.unix_ms is not None, "only a configuration is applied without a time"
+        return self.unix_ms
 
     @property
     def point(self) -> Point:
@@ -47,16 +53,16 @@ class Recorder(StoreDriver):
         self.disk.remove_tree("checkpoint")
         self.disk.make_dir("checkpoint")
         assert self.store.engine.checkpoint("checkpoint")()
-        with closing(self._open_engine("checkpoint")) as engine:
+        with closing(self._open_at("checkpoint")) as engine:
             files = engine.files()
-        arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.unix_ms)
+        arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.now_ms)
         return len(list(self.archive.write_copy(self.archive.catalog(), *arguments)))
 
     def branch(self, origin: Origin, keep_ms: int, **more: object) -> None:
         """Begin the generation of a new timeline here. A founding has no parent."""
-        last = LogPosition(self.store.term, self.store.applied + (origin is Origin.RESTORE))
+        last = LogPosition(self.store.term, Index(self.store.applied + (origin is Origin.RESTORE)))
         parent = () if origin is Origin.FOUNDING else self.lineage
-        self.lineage = branched(parent, origin, last, last.index, random.getrandbits(64), self.unix_ms)
+        self.lineage = branched(parent, origin, last, last.index, random.getrandbits(64), self.now_ms)
         self.generation = self.generation._replace(began_ms=self.generation.began_ms + self.lineage[-1].id % 10**6)
         self.describe(keep_ms, **more)
         self.copy()
@@ -69,7 +75,7 @@ class Recorder(StoreDriver):
         """Archive `count` files with one put each."""
         logs = []
         for _ in range(count):
-            self.unix_ms += pause_ms
+            self.unix_ms = self.now_ms + pause_ms
             self.put(b"/k/%d" % (self.store.revision % 7), b"%d" % self.store.revision)
             logs.append(self.log())
         return logs
