@@ -890,6 +890,9 @@ class Session:
                 unknown = not open_call.call.repeatable
                 open_call.done(None, ProtocolFault(f"unreadable response: {fault}", outcome_unknown=unknown))
                 return
+            except ActdError as refusal:  # the answer says that there is no result
+                open_call.done(None, refusal)
+                return
             open_call.done(result, None)
             return
         if code in TOKEN_ERRORS and self.login.can_log_in and open_call.logins < LOGINS_PER_CALL_MAX:

@@ -1,6 +1,7 @@
 """The client's session without a socket: hello, retries, failover and errors."""
 
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -16,8 +17,10 @@ from actd._failover import (
 )
 from actd._session import BATCH_BYTES_MAX, OPEN_CALLS_SENT_MAX, RETRY_DELAY_S, ConnectionState, Session
 from actd.calls import Call
-from actd.errors import ActdError, CallTimedOut, ClientClosed, ProtocolFault, RequestRefused, Unavailable
+from actd.errors import ActdError, CallTimedOut, ClientClosed, DoubtfulTime, ProtocolFault, RequestRefused, Unavailable
 from protocol import codec
+from protocol.documents.history import RevisionAt
+from protocol.documents.rpc import encode
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
 from protocol.messages.client import (
@@ -322,6 +325,12 @@ def test_delayed_call_times_out(harness: SessionHarness) -> None:
     harness.turn(0.21)
     assert isinstance(harness.error, CallTimedOut)
     assert not harness.error.outcome_unknown
+
+
+def test_answer_that_is_a_refusal_ends_only_its_call(harness: SessionHarness) -> None:
+    (call_id,) = harness.begin(calls.revision_at(datetime.now(UTC)))
+    harness.answer(call_id, body=encode(RevisionAt(revision=None, between=(3, 5))))
+    assert isinstance(harness.error, DoubtfulTime)
 
 
 def test_unreadable_reply_to_write_has_unknown_outcome(harness: SessionHarness) -> None:
