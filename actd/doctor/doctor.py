@@ -66,6 +66,11 @@ class Doctor:
                 # The wait for the others has made these readings old: they may still show a dead member as active.
                 again = {each.id: each for each in await self._read_members(tuple(answering), with_clients)}
                 found = [again.get(each.id, each) for each in found]
+            rivals = _of_other_timelines(found, self._client.endpoints)
+            strangers += rivals
+            found = [
+                MemberReading(each.member, error="has another timeline") if each in rivals else each for each in found
+            ]
         else:
             found = await self._read_endpoints(self._client.endpoints)
         reading = Reading(time.time(), tuple(sorted(found, key=lambda each: each.name)), error, tuple(strangers))
@@ -147,3 +152,12 @@ class Doctor:
 
         await asyncio.gather(*map(read, endpoints))
         return list(found.values())
+
+
+def _of_other_timelines(members: Sequence[MemberReading], endpoints: Sequence[str]) -> list[MemberReading]:
+    """Return the members that serve another timeline than all at the endpoints: what they say is of another cluster."""
+    serving = [
+        (each, own["timeline"]) for each in members if each.has_leader for own in each.labels("actd_timeline_info")
+    ]
+    meant = {timeline for each, timeline in serving if set(each.member.client_urls) & set(endpoints)}
+    return [each for each, timeline in serving if timeline not in meant] if len(meant) == 1 else []

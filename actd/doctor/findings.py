@@ -227,13 +227,13 @@ def _awaited(reading: Reading) -> Iterator[Finding]:
 
 def _second_cluster(reading: Reading) -> Iterator[Finding]:
     for each in reading.strangers:
-        if each.has_leader:
+        if each.has_leader and each.id not in [member.id for member in reading.members]:
             evidence = f"It is member {each.id}, which has a leader and is not in the member list of the others."
             title = f"{each.member.client_urls[0]} is another cluster"
             yield Finding("two_clusters", "bad", title, evidence, _TWO_CLUSTERS)
-    serving = [each for each in reading.answering if each.has_leader]
+    serving = [each for each in (*reading.answering, *reading.strangers) if each.has_leader]
     names = {own["timeline"]: each.name for each in serving for own in each.labels("actd_timeline_info")}
-    if len(names) > 1 and not reading.info("actd_timeline_other_info"):
+    if len(names) > 1 and not any(each.labels("actd_timeline_other_info") for each in serving):
         evidence = f"They serve different timelines: {', '.join(f'{name} {id_}' for id_, name in names.items())}."
         yield Finding("two_clusters", "bad", "The members are of different clusters", evidence, _TWO_CLUSTERS)
 
@@ -408,8 +408,9 @@ def _dispute(reading: Reading, hashes: list[dict[str, str]]) -> Finding:
     evidence = " against ".join(sorted(" and ".join(sorted(side)) for side in sides.values()))
     evidence += ". A copy is no second witness, so it is unknown who is right. No write is served."
     remedy = (
-        "Compare the keys of both sides with a backup, or with what you know. Let a member of the right side lead. "
-        "Then stop each of the others in turn, move its store away, and start it:"
+        "Compare the keys of both sides with a backup, or with what you know. Let a member of the right side lead, "
+        "after `member promote` if it is a learner. Then stop each of the others in turn, move its store away, and "
+        "start it:"
     )
     steps = (
         "etcdctl --endpoints MEMBER get '' --prefix --consistency=s",
