@@ -77,6 +77,8 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
         request = Join(token=token.text, peer_url=None if node.has_data else own.peer_urls[0])
         reply = ask_patiently(keeper, authority, request)
     assert reply.authorities is not None, "a member that accepts a token sends them"
+    if known:
+        node.replace_authorities(reply.authorities)
     node.create(own, reply.members, reply.authorities, reply.shared_flags)
 
 

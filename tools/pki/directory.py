@@ -34,7 +34,7 @@ from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
 from protocol.urls import Address, parse_listen_url, parse_url
-from tools.pki.authorities import Authorities, Caller, Side
+from tools.pki.authorities import SIDES, Authorities, Caller, Side
 
 CLIENT_PORT: Final = 2379
 RENEWAL_LIFE_LEFT: Final = 1 / 3
@@ -277,6 +277,13 @@ class NodeDirectory:
             ) from None
         except ValidationError:  # its text would contain keys
             raise ConfigError(f"{self.authorities_file}: is damaged; copy this file from another member") from None
+
+    def replace_authorities(self, authorities: Authorities) -> None:
+        """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
+        with self._locked():
+            for path in (*map(self.certificate, SIDES), *(user.certificate for user in self._users())):
+                path.unlink(missing_ok=True)
+            write_file(self.authorities_file, authorities.model_dump_json(indent=2).encode(), 0o600)
 
     def merge(self, authorities: Authorities, sender: Caller | None = None) -> Authorities:
         """Add authorities to those of this node, and use them. Return all of them.

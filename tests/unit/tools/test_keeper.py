@@ -195,3 +195,11 @@ def test_credentials_of_a_deleted_user_are_not_renewed(nodes: list[NodeDirectory
         node.credentials(name).path.mkdir()
     assert node.retire_users(lambda: ["kept"]) == ["deleted"]
     assert node.renew() == [node.credentials("kept").certificate]
+
+
+def test_node_that_joins_again_keeps_no_authority_of_its_own(nodes: list[NodeDirectory]) -> None:
+    node, real = nodes[0], nodes[1].authorities()
+    node.merge(Authorities.make(HOUR_S))
+    node.replace_authorities(real)
+    assert len(node.renew()) == 3
+    assert node.authorities() == real
