@@ -33,7 +33,7 @@ from actors.tls.certificates import check_tls
 from actors.tls.expiry import renews_itself
 from config.discovery import find_initial_members
 from config.flags.help import help_text, version_text
-from config.flags.sources import CommandLineError, HelpRequested, read_command_line, read_settings
+from config.flags.sources import CONFIG_FILE_VARIABLE, CommandLineError, HelpRequested, read_command_line, read_settings
 from config.flags.table import FLAGS
 from config.flags.translation import LogPlan, NodePlan, advertise_own_address, plan
 from config.flags.values import Settings, data_dir_of
@@ -108,7 +108,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)
         node = plan(settings, resolve, has_data=has_data)
-        keeper = keeper_of(settings, Path(command_line.get("config-file", "")))
+        keeper = keeper_of(settings, Path(command_line.get("config-file") or os.environ.get(CONFIG_FILE_VARIABLE, "")))
         for problem in check_tls(node.node, is_alone=len(node.founding.initial_members) == 1):
             settings.warn("certificate_problem", reason=problem)
         check_keys(node.node)

@@ -338,11 +338,6 @@ class DataDirectory:
         if identity.exists():
             self._read(identity)
             self._check_complete(is_forced=is_forced)
-            if not is_forced and set(self._own_urls) & set(self._origin_urls):
-                raise StartRefused(
-                    f"{self.path}: is a fork, and this is the address of a member of the cluster from which it was "
-                    "copied. Move it away, and that member repairs itself; to serve this data here, add --fork"
-                )
             if not self._is_version_checked:
                 self._check_version()
             self._check_log_place()
@@ -365,6 +360,14 @@ class DataDirectory:
         self.last_repair = next(reversed(read_stories(PosixDisk(self.path))), None)
         self._remove_sockets()
         self._make_sockets_directory()
+
+    def check_address(self) -> None:
+        """Raise `StartRefused` for a fork at the address of a member of its origin, where clients expect that."""
+        if set(self._own_urls) & set(self._origin_urls):
+            raise StartRefused(
+                f"{self.path}: is a fork, and this is the address of a member of the cluster from which it was "
+                "copied. Move it away, and that member repairs itself; to serve this data here, add --fork"
+            )
 
     def _take_lock(self) -> None:
         try:

@@ -42,7 +42,7 @@ def force_new_cluster(
         DiskFailed: the log cannot be written.
     """
     directory = DataDirectory(path, config, name, founding)
-    directory.open(is_forced=True)
+    directory.open(is_forced=not fork)
     is_outdated = known_loss(path) is not None
     owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
     with closing(directory), closing(Wal.open(PosixDisk(path), owner, config.storage.wal_segment_bytes)) as wal:

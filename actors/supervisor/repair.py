@@ -75,6 +75,7 @@ class Repair:
         *,
         is_leaving: bool = False,
         voters: Iterable[int] = (),
+        name: str = "",
     ) -> None:
         """Create the question of a node.
 
@@ -87,6 +88,7 @@ class Repair:
             history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
             is_leaving: its data is whole, but of another timeline than that one.
             voters: the other voters in its log, if they are known.
+            name: its own. Without data it takes only the place of a member with that name.
         """
         self.damaged = damaged
         self.store = store
@@ -101,7 +103,7 @@ class Repair:
         """When `has_given_up` was first called after the last answer."""
         self._member, self._old_store = old
         self._peer_urls = peer_urls
-        self._voters = set(voters)
+        self._voters, self._name = set(voters), name
         self._tickets: deque[bytes] = deque(maxlen=TICKETS_MAX)
         self._cluster, self._timeline = history
         self._reports = 0
@@ -197,6 +199,12 @@ class Repair:
                 raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
             self.waits_for = f"a person: {reply.reason}"  # a restart would serve the abandoned timeline again
             return
+        expected = next((view.name for view in reply.members if view.member == header.receiver), "")
+        if self._old_store == NO_STORE and self._name and expected not in ("", self._name):
+            raise StartRefused(  # before it shows the ticket: an address can be given to any other machine
+                f"{self.damaged}. But that member is {expected}, and this node is {self._name}. To take its place, "
+                "start the node with that name; otherwise give it another peer URL or --initial-cluster-token"
+            )
         self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
         if reply.ticket and reply.ticket not in self._tickets:
             self._tickets.append(reply.ticket)

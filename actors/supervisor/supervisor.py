@@ -176,6 +176,7 @@ class Supervisor:
         if not (self._restores and is_alone and (directory.path / RESTORING_DIR).exists()):
             with suppress(_RestoreIsDue):
                 directory.open()
+                directory.check_address()
                 return self._check_not_succeeded()
             directory.close()
             (directory.path / LOCK_FILE).unlink()
@@ -219,8 +220,10 @@ class Supervisor:
         member = directory.member if directory.store != NO_STORE else NO_MEMBER
         old, history = (member, directory.store), (directory.founding.cluster, departure.timeline)
         is_leaving, store = departure.timeline != directory.memory.timeline, new_store_id()
-        voters = directory.voters
-        repair = Repair(damaged, old, store, node.peer_urls, contacts, history, is_leaving=is_leaving, voters=voters)
+        repair = Repair(
+            damaged, old, store, node.peer_urls, contacts, history,
+            is_leaving=is_leaving, voters=directory.voters, name=node.name,
+        )  # fmt: skip
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
         check_movable(directory.path)

@@ -1,5 +1,6 @@
 """Two histories of one timeline never mix: what a member does about a leader that its own log contradicts."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -9,7 +10,7 @@ from test_raft import N1, N2, N3, STORES, RaftDriver
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition
-from protocol.errors import LogsDiverged
+from protocol.errors import LogsDiverged, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import NO_TIMELINE
@@ -80,3 +81,13 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     driver.turn(peer.ClusterDescription(members=(*own.views(), added), refusal="", store=STORES[N1]), sender=STRANGER)
     assert [halt.damage for halt in driver.halts()] == ([] if is_learner else [Damage.OUTDATED])
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("n1", False), ("ci-42", True)])
+def test_node_without_data_takes_only_the_place_of_its_name(name: str, is_refused: bool) -> None:
+    views = raft_of(bound_driver()).configuration.views()
+    repair = Repair(Damaged(Damage.EMPTY, ""), (0, 0), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE), name=name)
+    reply = peer.RepairReply(store=StoreId(3), verdict="wait", reason="", ticket=b"ticket", members=views)
+    with pytest.raises(StartRefused, match="that member is n1") if is_refused else nullcontext():
+        repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1), reply)
+    assert (b"ticket" in repair._tickets) != is_refused

@@ -109,11 +109,10 @@ def test_copy_of_a_later_member_of_a_fork_is_forked_once(tmp_path: Path) -> None
     force_new_cluster(copy, config, "n1", config.founding(), fork=True)
     assert forked.lineage[-1].id != timeline == read_timeline(copy)
     back = config.model_copy(update={"nodes": (config.nodes[1].model_copy(update={"name": "n1"}),)})
-    with (
-        closing(DataDirectory(copy, back, "n1", config.founding())) as other,
-        pytest.raises(StartRefused, match="fork"),
-    ):
+    with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()
+        with pytest.raises(StartRefused, match="is a fork"):
+            other.check_address()
 
 
 def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:
