@@ -25,7 +25,7 @@ from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
 from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
-from storage.mvcc.stamps import ASKER_SKEW_MS, doubt_the_end, last_doubt, last_leap
+from storage.mvcc.stamps import ASKER_SKEW_MS, doubt_the_end, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 
@@ -211,15 +211,12 @@ class _Stop:
         self._store, self.to = store, to
         self.latest_ms = 0
         """The earliest time of a point from the present file on. An entry that is later has a wrong time."""
-        doubt = last_doubt(store.engine) if store.doubts % 2 else None
-        self._sure_revision = store.revision if doubt is None else doubt.first - 1
+        self._sure_revision = store.revision
 
     def is_before(self, entry: Entry) -> bool:
         """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""
         store, wanted_ms, unix_ms = self._store, self.to.unix_ms or 0, time_of(entry) or 0
-        is_sure = store.doubts % 2 == 0 and store.unix_ms <= wanted_ms
-        if store.unix_ms > self.latest_ms:  # it will be taken back
-            is_sure, self._sure_revision = False, min(self._sure_revision, max(last_leap(store.engine).first - 1, 1))
+        is_sure = store.doubts % 2 == 0 and store.unix_ms <= min(wanted_ms, self.latest_ms)
         if is_sure:
             self._sure_revision = store.revision
         if has_doubtful_time(entry) or not wanted_ms < unix_ms <= self.latest_ms:
@@ -229,7 +226,9 @@ class _Stop:
                 f"the entries after revision {self._sure_revision} have times that have not come yet; give a revision"
             )
         if not is_sure:
-            between = f"from {self._sure_revision} to {store.revision}"
+            doubt = last_doubt(store.engine) if store.doubts % 2 else None
+            first = self._sure_revision if doubt is None else min(self._sure_revision, doubt.first - 1)
+            between = f"from {first} to {store.revision}"
             raise ArchiveError(f"the cluster's time was doubtful then; give one of the revisions {between}")
         return True
 

@@ -89,7 +89,9 @@ class PeerProbes:
             return None
         unix_ms = _agreed(own, clocks)
         agreeing = sum([abs(each - unix_ms) <= STEP_MS_MAX for each in clocks])
-        return unix_ms, 2 * agreeing > voters and self._is_steady(unix_ms - now, now)
+        if 2 * agreeing <= voters:  # a time that goes back casts doubt on earlier ones, which a minority must not
+            return max(unix_ms, core.log.unix_ms), False
+        return unix_ms, self._is_steady(unix_ms - now, now)
 
     def _is_steady(self, origin_ms: int, now: Millis) -> bool:
         if self._origin_ms is not None and abs(origin_ms - self._origin_ms) > STEP_MS_MAX:

@@ -5,9 +5,10 @@ first, the entry's time, whether they are expiries, and the user's name. So a fo
 Revisions from before cluster version 0.3, or from a snapshot file, have no row.
 
 A time is *doubtful* if its leader says so, or if it is earlier than the one before. Its revisions get the last sure
-time instead, and a row of their own names each stretch of them. Only a time that lies within the last leap of the sure
-times takes that back: all since the leap becomes a doubtful stretch. Unless the two differ by more than any time zones,
-either can be the wrong one, so the stretch lasts until the clock has passed both (docs/decisions/0056).
+time instead, and a row of their own names each stretch of them. If a time goes back, either clock can be the wrong one,
+so the stretch also takes in the revisions with later times, and lasts until the clock has passed those. Only between
+times that differ by more than any zones one is believed: the earlier, if the log has leapt over it, and otherwise the
+later (docs/decisions/0056).
 
 Invariants: the rows depend only on the log, and outside of doubtful stretches their times never decrease. No hash
 and no size of the store counts them, because those are etcd's.
@@ -16,13 +17,14 @@ and no size of the store counts them, because those are etcd's.
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.entries import Entry, has_doubtful_time, time_of
+from protocol.entries import STEP_MS_MAX, Entry, EntryKind, has_doubtful_time, time_of
 from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
 from storage.engine.engine import Engine
 from storage.mvcc.records import (
     DOUBT_END,
     DOUBT_PREFIX,
+    JUMP_KEY,
     LEAP_KEY,
     STAMP,
     STAMP_END,
@@ -38,8 +40,9 @@ _KEY: Final = Struct(">cQ")
 _HEAD: Final = Struct(">QQ?")
 _DOUBT: Final = Struct(">QQQ")
 OPEN: Final = (1 << 63) - 1
-LEAP_MS: Final = 3_600_000
-"""A longer time between two entries is a leap: the cluster was down, or its clock was wrong at the start."""
+_NOOP: Final = int(EntryKind.NOOP)
+JUMP_MS: Final = 10_000
+"""A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
 ZONES_MS: Final = 26 * 3_600_000
 """The most by which a clock is wrong that shows the time of another zone."""
 ASKER_SKEW_MS: Final = 60_000
@@ -71,22 +74,11 @@ class Doubt(NamedTuple):
 
 
 class Leap(NamedTuple):
-    """The sure time has gone from `from_ms` to `to_ms` before the revision `first`.
-
-    If `first` is 0, that was taken back, and no time before `to_ms` is sure.
-    """
+    """The sure time has gone from `from_ms` to `to_ms` in one step, before the revision `first`."""
 
     first: int
     from_ms: int
     to_ms: int
-
-    def passes_over(self, unix_ms: int) -> bool:
-        return self.first > 0 and self.from_ms <= unix_ms < self.to_ms - LEAP_MS // 2
-
-
-def last_leap(engine: Engine) -> Leap:
-    first, from_ms, to_ms = _DOUBT.unpack(engine.get(LEAP_KEY) or bytes(_DOUBT.size))
-    return Leap(first, from_ms, to_ms)
 
 
 class StampWriter:
@@ -101,50 +93,67 @@ class StampWriter:
         self._user = ""
         self._is_expiry = False
 
-    def begin_entry(self, entry: Entry, version: int) -> None:
+    def begin_entry(self, entry: Entry, version: int, compacted: int) -> None:
         """Take the time of the next entry. Nothing is unwritten yet."""
         unix_ms = time_of(entry)
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
             return
-        is_sure = not has_doubtful_time(entry)
-        if is_sure and self.doubts % 2:
-            leap = last_leap(self._unwritten.engine)
-            is_sure = leap.first > 0 or unix_ms >= leap.to_ms
-        if is_sure and unix_ms >= self.unix_ms:
-            first = self._written + 1
-            if self.doubts % 2:
-                doubt = self._open_doubt()
-                first = doubt.first
-                self._end_doubt(doubt, unix_ms)
-            if unix_ms - self.unix_ms > LEAP_MS and self.unix_ms:
-                self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
+        is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
+        if back_ms <= 0 and is_sure:
+            if not self.doubts % 2 or unix_ms >= self._floor_ms():
+                self._go_on(unix_ms, is_new_term=entry.kind == _NOOP)
+        elif STEP_MS_MAX < back_ms <= ZONES_MS:
+            self._take_back(unix_ms, compacted)
+        elif back_ms > ZONES_MS and is_sure and (leap := self._leap(LEAP_KEY)).from_ms <= unix_ms < leap.to_ms:
+            self._unwritten.changes[LEAP_KEY] = None
+            self.doubts |= 1
+            self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
             self.unix_ms = unix_ms
-        elif is_sure and (leap := last_leap(self._unwritten.engine)).passes_over(unix_ms):
-            self._take_back(leap, unix_ms)
         elif not self.doubts % 2:
             self.doubts += 1
-            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, OPEN)
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
+
+    def _go_on(self, unix_ms: int, *, is_new_term: bool) -> None:
+        """Take a sure time, and note the steps at which a clock can have become wrong."""
+        first, step_ms, has_doubted = self._written + 1, unix_ms - self.unix_ms, self.doubts % 2 == 1
+        if has_doubted:
+            doubt = self._open_doubt()
+            first = doubt.first
+            self._end_doubt(doubt, unix_ms)
+        if step_ms > JUMP_MS and self.unix_ms and (has_doubted or is_new_term):
+            self._unwritten.changes[JUMP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
+        if step_ms > ZONES_MS and self.unix_ms:
+            self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
+        self.unix_ms = unix_ms
 
     def _open_doubt(self) -> Doubt:
         doubt = _doubt_from(self._unwritten.engine, OPEN)
         assert doubt is not None, "the state counts an open doubt"
         return doubt
 
-    def _take_back(self, leap: Leap, unix_ms: int) -> None:
-        """Doubt all since a leap, because the sure time `unix_ms` lies within it."""
-        changes, doubt = self._unwritten.changes, Doubt(leap.first, OPEN, leap.from_ms, OPEN)
-        if leap.to_ms - unix_ms > ZONES_MS:
-            changes[LEAP_KEY] = None
-            self.doubts |= 1
-            self._end_doubt(doubt, unix_ms)
-            self.unix_ms = unix_ms
-        else:
-            changes[LEAP_KEY] = _DOUBT.pack(0, leap.from_ms, self.unix_ms)
-            self._drop_doubts(leap.first)
-            changes[_doubt_key(OPEN)] = _DOUBT.pack(leap.first, leap.from_ms, OPEN)
-            self.doubts += 1 + self.doubts % 2  # a time falls only where this rises
-            self.unix_ms = leap.from_ms
+    def _floor_ms(self) -> int:
+        """Return the highest time that the open doubt has taken back. No earlier one is sure."""
+        return int(_DOUBT.unpack(self._unwritten.engine.get(_doubt_key(OPEN)) or bytes(_DOUBT.size))[2])
+
+    def _leap(self, key: bytes) -> Leap:
+        first, from_ms, to_ms = _DOUBT.unpack(self._unwritten.engine.get(key) or bytes(_DOUBT.size))
+        return Leap(first, from_ms, to_ms)
+
+    def _take_back(self, unix_ms: int, compacted: int) -> None:
+        """Doubt the revisions whose times are after `unix_ms`, and those since a recent jump that explains as much."""
+        engine, jump, oldest = self._unwritten.engine, self._leap(JUMP_KEY), max(compacted, 1)
+        is_explained = JUMP_MS < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms
+        after_ms = min(unix_ms, jump.from_ms) if is_explained and unix_ms - jump.to_ms < ZONES_MS else unix_ms
+        last = _last_by(engine, after_ms, oldest - 1, self._written)
+        earlier = doubt_of(engine, last) if last >= oldest else None
+        first = max(last + 1, 2) if earlier is None else earlier.first
+        after_ms = (_earliest_ms(engine, last) if last >= oldest else 0) or after_ms
+        row = _DOUBT.pack(first, after_ms, max(self.unix_ms, self._floor_ms()))
+        self._drop_doubts(first)
+        self._unwritten.changes[_doubt_key(OPEN)] = row
+        self.doubts += 1 + self.doubts % 2  # a time falls only where this rises
+        self.unix_ms = after_ms
 
     def _drop_doubts(self, first: int) -> None:
         for key in self._unwritten.engine.scan_keys(_doubt_key(first), DOUBT_END):
@@ -196,7 +205,8 @@ def _doubt_key(last: int) -> bytes:
 def _doubt_from(engine: Engine, revision: int) -> Doubt | None:
     for key, data in engine.scan(_doubt_key(revision), DOUBT_END):
         first, after_ms, until_ms = _DOUBT.unpack(data)
-        return Doubt(first, int.from_bytes(key[-8:], "big"), after_ms, until_ms)
+        last = int.from_bytes(key[-8:], "big")
+        return Doubt(first, last, after_ms, OPEN if last == OPEN else until_ms)  # an open one has its floor there
     return None
 
 
@@ -220,6 +230,17 @@ def _earliest_ms(engine: Engine, revision: int) -> int:
     return 0 if stamp is None else stamp.unix_ms
 
 
+def _last_by(engine: Engine, unix_ms: int, low: int, high: int) -> int:
+    """Return the last revision from `low` to `high` that is not known to be later than `unix_ms`, or else `low`."""
+    while low < high:
+        middle = (low + high + 1) // 2
+        if _earliest_ms(engine, middle) > unix_ms:
+            high = middle - 1
+        else:
+            low = middle
+    return low
+
+
 def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 0) -> tuple[int, int]:
     """Return the first and the last revision that the store can have had at the end of the millisecond `unix_ms`.
 
@@ -230,13 +251,7 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
         ClientError: `COMPACTED`, if that revision is compacted or its time is unknown.
     """
     oldest = max(state.compacted, 1)
-    low, high = oldest - 1, int(state.revision)
-    while low < high:  # the revisions above `high` are later, and those up to `low` are not known to be
-        middle = (low + high + 1) // 2
-        if _earliest_ms(engine, middle) > unix_ms:
-            high = middle - 1
-        else:
-            low = middle
+    low = _last_by(engine, unix_ms, oldest - 1, state.revision)
     doubt = doubt_of(engine, low) if low >= oldest else None
     # Revision 1 is the empty store, and nothing has changed the current revision since the time of the last entry.
     is_certain = low == 1 or (low == state.revision and 0 < state.unix_ms <= unix_ms)
@@ -254,7 +269,7 @@ def doubt_the_end(engine: Engine, state: StoreState) -> StoreState:
         return state
     doubt = doubt_of(engine, state.revision) or Doubt(max(state.revision, 2), OPEN, state.unix_ms, OPEN)
     after_ms = min(doubt.after_ms, _earliest_ms(engine, state.revision) or OPEN)
-    engine.write([(_doubt_key(state.revision), None), (_doubt_key(OPEN), _DOUBT.pack(doubt.first, after_ms, OPEN))])
+    engine.write([(_doubt_key(state.revision), None), (_doubt_key(OPEN), _DOUBT.pack(doubt.first, after_ms, 0))])
     return state._replace(doubts=state.doubts + 1)
 
 

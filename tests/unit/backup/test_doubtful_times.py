@@ -54,7 +54,7 @@ class Story:
         return exact
 
 
-@pytest.mark.parametrize("error_ms", [YEAR_MS, -YEAR_MS, 600_000, -600_000])
+@pytest.mark.parametrize("error_ms", [YEAR_MS, -YEAR_MS, 600_000])
 def test_times_that_the_leader_doubts_answer_nothing_and_spoil_nothing(error_ms: int) -> None:
     story = Story()
     story.write(2)
@@ -64,7 +64,7 @@ def test_times_that_the_leader_doubts_answer_nothing_and_spoil_nothing(error_ms:
     assert story.answers(story.made_ms[5]) == ((4, 6), (4, 6))
 
 
-@pytest.mark.parametrize("error_ms", [YEAR_MS, 30 * HOUR_MS, -600_000, -YEAR_MS])
+@pytest.mark.parametrize("error_ms", [YEAR_MS, 30 * HOUR_MS, -YEAR_MS])
 def test_a_wrong_clock_that_nobody_has_seen_jump_is_found_out(error_ms: int) -> None:
     """The member has started with it. Until its next write, only the clock of whoever asks shows that."""
     story = Story()
@@ -96,6 +96,21 @@ def test_of_two_clocks_that_differ_by_hours_either_can_be_wrong(
     assert exact[2] > 8
 
 
+@pytest.mark.parametrize("is_seen", [False, True])
+def test_a_clock_that_has_been_ahead_for_longer_than_its_error_is_doubted_from_its_jump(is_seen: bool) -> None:
+    """`is_seen`: the leader has seen the correction."""
+    story = Story()
+    story.write(2)
+    story.write(1, 20_000, is_doubtful=True)
+    story.write(30, 20_000, per_file=10)
+    story.write(2, is_doubtful=is_seen)
+    story.check()
+    story.write(25, per_file=5)
+    exact = story.check()
+    assert exact[:2] == [2, 3]
+    assert 50 < exact[2] < 60
+
+
 def test_a_restored_store_names_no_revision_for_a_time_in_the_gap() -> None:
     story = Story()
     story.write(2)
@@ -105,14 +120,14 @@ def test_a_restored_store_names_no_revision_for_a_time_in_the_gap() -> None:
     assert revisions_at(store.engine, state, story.true_ms + 500) == (3, 4)
 
 
-def test_a_clock_that_is_hours_behind_does_not_overrule_a_busy_history() -> None:
+def test_a_clock_that_is_hours_behind_casts_doubt_only_on_those_hours() -> None:
     story = Story()
     for _ in range(10):
         story.true_ms += HOUR_MS // 2
         story.write(1)
     story.write(2, -3 * HOUR_MS)
     story.write(2)
-    assert story.check() == [*range(2, 12), 15]
+    assert story.check() == [2, 3, 4, 5, 15]
 
 
 @pytest.mark.parametrize("seed", range(25))
