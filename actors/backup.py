@@ -56,6 +56,8 @@ Task = Generator[int | Message | Callable[[], Any], Any, Result]
 
 STOP_MS_MAX: Final = 1500
 """An actor that is to stop archives the last entries for at most this long."""
+STOP_WITHOUT_DISK_MS_MAX: Final = 8000
+"""The same with `restore_at_start`, where they may be lost otherwise. It is less than the supervisor waits."""
 SOON_MS: Final = 50
 IDLE_ENTRIES_MAX: Final = 2000
 """Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
@@ -112,6 +114,9 @@ class BackupActor:
         """The requests for a copy that this actor has served."""
         self._end = NOWHERE
         """The point after which the log is archived next."""
+        self._last = NOWHERE
+        """The point up to which the log is read, or was archived by earlier actors."""
+        self._noted_voters: tuple[int, ...] = ()
         self._read_index = 0
         """Up to here, the entries after `_end` are only hash checks."""
         self._copied = 0
@@ -166,6 +171,9 @@ class BackupActor:
             self._reported = report
             effects.append(Send("raft", report))
         has_ended = "log" not in self._tasks or (self._stop_at is not None and now >= self._stop_at)
+        if has_ended and "log" in self._tasks and self._last.revision > self._end.revision:
+            revisions: dict[str, object] = {"archived": self._end.revision, "revision": self._last.revision}
+            effects.append(Log("error", "backup_left_behind", revisions))
         return [*effects, Halt("stopped")] if has_ended else effects
 
     def measure(self) -> None:
@@ -175,7 +183,8 @@ class BackupActor:
         assert self._resumed <= self._end.index, "the log is archived from where it was resumed"
 
     def _on_stop(self, _message: StopActor) -> None:
-        self._stop_at = self._stop_at or Millis(self._now + STOP_MS_MAX)
+        wait_ms = STOP_WITHOUT_DISK_MS_MAX if self._config.restore_at_start else STOP_MS_MAX
+        self._stop_at = self._stop_at or Millis(self._now + wait_ms)
         if "log" in self._wake_at:
             self._wake_at["log"] = self._now
 
@@ -252,6 +261,7 @@ class BackupActor:
             if read.is_foreign or read.generation != self._generation.began_ms:
                 return  # the next actor chooses anew
             last = Point(*read.end or last)
+            self._last = max(self._last, last)
             if read.is_cut:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
@@ -328,7 +338,7 @@ class BackupActor:
         if read.generation and is_own and not history.is_forked and not (yield from self._read(history.end)).is_foreign:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
-            self._resumed = self._end.index
+            self._resumed, self._last = self._end.index, history.end
             if not history.files:
                 self._on_vanished()
         else:
@@ -361,6 +371,7 @@ class BackupActor:
             self._archive.write_note(history.generation, "seen", self._member)
         if history.about != about:
             self._archive.write_about(history, about)
+        self._noted_voters = about.voters
         return True
 
     def _on_vanished(self) -> None:
@@ -391,7 +402,8 @@ class BackupActor:
                     has_result = yield from self._attempt("verify", self._verify())
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
                 yield pace.log_ms
-                if self._is_doubted:
+                # A node that is to restore at its start must know whom to wait for.
+                if self._is_doubted or self._about.voters != self._noted_voters:
                     break
 
     def _look(self) -> Task[Catalog]:
@@ -402,6 +414,9 @@ class BackupActor:
         if self._spans and max((span.last.index for span in history.spans), default=0) < self._spans[-1].last.index:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
+        is_ahead = history.end.index > self._last.index or history.end.term > self._last.term > 0
+        if is_ahead:  # of a later leader, or of a copy
+            self._on_stop(StopActor())  # the next actor compares them with its log
         if history.is_forked:
             self._on_stop(StopActor())  # the next actor begins a generation
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
@@ -409,7 +424,8 @@ class BackupActor:
         branches = {began_ms: about for began_ms, about in others if about and about.follows(self._about)}
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
         self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
-        self._rivals = sum(bool(about and about.lineage and not self._about.follows(about)) for _, about in others)
+        known = [about for _, about in others if about and about.lineage]
+        self._rivals = sum(about.follows(self._about) or not self._about.follows(about) for about in known)
         if self._config.restore_at_start:  # which stops at any choice
             self._rivals = max(self._rivals, len(catalog.tips()) - 1)
         self._compare_spans(history, written)
@@ -463,10 +479,12 @@ class BackupActor:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
             point, hashed, files = yield partial(self._describe, path)
+            self._last = max(self._last, point)
             # Whoever asks for a copy may know of damage, so that one shares no pieces.
             catalog = Catalog((), Listing()) if wanted else (yield self._list)
             taken_ms = max(self._unix_ms, point.unix_ms)
-            steps = self._archive.write_copy(catalog, self._generation, self._disk, files, point, hashed, taken_ms)
+            arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
+            steps = self._archive.write_copy(*arguments, is_lasting=bool(wanted) or not is_sound)
             yield from _step_by_step(steps, check_space)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))

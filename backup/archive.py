@@ -35,6 +35,8 @@ else:
 PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10
 """The end of a table file of RocksDB has its properties, with the random id of the session that has written it."""
+JSON_BYTES_MAX: Final = 4 << 20
+"""Enough for the manifest of 200 GB. Parsed, it can take twenty times as much."""
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -90,6 +92,8 @@ class Archive:
         for _, file in files:
             if file.size != stored[file.name].size:
                 self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
+            elif isinstance(file, Copy | Note) and file.size > JSON_BYTES_MAX:
+                self.damaged[file.name] = "is larger than a file of its kind can be"
             elif isinstance(file, Copy) or (isinstance(file, Note) and file.kind == "about"):
                 self._read_json(file.name, Manifest if isinstance(file, Copy) else About)
         listing = Listing(self._contents, self.damaged, {name: each.unix_ms for name, each in stored.items()})
@@ -144,6 +148,8 @@ class Archive:
         point: Point,
         hashed: int,
         now_ms: int,
+        *,
+        is_lasting: bool = False,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
@@ -169,8 +175,10 @@ class Archive:
                         yield
                     stored.pieces.append(present[fingerprint])
             files.append(stored)
-        manifest = Manifest(hash=hashed, recipients=self.recipients, files=files).model_dump_json().encode()
-        self._put(f"{generation.folder}/copies/{point.text}-{now_ms}", manifest, names.MANIFEST)
+        manifest = Manifest(hash=hashed, recipients=self.recipients, files=files, is_lasting=is_lasting)
+        self._put(
+            f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST
+        )
 
     def _fingerprint(self, name: str, file: DiskFile, offset: int) -> str:
         """Identify a piece by content: members have different files of equal names. A table is not read for that."""

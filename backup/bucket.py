@@ -92,6 +92,8 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
         reason = " ".join(str(error).partition("\n\n")[0].split())
         reason = re.sub(r"(?<=\S)\?\S+", "", reason)[:REASON_CHARACTERS_MAX]  # a query can have Azure's signature
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
+        if "empty path segment" in reason:
+            reason += "; no listing works until that object is deleted"
         raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from error
 
 

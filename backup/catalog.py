@@ -42,15 +42,17 @@ class StoreFile(BaseModel):
 
     name: str = Field(pattern=r"^\w[\w.-]*$", max_length=100)
     size: Count
-    pieces: list[str]
+    pieces: list[str] = Field(fail_fast=True)
 
 
 class Manifest(BaseModel):
     """The content of a full copy, the result of etcd's `Hash` for it, and the public keys that it is encrypted for."""
 
     hash: int
-    recipients: list[str] = []
-    files: list[StoreFile]
+    recipients: list[str] = Field([], fail_fast=True)
+    files: list[StoreFile] = Field(fail_fast=True)
+    is_lasting: bool = False
+    """It was made because the earlier ones may not do, so it is not thinned out for them."""
 
 
 class About(BaseModel):
@@ -58,18 +60,18 @@ class About(BaseModel):
 
     model_config = ConfigDict(frozen=True)
 
-    lineage: Lineage = Field((), max_length=LINEAGE_MAX)
+    lineage: Lineage = Field((), max_length=LINEAGE_MAX, fail_fast=True)
     """Empty at cluster version 0.3."""
     keep_ms: Count
-    voters: tuple[int, ...] = ()
+    voters: tuple[int, ...] = Field((), fail_fast=True)
     """Any of them can be the next to write."""
-    branches: tuple[int, ...] = ()
+    branches: tuple[int, ...] = Field((), fail_fast=True)
     """The generations of its own or a later timeline that it has seen while it still ran."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     vanished_ms: Count = 0
     """When a leader last found that restorable moments were gone."""
-    starts: tuple[int, ...] = Field((), max_length=STARTS_MAX)
+    starts: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     copied: Count = 0
     """The indexes at which its last spans have begun, and that of its last copy. They show that files are gone."""
 
@@ -372,6 +374,16 @@ class Catalog:
             origin = Origin(child.origin).name.lower()
             text += f", {origin}: {how} {parent.generation.began_ms} at entry {child.branch.index}"
         return f"{text}; it ends with entry {history.end.index}, {point_text(history.end)}"
+
+    def choose_for(self, timeline: int, target: Target) -> History:
+        """Return the generation in which the past of a running cluster has `target`. Raises as `choose`."""
+        found = self.with_data()
+        own = [each for each in found if each.about and [last.id for last in each.about.lineage[-1:]] == [timeline]]
+        if not own and all(each.about and each.about.lineage for each in found):
+            raise ArchiveError("the backup has no generation of this cluster's timeline; see `actd backup list`")
+        if len(own) == 1 and own[0].copies and target.distance_from(start_of(own[0].copies[0])) >= 0:
+            return own[0]
+        return self.choose(target)
 
     def choose(self, target: Target, began_ms: int | None = None) -> History:
         """Return the generation that `began_ms` names, or else the one of the only branch in which `target` is.

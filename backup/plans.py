@@ -90,7 +90,8 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     lasting: list[Copy] = []
     thinned = set()
     for copy in history.copies:
-        if keep_ms <= DAY_MS or not lasting or lasting[-1].taken_ms // DAY_MS != copy.taken_ms // DAY_MS:
+        is_first = not lasting or lasting[-1].taken_ms // DAY_MS != copy.taken_ms // DAY_MS
+        if keep_ms <= DAY_MS or is_first or history.manifests[copy].is_lasting:
             lasting.append(copy)
         elif age_ms[copy] >= DAY_MS and history.reach(lasting[-1].point).index >= copy.point.index:
             thinned.add(copy)

@@ -130,9 +130,11 @@ async def _read_backup(
     end: bytes,
 ) -> Iterable[KeyValue]:
     """Read it with the user's own access to the bucket: a member that served it would bypass the roles of that time."""
-    if not url:
-        with contextlib.suppress(ActdError, KeyError):
-            url = (await client.metrics())["actd_backup_info"][0].labels["url"]
+    timeline = 0
+    with contextlib.suppress(ActdError, KeyError):
+        metrics = await client.metrics()
+        url = url or metrics["actd_backup_info"][0].labels["url"]
+        timeline = int(metrics["actd_timeline_info"][0].labels["timeline"], 16)
     if not url:
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
     try:
@@ -142,7 +144,7 @@ async def _read_backup(
     note(f"the history is compacted: reading the backup at {url}")
     try:
         _, pairs = reading.read_range(
-            url, identities, client.cluster_id, moment, start, None if end == FROM_KEY else end, generation
+            url, identities, client.cluster_id, moment, start, None if end == FROM_KEY else end, generation, timeline
         )
     except errors.ActdError as error:
         raise Failure(str(error), Exit.REFUSED) from error

@@ -120,15 +120,16 @@ def test_only_a_fork_of_the_history_begins_a_generation_and_a_stop_loses_nothing
     assert backed.last_revisions() == [first, rolled_back, forced]
 
 
-def test_a_cluster_leaves_a_generation_into_which_its_clone_has_written(backed: Backed) -> None:
+@pytest.mark.parametrize("ahead", [0, 5])
+def test_a_cluster_leaves_a_generation_into_which_its_clone_has_written(backed: Backed, ahead: int) -> None:
     backed.start("--backup-verify-every=1s")  # which also lists the files
     backed.put_and_await()
     archive = Archive(open_bucket(backed.bucket.as_uri()))
     (history,) = archive.catalog().histories.values()
-    other = history.end._replace(term=history.end.term + 1)
+    other = history.end._replace(term=history.end.term + 1, index=history.end.index + ahead)
     archive.write_log(history.generation, [Entry(other.term, other.index, EntryKind.NOOP, b"")], other)
     wait_until(lambda: len(backed.last_revisions()) == 2, 60, lambda: f"a generation begins:\n{backed.node.log}")
-    assert "a copy of this cluster writes to the same URL" in backed.node.log
+    backed.await_metric("actd_backup_branches")
     assert backed.put_and_await() == backed.last_revisions()[1]
 
 

@@ -3,7 +3,7 @@
 import copy
 
 import pytest
-from test_archive import HOUR_MS, World, twins
+from test_archive import GENERATION, HOUR_MS, World, twins
 from test_doubtful_times import Story
 
 from backup import plans, succession
@@ -150,3 +150,15 @@ def test_a_backup_whose_cluster_may_still_exist_is_not_claimed(about: dict[str, 
     world.describe(HOUR_MS, **about)
     with pytest.raises(ArchiveError, match=text):
         succession.claim(world.archive, world.generation.cluster, 1, lambda _seconds: None)
+
+
+def test_a_running_cluster_reads_only_its_own_past() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    world.seconds(2)
+    parent = world.lineage[-1].id
+    with pytest.raises(ArchiveError, match="no generation of this cluster's timeline"):
+        world.archive.catalog().choose_for(parent + 2, Target(revision=2))
+    world.branch(Origin.FOUNDING, HOUR_MS)
+    for timeline, generation in ((parent, GENERATION), (world.lineage[-1].id, world.generation)):
+        assert world.archive.catalog().choose_for(timeline, Target(revision=4)).generation == generation

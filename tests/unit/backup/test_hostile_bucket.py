@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from test_archive import KEY, World, hash_of
 
 from backup import bucket, names
-from backup.archive import zstd
+from backup.archive import JSON_BYTES_MAX, zstd
 from backup.catalog import ArchiveError, Target, point_text
 from testing.simulator.storage.recorder import GENERATION
 
@@ -58,6 +58,7 @@ ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
     "a manifest with a path": lambda world: last_copy(world, lambda data: data.replace(b'"name":"', b'"name":"../')),
     "a manifest of another moment": lambda world: last_copy(world, bytes),
     "a piece that unpacks too far": lambda world: last_copy(world, bytes, BOMB),
+    "a huge manifest": lambda world: last_copy(world, lambda data: data + b" " * JSON_BYTES_MAX),
     "a note that is no JSON": lambda _: {names.sealed(f"{FOLDER}/about/9", b"[", names.MANIFEST): b"["},
 }
 
