@@ -240,7 +240,9 @@ class Timelines:
         own = core.configuration.members.get(core.member)
         urls = identity.peer_urls if own is None else moved_urls(own, identity.peer_urls)
         secrets = [*self._tickets, *[record.store for record in records]]
-        age_ms = max(0, self._unix_ms(core) - timeline.unix_ms) * timeline.is_named
+        # One that has given way claims no age, or after a jump of its clock the other one would give way too.
+        has_age = timeline.is_named and self.memory.withdrawn_for == NO_TIMELINE
+        age_ms = max(0, self._unix_ms(core) - timeline.unix_ms) * has_age
         return peer.TimelineReport(
             cluster=identity.cluster,
             name=identity.name,
@@ -460,7 +462,7 @@ def _shared_until(core: Raft, comparison: Comparison) -> Index:
     if any(each.first != each.branch.index for each in ours):  # a restore from a file has begun a new log
         return ours[0].first if len(ours) == 1 and not theirs else Index(0)
     has_branch = relation is Relation.IS_CONTINUED or any(core.log.holds(each.branch) for each in theirs[:1])
-    ends = [each.branch.index for each in ours[:1]]
+    ends = [each.commit for each in ours[:1]]  # a recovery commits the later entries, which the others may lack
     ends += [each.branch.index if has_branch else each.commit for each in theirs[:1]]
     return min(ends, default=Index(0))
 

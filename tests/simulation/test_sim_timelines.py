@@ -4,7 +4,7 @@ import pytest
 from seeds import run_until
 
 from storage.wal.reader import WAL_DIR
-from testing.simulator.clients.recovery_operator import Script, recover
+from testing.simulator.clients.recovery_operator import Script, choose, recover
 from testing.simulator.faults.accidents import ACCIDENTS, Accidents
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.timelines import run_timeline_seed
@@ -58,3 +58,25 @@ def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is
     monkeypatch.setitem(ACCIDENTS, "story", recover_with_a_wrong_clock)
     options = Options(nodes=3, faults=frozenset(), ticks=200)
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), met_after_a_restart=3)
+
+
+def test_write_that_a_recovery_has_committed_is_marked_when_that_side_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It lies before the branch point, and yet the others have never had it."""
+
+    def recover_a_leader_with_an_open_write(accidents: Accidents) -> Script:
+        world = accidents._world
+        leader = world.quorums()[0][0]
+        cut = accidents._cut_off([leader], 0)
+        next(cut)
+        for _ in range(3):
+            world.put(leader)
+        yield 2.1
+        yield from recover(world, leader)
+        yield 4
+        next(cut, None)
+        yield 3
+        choose(world, next(site for site in world.sites if site is not leader))
+
+    monkeypatch.setitem(ACCIDENTS, "story", recover_a_leader_with_an_open_write)
+    options = Options(nodes=3, faults=frozenset(), ticks=200)
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), timeline_chosen=8)

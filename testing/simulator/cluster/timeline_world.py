@@ -193,6 +193,8 @@ class TimelineWorld(World):
 
     def check_newborn(self) -> None:
         """Check that no cluster that was founded empty serves beside an older one, after both had the time to meet."""
+        if self.counts["fault_backup_clock"] or self.counts["fault_backup_clocks"]:
+            return  # then no cluster knows its age, and a person chooses
         leaders = [quorum[0] for quorum in self.quorums() if quorum[0] in self.sites]
         newborn = [site for site in leaders if self.is_newborn(site) and site.timeline not in self.kept]
         older = [site for site in leaders if not self.is_newborn(site)]

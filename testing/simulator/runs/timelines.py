@@ -138,6 +138,8 @@ def _reunite(world: TimelineWorld) -> None:
                 winner = min(leaders, key=lambda site: site.timeline)
                 choose(world, winner)
                 add_missing(world, winner)
+            elif withdrawn := [site for site in world.sites if site.node.memory.withdrawn_for and site.core]:
+                choose(world, withdrawn[0])
             elif running := [site for site in world.sites if site.core is not None and site.core.log.last.index]:
                 for pause in recover(world, rng.choice(running)):
                     world.run_until(world.now_us + int(pause * world.timeout_us))
