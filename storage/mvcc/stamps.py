@@ -43,6 +43,8 @@ OPEN: Final = (1 << 63) - 1
 _NOOP: Final = int(EntryKind.NOOP)
 JUMP_MS: Final = 10_000
 """A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
+SETTING_MS: Final = 600_000
+"""A machine sets its clock within this time after its start."""
 ZONES_MS: Final = 26 * 3_600_000
 """The most by which a clock is wrong that shows the time of another zone."""
 ASKER_SKEW_MS: Final = 60_000
@@ -98,7 +100,7 @@ class StampWriter:
         unix_ms = time_of(entry)
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
-            return
+            return None
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
         if back_ms <= 0 and is_sure:
             if not self.doubts % 2 or unix_ms >= self._floor_ms():
@@ -111,8 +113,12 @@ class StampWriter:
             self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
             self.unix_ms = unix_ms
         elif not self.doubts % 2:
+            jump = self._leap(JUMP_KEY)
+            if JUMP_MS < -back_ms <= ZONES_MS and self.unix_ms - jump.to_ms < SETTING_MS:
+                return self._take_back(jump.from_ms, compacted)  # this can be what sets a clock that has started behind
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
+        return None
 
     def _go_on(self, unix_ms: int, *, is_new_term: bool) -> None:
         """Take a sure time, and note the steps at which a clock can have become wrong."""

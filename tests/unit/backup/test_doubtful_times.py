@@ -111,6 +111,19 @@ def test_a_clock_that_has_been_ahead_for_longer_than_its_error_is_doubted_from_i
     assert 50 < exact[2] < 60
 
 
+def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind() -> None:
+    story = Story()
+    story.write(2)
+    story.true_ms += 14 * HOUR_MS
+    story.world.unix_ms = story.true_ms - 5 * HOUR_MS
+    story.world.apply(EntryKind.NOOP, b"")
+    story.write(2, -5 * HOUR_MS)
+    story.write(1, is_doubtful=True)
+    story.write(3)
+    assert story.answers(story.made_ms[5] - HOUR_MS) == ((4, 7), (4, 7))
+    assert story.check() == [2, 3, 8, 9]
+
+
 def test_a_restored_store_names_no_revision_for_a_time_in_the_gap() -> None:
     story = Story()
     story.write(2)
