@@ -190,6 +190,7 @@ class Directory:
         with _failing(self.root):
             for folder in reversed([each for each in path.parents if not each.exists()]):
                 folder.mkdir(mode=0o700, exist_ok=True)
+                _inherit_owner(folder)
                 PosixDisk(folder.parent).sync_dir(".")
             usage = shutil.disk_usage(path.parent)
             if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX):
@@ -200,6 +201,7 @@ class Directory:
                     file.write(data)
                     file.flush()
                     os.fsync(descriptor)
+                _inherit_owner(Path(unfinished))
                 Path(unfinished).rename(path)
             finally:
                 Path(unfinished).unlink(missing_ok=True)
@@ -208,3 +210,11 @@ class Directory:
     def delete(self, name: str) -> None:
         with _failing(self.root):
             (self.root / name).unlink(missing_ok=True)
+
+
+def _inherit_owner(path: Path) -> None:
+    """Give what root has made to the owner of its folder, or the members could not read it."""
+    parent = path.parent.stat()
+    if os.geteuid() == 0 and parent.st_uid != 0:
+        with suppress(OSError):  # the server of a network file system can refuse it
+            os.chown(path, parent.st_uid, parent.st_gid)

@@ -45,9 +45,12 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
             f"this node has no data, and its backup has only cluster {min(clusters):x}, not {cluster:x}. The id comes "
             "from the initial peer URLs and the token, so give it the earlier ones; or another backup URL"
         )
-    return bool(clusters) * (
-        f"this node has no data, and the backup has a history of cluster {cluster:x}. Restore it (`actd restore`); to "
-        "begin with an empty store, give another backup URL"
+    if not clusters:
+        return ""
+    remedy = "The member with the first name restores it" if config.restore_at_start else "Restore it (`actd restore`)"
+    return (
+        f"this node has no data, and the backup has a history of cluster {cluster:x}. {remedy}; to begin with an empty "
+        "store, give another backup URL"
     )
 
 

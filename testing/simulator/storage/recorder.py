@@ -48,7 +48,7 @@ class Recorder(StoreDriver):
         entries, self.archived = self.entries[self.archived :], len(self.entries)
         return self.archive.write_log(self.generation, entries, self.point)
 
-    def copy(self, hashed: int | None = None) -> int:
+    def copy(self, hashed: int | None = None, *, is_lasting: bool = False) -> int:
         """Archive the store; return the number of pieces that were sent."""
         self.disk.remove_tree("checkpoint")
         self.disk.make_dir("checkpoint")
@@ -56,7 +56,7 @@ class Recorder(StoreDriver):
         with closing(self._open_at("checkpoint")) as engine:
             files = engine.files()
         arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.now_ms)
-        return len(list(self.archive.write_copy(self.archive.catalog(), *arguments)))
+        return len(list(self.archive.write_copy(self.archive.catalog(), *arguments, is_lasting=is_lasting)))
 
     def branch(self, origin: Origin, keep_ms: int, **more: object) -> None:
         """Begin the generation of a new timeline here. A founding has no parent."""

@@ -326,6 +326,26 @@ def test_a_directory_leaves_room_on_its_file_system(tmp_path: Path, monkeypatch:
     assert list(bucket.list("")) == ["first"]
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_what_root_writes_belongs_to_the_owner_of_the_directory(tmp_path: Path) -> None:
+    os.chown(tmp_path, 1234, 1234)
+    open_bucket(tmp_path.as_uri()).put("wanted/1", b"")
+    assert [path.stat().st_uid for path in tmp_path.rglob("*")] == [1234, 1234]
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_a_copy_that_replaces_another_is_not_thinned_out(is_lasting: bool) -> None:
+    world = World()
+    world.seconds(1)
+    world.copy(is_lasting=is_lasting)
+    second = world.point
+    for _ in range(4):
+        world.seconds(1, 20 * HOUR_MS)
+        world.copy()
+    world.tidy()
+    assert (second in [copy.point for copy in world.history().copies]) == is_lasting
+
+
 def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
     for url in ("/backup", "file://backup", "s3://", "ftp://host/x", "s3://id:secret@bucket"):
         with pytest.raises(ConfigError, match="backup URL") as refused:
