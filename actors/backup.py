@@ -496,7 +496,9 @@ class BackupActor:
                 yield partial(self._archive.delete_note, note)
         while self._end.index < point.index and "log" not in self._failures:
             yield SOON_MS  # or a listing would show a gap before the copy
-        return (yield from self._look())
+        catalog = yield from self._look()
+        yield partial(self._introduce, self._history(catalog))
+        return catalog
 
     def _is_copy_old(self, history: History) -> bool:
         if not history.copies or self._end.revision <= history.copies[-1].point.revision:

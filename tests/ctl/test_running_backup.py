@@ -4,6 +4,7 @@ import contextlib
 import shutil
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -164,10 +165,15 @@ def test_a_new_key_alone_restores_the_backup_and_a_member_without_one_writes_not
 def test_a_later_leader_notices_that_the_oldest_files_are_gone(backed: Backed) -> None:
     """As after a lifecycle rule. The latest moment is still restorable."""
     archive = Archive(open_bucket(backed.bucket.as_uri()))
+
+    def is_noted(copies: int) -> bool:
+        (history,) = archive.catalog().with_data()
+        return len(history.copies) == copies and history.about.copied == history.copies[-1].point.index
+
     for copies in (1, 2):
         backed.start()
         backed.put_and_await()
-        wait_until(lambda: "backup_copied" in backed.node.log, 60, "a copy is made")
+        wait_until(partial(is_noted, copies), 60, "a copy is made")
         assert not backed.client.metrics().value("actd_backup_vanished_timestamp_seconds")
         assert backed.node.stop() == 0
         (history,) = archive.catalog().with_data()
