@@ -1,6 +1,5 @@
 """What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
-import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
@@ -13,31 +12,27 @@ from protocol.timeline import TimelineId
 from protocol.types import ClusterId
 
 LIST_TIMEOUT_S: Final = 5.0
-RETRY_S: Final = 2.0
+NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 
 
 def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     """Return why the node must not found `cluster`; "" if the backup has nothing of it. Call it in a child process.
 
     A bucket that does not answer stops no cluster, not even a new one. But with `restore_at_start` an empty directory
-    is normal and says nothing, so the node waits for the bucket.
+    is normal and says nothing, so the answer is `NOT_CHECKED`.
 
     Raises:
         StartRefused: it is to restore at its start, and the backup has only other clusters.
     """
     from backup.names import Copy, LogFile, parse  # only here, because the buckets start threads
 
-    while True:
-        try:
-            listing = ThreadPoolExecutor(1).submit(_list, config, cluster)
-            names = listing.result(None if config.restore_at_start else LIST_TIMEOUT_S)
-            break
-        except (ActdError, TimeoutError) as error:
-            reason = f"it cannot be listed, so it may have this cluster: {str(error) or 'no answer'}"
-            structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
-            if not config.restore_at_start:
-                return ""
-            time.sleep(RETRY_S)
+    try:
+        listing = ThreadPoolExecutor(1).submit(_list, config, cluster)
+        names = listing.result(None if config.restore_at_start else LIST_TIMEOUT_S)
+    except (ActdError, TimeoutError) as error:
+        reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
+        structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
+        return NOT_CHECKED if config.restore_at_start else ""
     files = filter(None, map(parse, names))
     clusters = {generation.cluster for generation, file in files if isinstance(file, Copy | LogFile)}
     if clusters and cluster not in clusters:

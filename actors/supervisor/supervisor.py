@@ -26,7 +26,7 @@ from actors.runtime.actor import ActorMetrics
 from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, OnlyInBackup, ask_members, inquire
 from actors.runtime.main import Role
 from actors.runtime.tuning import raise_open_files_limit
-from actors.supervisor.backup_check import reason_not_to_found, reason_not_to_serve
+from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found, reason_not_to_serve
 from actors.supervisor.children import (
     HELPER_REQUESTERS,
     HELPERS,
@@ -270,9 +270,10 @@ class Supervisor:
         tls = self._peer_tls()
 
         def ask() -> bytes:
-            in_backup = reason_not_to_found(backup, directory.founding.cluster) if backup is not None else ""
-            is_repeated = False
+            in_backup, is_repeated = "" if backup is None else NOT_CHECKED, False
             while True:
+                if backup is not None and in_backup == NOT_CHECKED:
+                    in_backup = reason_not_to_found(backup, directory.founding.cluster)
                 inquiry = Inquiry(
                     directory.founding,
                     directory.member,
@@ -283,6 +284,9 @@ class Supervisor:
                 try:
                     inquire(inquiry, node.peer_listeners, tls)
                 except OnlyInBackup:
+                    if in_backup == NOT_CHECKED:  # meanwhile it listens, because running members can repair it
+                        is_repeated = True
+                        continue
                     if not self._restores:
                         raise
                     if not inquiry.unanswered:

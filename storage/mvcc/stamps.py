@@ -113,12 +113,15 @@ class StampWriter:
             self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
             self.unix_ms = unix_ms
         elif not self.doubts % 2:
-            jump = self._leap(JUMP_KEY)
-            if JUMP_MS < -back_ms <= ZONES_MS and self.unix_ms - jump.to_ms < SETTING_MS:
-                return self._take_back(jump.from_ms, compacted)  # this can be what sets a clock that has started behind
+            self._begin_doubt(-back_ms, compacted)
+
+    def _begin_doubt(self, step_ms: int, compacted: int) -> None:
+        jump = self._leap(JUMP_KEY)
+        if JUMP_MS < step_ms <= ZONES_MS and self.unix_ms - jump.to_ms < SETTING_MS:
+            self._take_back(jump.from_ms, compacted)  # the step can be what sets a clock that has started behind
+        else:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
-        return None
 
     def _go_on(self, unix_ms: int, *, is_new_term: bool) -> None:
         """Take a sure time, and note the steps at which a clock can have become wrong."""
