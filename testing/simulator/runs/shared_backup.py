@@ -90,7 +90,8 @@ class SharedBucket(MemoryBucket):
     def delete(self, name: str) -> None:
         parsed = names.parse(name)
         history = self._archive.catalog().histories.get(parsed[0]) if parsed is not None and name in self else None
-        if history is not None and "/about/" in name and history.spans and len(history.notes("about")) == 1:
+        is_last_note = history is not None and "/about/" in name and history.spans and len(history.notes("about")) == 1
+        if is_last_note and not self._is_spoiled:
             raise SimulationFailed(KEPT, f"{name} is deleted before the files whose `keep` it has")
         super().delete(name)
         if history is None or history.about is None or not history.about.lineage or self._is_spoiled:
