@@ -53,6 +53,7 @@ ASK_INTERVAL_MS: Final = 25
 LISTEN_MS: Final = PEER_RETRY_MS[1] + 500
 """Within this time, running members connect to a node that has begun to listen at the address of one of them."""
 URL_CHARS_MAX: Final = 200
+MEMBERS_CHARS_MAX: Final = 2000
 RETRY_MS: Final = (75, 300)
 """First and longest pause between attempts to connect."""
 
@@ -218,7 +219,7 @@ class Inquiry:
         own = next(each for each in founding.initial_members if each.member == member)
         self.request = codec.encode(peer.JoinRequest(peer_urls=own.peer_urls, founds=founding.cluster))
         self.unanswered = [each for each in founding.initial_members if each is not own]
-        self._cluster, self._peer_urls = founding.cluster, own.peer_urls
+        self._cluster, self._own, self._peer_urls = founding.cluster, own, own.peer_urls
         self._listens_ms = LISTEN_MS if listens else 0
         self._has_met, self._backup = has_met, backup
 
@@ -252,6 +253,22 @@ class Inquiry:
                 self._listens_ms, self._backup = 0, ""
         elif self._knows_this_node(header, message):
             raise Damaged(Damage.EMPTY, f"this node has no data, and cluster {self._cluster:x} has had a member here")
+        elif isinstance(message, peer.ClusterDescription) and self._is_awaited(header, message):
+            members = ",".join(
+                f"{self._own.name if view.member == header.receiver else view.name}={url}"
+                for view in message.members
+                for url in view.peer_urls
+            )
+            raise ClusterStarted(
+                f"this node has no data, and cluster {header.cluster:x} waits for it at this address. To join that, "
+                f"start it with --initial-cluster-state=existing --initial-cluster={members[:MEMBERS_CHARS_MAX]}"
+            )
+
+    def _is_awaited(self, header: PeerHeader, described: peer.ClusterDescription) -> bool:
+        """Whether a cluster has this node as another member than its flags say, which would found a second one."""
+        names = [view.name for view in described.members if view.member == header.receiver != self._own.member]
+        is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
+        return is_here and (names == [self._own.name] or (names == [""] and header.cluster == self._cluster))
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""

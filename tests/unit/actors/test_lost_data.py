@@ -1,6 +1,7 @@
 """Nodes without data and members with too little: whom they wait for, what they are told, and when they stop."""
 
 from collections import defaultdict
+from contextlib import nullcontext
 
 import pytest
 from test_peer_admission import bound_driver
@@ -80,6 +81,18 @@ def test_member_that_has_never_run_can_start_late() -> None:
         inquiry = Inquiry(THREE, N2)
         ask(driver, inquiry)
         assert [each.member for each in inquiry.unanswered] == [N3]
+
+
+@pytest.mark.parametrize(
+    ("name", "cluster", "is_refused"), [("n2", 8, True), ("", 9, True), ("", 8, False), ("another", 8, False)]
+)
+def test_node_founds_nothing_while_a_cluster_calls_it(name: str, cluster: int, is_refused: bool) -> None:
+    """Its flags give another member id: they name only itself, or it was removed and added again."""
+    inquiry = Inquiry(THREE._replace(cluster=ClusterId(9)), N2)
+    view = peer.MemberView(MemberId(77), name, ("http://n2:2380",), (), is_learner=False)
+    header = PeerHeader.unpack(ANONYMOUS_HEADER)._replace(cluster=cluster, receiver=view.member)
+    with pytest.raises(ClusterStarted, match="--initial-cluster=n2=http") if is_refused else nullcontext():
+        inquiry._on_message(header, peer.ClusterDescription(members=(view,), refusal="", store=StoreId(0)))
 
 
 def test_node_is_refused_if_it_would_found_a_second_cluster() -> None:
