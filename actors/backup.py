@@ -19,7 +19,7 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
-from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Listing, Span, start_of
+from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Listing, Span, Target, start_of
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE
 from backup.replay import Replay, finish, store_hash_slices
@@ -428,23 +428,35 @@ class BackupActor:
         self._rivals = sum(about.follows(self._about) or not self._about.follows(about) for about in known)
         if self._config.restore_at_start:  # which stops at any choice
             self._rivals = max(self._rivals, len(catalog.tips()) - 1)
-        self._compare_spans(history, written)
+        self._note_losses(catalog, written)
         return catalog
 
-    def _compare_spans(self, history: History, written: int) -> None:
-        """Raise the alarm if a span begins at a copy that was within one, and `keep` does not explain that."""
-        own = self._about
+    def _note_losses(self, catalog: Catalog, written: int) -> None:
+        """Raise the alarm for moments within `keep` that this generation, or an earlier one, has had and lacks now."""
+        own, history = self._about, self._history(catalog)
         noted = own if self._has_compared else history.about or own
-        # A copy can be ahead of the log files.
-        firsts = [span.first for span in history.spans if span.first.index <= written][-STARTS_MAX:]
-        age_ms = self._unix_ms - firsts[0].unix_ms if firsts else 0
-        is_aged = not self._is_time_sure or age_ms >= min(noted.keep_ms, own.keep_ms)
-        new = {first.index for first in firsts[is_aged:]} - set(noted.starts)
-        if noted.starts and (not history.spans or any(noted.starts[0] < index <= noted.copied for index in new)):
+
+        def is_aged(point: Point, keep_ms: int) -> bool:
+            return not self._is_time_sure or self._unix_ms - point.unix_ms >= keep_ms
+
+        def has_lost(each: History, about: About, keep_ms: int) -> bool:
+            return each.has_lost_moments(
+                about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1])
+            )
+
+        lossy = tuple(
+            each.generation.began_ms
+            for each in catalog.histories.values()
+            if each is not history and each.about and own.follows(each.about)
+            if each.generation.began_ms in noted.reported
+            or (not is_aged(each.end, each.about.keep_ms) and has_lost(each, each.about, each.about.keep_ms))
+        )
+        if has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or set(lossy) - set(noted.reported):
             self._on_vanished()
+        # A copy can be ahead of the log files.
+        starts = tuple(span.first.index for span in history.spans if span.first.index <= written)[-STARTS_MAX:]
         copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
-        starts = tuple(first.index for first in firsts)
-        self._about = self._about.model_copy(update={"starts": starts, "copied": copied})
+        self._about = self._about.model_copy(update={"starts": starts, "copied": copied, "reported": lossy})
         self._has_compared = True
 
     def _tend(self) -> Task[bool]:
@@ -454,6 +466,8 @@ class BackupActor:
             # A full bucket gets room only by this.
             catalog = yield from self._attempt("tidy", self._look())
         if catalog is not None:
+            if self._is_whole:  # an added file can claim to be a later one
+                yield from self._attempt("end", _call(partial(self._history(catalog).base, Target())))
             keep_ms, files = self._config.keep_ms, self._pace.files_per_merge
             steps = self._archive.tidy(catalog, self._generation, self._unix_ms * self._is_time_sure, keep_ms, files)
             yield from self._attempt("tidy", _step_by_step(steps))
@@ -493,7 +507,7 @@ class BackupActor:
         self._wanted = {note.name for note in requests}
         for note in wanted:
             with suppress(ActdError):  # the bucket may refuse deletions
-                yield partial(self._archive.delete_note, note)
+                yield partial(self._archive.delete, note)
         while self._end.index < point.index and "log" not in self._failures:
             yield SOON_MS  # or a listing would show a gap before the copy
         catalog = yield from self._look()

@@ -22,7 +22,7 @@ from pydantic import ValidationError
 from backup import names, plans
 from backup.bucket import Bucket
 from backup.catalog import About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
-from backup.names import FILE_BYTES_MAX, Copy, Generation, LogFile, Note, Point
+from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Point
 from protocol.entries import Entry
 from protocol.errors import ConfigError
 from storage.engine.disk import Disk, DiskFile
@@ -136,8 +136,8 @@ class Archive:
         """Write a note without content, and return its name."""
         return self._put(f"{generation.folder}/{kind}/{number}", b"{}", names.MANIFEST)
 
-    def delete_note(self, note: Note) -> None:
-        self._bucket.delete(note.name)
+    def delete(self, file: File) -> None:
+        self._bucket.delete(file.name)
 
     def write_copy(
         self,

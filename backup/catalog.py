@@ -74,6 +74,8 @@ class About(BaseModel):
     starts: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     copied: Count = 0
     """The indexes at which its last spans have begun, and that of its last copy. They show that files are gone."""
+    reported: tuple[int, ...] = Field((), fail_fast=True)
+    """The earlier generations whose loss of moments it has reported."""
 
     def follows(self, other: "About") -> bool:
         """Return whether its timeline is that of `other`, or descends from that."""
@@ -147,6 +149,7 @@ class History:
         """What is wrong with files, as far as it is known, by name."""
         valid = [file for file in files if file.name not in self.damaged]
         self.stored_ms = {file.name: listing.stored_ms.get(file.name, 0) for file in valid}
+        self._damaged_ms = {name: listing.stored_ms.get(name, 0) for name in self.damaged}
         moments = sorted((each for each in valid if isinstance(each, LogFile | Copy)), key=_point_of)
         self.end = _point_of(moments[-1]) if moments else NOWHERE
         """The latest point of a valid file, restorable or not."""
@@ -246,6 +249,11 @@ class History:
             f"{problem}. The earliest moment that can be restored is {point_text(start_of(self.copies[0]))}"
         )
 
+    def has_lost_moments(self, noted: About, *, may_have_aged: bool) -> bool:
+        """Return whether a span begins at a copy that was within one. The first may, if `keep` can explain that."""
+        starts = {span.first.index for span in self.spans[may_have_aged:][-STARTS_MAX:]} - set(noted.starts)
+        return bool(noted.starts) and (not self.spans or any(noted.starts[0] < at <= noted.copied for at in starts))
+
     def check_seen(self) -> None:
         """Raise `ArchiveError` if a member may have written later moments to another place."""
         seen = {note.number for note in self.notes("seen")}
@@ -280,9 +288,17 @@ class History:
         """Describe the damaged log file with the entry after `after`, or else any damaged part of a copy."""
         for name, reason in self.damaged.items():
             _, file = parse(name) or (None, None)
-            if not isinstance(file, LogFile) if after is None else _follows(file, after):
+            if not isinstance(file, LogFile) if after is None else self._is_needed_after(file, after):
                 return f"{name}: {reason}"
         return ""
+
+    def _is_needed_after(self, file: File | None, index: int) -> bool:
+        """Whether a damaged file claims the entry after `index`, and no later upload shows that the claim is false."""
+        if not isinstance(file, LogFile) or not file.first <= index + 1 <= file.last.index:
+            return False
+        written_ms, is_end = self._damaged_ms.get(file.name), index == self.end.index
+        later = [log for log in self.logs if written_ms is not None and self.stored_ms[log.name] > written_ms]
+        return not (is_end and any(log.last.index >= file.first for log in later))
 
 
 def _has_all(later: Lineage, end: Point) -> bool:
@@ -316,10 +332,6 @@ def _after_a_fork(moments: list[LogFile | Copy]) -> tuple[list[str], list[str]]:
         lowest_term = min(lowest_term, file, key=lambda each: _point_of(each).term)
         lowest_clock = min(lowest_clock, file, key=clock)
     return pair, [] if fork is None else [file.name for file in moments if _point_of(file).index >= fork]
-
-
-def _follows(file: File | None, index: int) -> bool:
-    return isinstance(file, LogFile) and file.first <= index + 1 <= file.last.index
 
 
 class Catalog:

@@ -250,7 +250,7 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None) -> Stor
     if revision is not None:
         cursor = Revision(store.cursor if store.compacting else max(store.finished, 0))
         state = state._replace(revision=Revision(revision), compacted=Revision(revision), cursor=cursor)
-    elif store.version >= V0_4:
+    if store.version >= V0_4:
         state = doubt_the_end(store.engine, state)
     # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
     for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):

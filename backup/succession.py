@@ -11,13 +11,12 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from itertools import pairwise
 from typing import Final
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import ArchiveError, Catalog, History, Target
+from backup.catalog import ArchiveError, History, Target
 from backup.names import Generation
 from protocol.timeline import Origin
 
@@ -36,8 +35,25 @@ def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict
     return history, {name: unix_ms for each in catalog.histories.values() for name, unix_ms in each.stored_ms.items()}
 
 
-def claim(archive: Archive, cluster: int, members: int, pause: Callable[[float], None]) -> Callable[[], object]:
-    """Wait until nobody else writes to the backup; return a function that renews this node's claim to it.
+class Claim:
+    """A node's note in the generation that it restores."""
+
+    def __init__(self, archive: Archive, history: History, number: int) -> None:
+        self._archive, self._history, self._number = archive, history, number
+        self.note = self.renew()
+
+    def renew(self) -> str:
+        return self._archive.write_note(self._history.generation, "seen", self._number)
+
+    def holds(self) -> bool:
+        """Return whether nobody else has written to the generation since it was listed."""
+        generation = self._history.generation
+        now = self._archive.catalog(generation.cluster).histories.get(generation, self._history)
+        return all(self._history.stored_ms.get(name) == at for name, at in now.stored_ms.items() if name != self.note)
+
+
+def await_claim(archive: Archive, cluster: int, members: int, pause: Callable[[float], None]) -> Claim:
+    """Wait until nobody else writes to the backup, and return this node's claim to it.
 
     Args:
         archive: the backup.
@@ -54,9 +70,9 @@ def claim(archive: Archive, cluster: int, members: int, pause: Callable[[float],
         pause((SILENT_BEATS + random.SystemRandom().random()) * BEAT_MS / 1000)
         if _latest(archive, cluster, members)[1] != before:
             continue
-        own = archive.write_note(history.generation, "seen", number)
-        if _latest(archive, cluster, members)[1] | {own: 0} == before | {own: 0}:
-            return partial(archive.write_note, history.generation, "seen", number)
+        claim = Claim(archive, history, number)
+        if _latest(archive, cluster, members)[1] | {claim.note: 0} == before | {claim.note: 0}:
+            return claim
 
 
 @contextmanager
@@ -76,8 +92,15 @@ def renewing(renew: Callable[[], object]) -> Iterator[None]:
         ended.set()
 
 
-def successor_of(catalog: Catalog, timeline: int) -> Generation | None:
-    """Return a generation that was restored from `timeline`, and beside which that one has not run."""
+def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> Generation | None:
+    """Return a generation that was restored from `timeline`, and beside which that one has not run.
+
+    The member first shows that it is back, so a node that restores now either is found or gives up.
+    """
+    for history in archive.catalog(cluster).with_data():
+        if history.about and [each.id for each in history.about.lineage[-1:]] == [timeline]:
+            archive.write_note(history.generation, "seen", member)
+    catalog = archive.catalog(cluster)
     abouts = {each.generation: each.about for each in catalog.with_data() if each.about and each.about.lineage}
     beside = {began_ms for about in abouts.values() if about.lineage[-1].id == timeline for began_ms in about.branches}
     for generation, about in reversed(abouts.items()):

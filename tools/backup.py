@@ -63,6 +63,8 @@ class Source:
             self._history.check_seen()
         self._ends = [each.end for each in catalog.histories.values()]
         self._title = catalog.title(self._history)
+        self.lineage = self._history.about.lineage if self._history.about else ()
+        """That of the generation. Its first copy can still have that of its parent."""
         self.has_authentication = False
         """After `restore`: whether it is enabled in the store."""
 

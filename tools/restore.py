@@ -30,7 +30,7 @@ from backup.catalog import About, History
 from backup.names import Generation, Point
 from backup.reading import open_archive
 from backup.replay import finish, store_hash_slices
-from backup.succession import claim, renewing
+from backup.succession import Claim, await_claim, renewing
 from config.cluster import ClusterConfig, StorageConfig
 from config.flags.sources import read_settings
 from config.flags.translation import parse_initial_cluster, plan
@@ -191,18 +191,19 @@ def restoring(target: Path) -> Iterator[Path]:
 
 
 def restore_from_backup(
-    source: Source, node: NewNode, bump: int | None = None, *, begins_generation: bool = False
+    source: Source, node: NewNode, bump: int | None = None, *, claim: Claim | None = None
 ) -> RestoredStore:
     """Create the data directory of the only voter. The other initial members have lost theirs, and may return.
 
-    If it `begins_generation`, its own backup has a full copy before it serves, so it can be lost at any moment.
+    With the `claim` of a restore at the start, the backup gets a full copy before the node serves, so that it can be
+    lost at any moment.
     """
     directory = DataDirectory(node.data_dir, node.config, node.name, node.founding)
     with restoring(node.data_dir) as work:
         restored = source.restore(work, bump)
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
-            parent = unpack_lineage(engine.get(LINEAGE_KEY))
+            parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
         lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
         del lost[directory.member]
@@ -212,15 +213,15 @@ def restore_from_backup(
         configuration = configuration.branched(Origin.RESTORE, last, last.index, secrets.randbits(64), unix_ms)
         if configuration.timelines:
             configuration = replace(configuration, timelines=(*parent, configuration.timelines[-1])[-LINEAGE_MAX:])
-        if begins_generation:
-            configuration = replace(configuration, generation=_save_first_copy(node, work, configuration))
+        if claim is not None:
+            configuration = replace(configuration, generation=_save_first_copy(node, work, configuration, claim))
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(node.data_dir / STORE_DIR)
     return restored
 
 
-def _save_first_copy(node: NewNode, work: Path, configuration: Configuration) -> int:
+def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, claim: Claim) -> int:
     """Write the restored store in `work` to a new generation of the node's backup, and return that."""
     backup, now_ms = node.config.backup, time.time_ns() // 1_000_000
     assert backup is not None, "it has just been restored from that"
@@ -235,6 +236,10 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration) ->
     with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
         point, hashed = Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
         list(archive.write_copy(catalog, generation, PosixDisk(work), engine.files(), point, hashed, now_ms))
+    if not claim.holds():  # after the copy is written, for which a predecessor looks after its own note
+        for file in archive.catalog(generation.cluster).histories[generation].files:
+            archive.delete(file)
+        raise StartRefused("its predecessor has returned, and writes to the backup again")
     return generation.began_ms
 
 
@@ -247,11 +252,12 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
         log.warning("restore_waits", reason="a predecessor may still write to the backup", seconds=round(seconds))
         time.sleep(seconds)
 
-    with renewing(claim(open_archive(backup.url, ()), founding.cluster, len(founding.initial_members), pause)):
+    claim = await_claim(open_archive(backup.url, ()), founding.cluster, len(founding.initial_members), pause)
+    with renewing(claim.renew):
         identities = [Path(backup.identity_file)] if backup.identity_file else []
         source = Source(backup.url, "", identities, None, founding.cluster)
         source.print_plan()
-        restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), begins_generation=True)
+        restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), claim=claim)
     log.warning("restored_from_backup", summary=summary(restored))
 
 

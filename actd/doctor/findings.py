@@ -351,9 +351,8 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
     first, last = (member.value("actd_time_doubtful_revision", end=end) or 0 for end in ("from", "to"))
     until = member.value("actd_time_doubtful_until_timestamp_seconds")
     if until is not None and 0 < first <= last and (not until or reading.time - until < DAY_S):
-        evidence = (
-            f"A clock has jumped, or the clocks did not agree, when the revisions {first:.0f} to {last:.0f} were made."
-        )
+        evidence = f"Clocks have jumped or differed, or a restore has left a gap, at the revisions {first:.0f}"
+        evidence += f" to {last:.0f}."
         evidence += f" Times are right again since {time_text(until)}." if until else " No sure time has followed yet."
         remedy = "For `undo` and `restore`, name such a moment by its revision. Check the clock of each member:"
         yield Finding("doubtful_time", "warn", "Some times are doubtful", evidence, remedy, ("timedatectl",))

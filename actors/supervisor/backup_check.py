@@ -1,17 +1,22 @@
 """What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
+import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from actors.supervisor.data_dir import DataDirectory
 from config.backup import BackupConfig
 from protocol.errors import ActdError, StartRefused
-from protocol.timeline import TimelineId
 from protocol.types import ClusterId
 
+if TYPE_CHECKING:
+    from backup.bucket import Bucket
+
 LIST_TIMEOUT_S: Final = 5.0
+RETRY_S: Final = 2.0
 NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 
 
@@ -51,32 +56,41 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
 
 def _list(config: BackupConfig, cluster: ClusterId) -> Iterable[str]:
     """Return the files of the cluster; with `restore_at_start` those of all, because a new address changes its id."""
-    from backup.bucket import Directory, open_bucket
     from backup.names import cluster_folder
 
+    return _open(config).list("" if config.restore_at_start else cluster_folder(cluster))
+
+
+def _open(config: BackupConfig) -> "Bucket":
+    from backup.bucket import Directory, open_bucket
+
     bucket = open_bucket(config.url)
-    if not config.restore_at_start:
-        return bucket.list(cluster_folder(cluster))
-    if isinstance(bucket, Directory) and not bucket.root.is_dir():
+    if config.restore_at_start and isinstance(bucket, Directory) and not bucket.root.is_dir():
         raise ActdError(f"{bucket.root}: is no directory; mount its volume, or make it for the first start")
-    return bucket.list("")
+    return bucket
 
 
-def reason_not_to_serve(config: BackupConfig, cluster: ClusterId, timeline: TimelineId) -> str:
-    """Return why data of `timeline` is outdated; "" if the backup does not show that. Call it in a child process.
+def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
+    """Return why a node's data is outdated; "" if the backup does not show that. Call it in a child process.
 
-    With `restore_at_start` a node can go on elsewhere, and later return to the directory that it has left.
+    With `restore_at_start` a node can go on elsewhere, and later return to the directory that it has left. An only
+    voter has no other witness, so it waits for the bucket.
     """
     from backup.archive import Archive
-    from backup.bucket import open_bucket
     from backup.succession import successor_of
 
-    try:
-        catalog = ThreadPoolExecutor(1).submit(lambda: Archive(open_bucket(config.url)).catalog(cluster))
-        successor = successor_of(catalog.result(LIST_TIMEOUT_S), timeline)
-    except (ActdError, TimeoutError):
-        structlog.get_logger().warning("backup_not_checked", reason="it cannot be read, so it may have later data")
-        return ""
+    own = (directory.founding.cluster, directory.memory.timeline, directory.member)
+    while True:
+        try:
+            found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config)), *own))
+            successor = found.result(LIST_TIMEOUT_S if directory.voters else None)
+            break
+        except (ActdError, TimeoutError) as error:
+            reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"
+            structlog.get_logger().warning("backup_not_checked", reason=reason, waits=not directory.voters)
+            if directory.voters:
+                return ""
+            time.sleep(RETRY_S)
     if successor is None:
         return ""
     return (

@@ -15,7 +15,6 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -194,10 +193,12 @@ class Supervisor:
 
     def _check_not_succeeded(self) -> None:
         backup, directory = self._config.backup, self._directory
-        if backup is not None and backup.restore_at_start and directory.memory.timeline != NO_TIMELINE:
-            ask = partial(reason_not_to_serve, backup, directory.founding.cluster, directory.memory.timeline)
-            if reason := run_in_child_process(lambda: ask().encode(), lambda: self._stopping):
-                raise StartRefused(reason.decode())
+        if backup is None or not backup.restore_at_start or directory.memory.timeline == NO_TIMELINE:
+            return
+        if reason := run_in_child_process(
+            lambda: reason_not_to_serve(backup, directory).encode(), lambda: self._stopping
+        ):
+            raise StartRefused(reason.decode())
 
     @property
     def _restores(self) -> bool:

@@ -100,7 +100,7 @@ class StampWriter:
         unix_ms = time_of(entry)
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
-            return None
+            return
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
         if back_ms <= 0 and is_sure:
             if not self.doubts % 2 or unix_ms >= self._floor_ms():
@@ -276,9 +276,10 @@ def doubt_the_end(engine: Engine, state: StoreState) -> StoreState:
     """Let no time until the next entry name the last revision, because writes can be missing; return the new state."""
     if state.doubts % 2:
         return state
-    doubt = doubt_of(engine, state.revision) or Doubt(max(state.revision, 2), OPEN, state.unix_ms, OPEN)
-    after_ms = min(doubt.after_ms, _earliest_ms(engine, state.revision) or OPEN)
-    engine.write([(_doubt_key(state.revision), None), (_doubt_key(OPEN), _DOUBT.pack(doubt.first, after_ms, 0))])
+    doubt = Doubt(state.revision + 1, OPEN, state.unix_ms, OPEN)  # a revision without a time needs no doubt
+    if stamp := stamp_of(engine, state.revision):
+        doubt = doubt_of(engine, state.revision) or doubt._replace(first=state.revision, after_ms=stamp.unix_ms)
+    engine.write([(_doubt_key(state.revision), None), (_doubt_key(OPEN), _DOUBT.pack(doubt.first, doubt.after_ms, 0))])
     return state._replace(doubts=state.doubts + 1)
 
 

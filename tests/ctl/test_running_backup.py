@@ -162,7 +162,8 @@ def test_a_new_key_alone_restores_the_backup_and_a_member_without_one_writes_not
     assert backed.files() == files
 
 
-def test_a_later_leader_notices_that_the_oldest_files_are_gone(backed: Backed) -> None:
+@pytest.mark.parametrize("flags", [(), ("--force-new-cluster",)], ids=["own generation", "parent"])
+def test_a_later_leader_notices_that_the_oldest_files_are_gone(backed: Backed, flags: tuple[str, ...]) -> None:
     """As after a lifecycle rule. The latest moment is still restorable."""
     archive = Archive(open_bucket(backed.bucket.as_uri()))
 
@@ -179,7 +180,7 @@ def test_a_later_leader_notices_that_the_oldest_files_are_gone(backed: Backed) -
         (history,) = archive.catalog().with_data()
         archive.write_note(history.generation, "wanted", copies)
     (backed.bucket / history.copies[0].name).unlink()
-    backed.start()
+    backed.start(*flags)
     backed.await_metric("actd_backup_vanished_timestamp_seconds")
 
 

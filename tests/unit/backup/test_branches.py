@@ -138,7 +138,7 @@ def test_a_node_claims_a_backup_only_when_nobody_else_writes(other: str, monkeyp
 
     if other == "successor":  # it claims at the same moment
         monkeypatch.setattr(world.archive, "write_note", lambda *arguments: beat() or write_note(*arguments))
-    succession.claim(world.archive, world.generation.cluster, 1, pause)
+    succession.await_claim(world.archive, world.generation.cluster, 1, pause)
     assert len(pauses) == 3
 
 
@@ -149,7 +149,7 @@ def test_a_backup_whose_cluster_may_still_exist_is_not_claimed(about: dict[str, 
     world = World()
     world.describe(HOUR_MS, **about)
     with pytest.raises(ArchiveError, match=text):
-        succession.claim(world.archive, world.generation.cluster, 1, lambda _seconds: None)
+        succession.await_claim(world.archive, world.generation.cluster, 1, lambda _seconds: None)
 
 
 def test_a_running_cluster_reads_only_its_own_past() -> None:
@@ -162,3 +162,26 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
     world.branch(Origin.FOUNDING, HOUR_MS)
     for timeline, generation in ((parent, GENERATION), (world.lineage[-1].id, world.generation)):
         assert world.archive.catalog().choose_for(timeline, Target(revision=4)).generation == generation
+
+
+def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way() -> None:
+    production, child = twins()
+    production.describe(HOUR_MS, beats=True)
+    archive, cluster, timeline = production.archive, GENERATION.cluster, production.lineage[-1].id
+    claim = succession.await_claim(archive, cluster, 1, lambda _seconds: None)
+    assert claim.holds()
+    assert succession.successor_of(archive, cluster, timeline, 1) is None
+    assert not claim.holds()
+    child.lineage = production.lineage
+    child.branch(Origin.RESTORE, HOUR_MS)
+    assert succession.successor_of(archive, cluster, timeline, 1) == child.generation
+
+
+def test_a_later_upload_refutes_an_invalid_file_that_claims_to_follow_the_end() -> None:
+    world = World()
+    world.seconds(1)
+    world.bucket.put(f"{GENERATION.folder}/log/000000000002-000099999999-t1-r5-1-100-00000000.zst", b"")
+    with pytest.raises(ArchiveError, match="has 0 bytes"):
+        world.restore()
+    world.seconds(1)
+    assert world.restore().revision == world.store.revision

@@ -7,6 +7,7 @@ import pytest
 from test_archive import HOUR_MS, World
 
 from backup.catalog import ArchiveError
+from backup.names import Point
 from backup.replay import begin_new_cluster
 from protocol.entries import EntryKind
 from raft.configuration import Configuration
@@ -131,6 +132,7 @@ def test_a_restored_store_names_no_revision_for_a_time_in_the_gap() -> None:
     state = begin_new_cluster(store, store.term + 1, None)
     assert revisions_at(store.engine, state, story.made_ms[3] + 500) == (3, 3)
     assert revisions_at(store.engine, state, story.true_ms + 500) == (3, 4)
+    assert Point.of(begin_new_cluster(story.world.restore(), store.term + 1, 1000)).is_doubtful
 
 
 def test_a_clock_that_is_hours_behind_casts_doubt_only_on_those_hours() -> None:
