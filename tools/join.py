@@ -99,7 +99,8 @@ def main(
     known = node.authorities().certificates() if node.authorities_file.exists() else []
     if node.has_data and not known:
         raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
-    if not node.has_data or parsed.authority not in map(fingerprint, known):
+    # A token comes from the keys of both sides, so one that fits shows that the node has missed no rotation.
+    if not node.has_data or node.authorities().token(parsed.end_s).text != parsed.text:
         join(node, own, keeper, parsed, known)
     typer.echo(
         f"This machine is the member {own.name}. To use actdctl or etcdctl as root:\n\n    . {node.root.variables}\n"

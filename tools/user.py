@@ -65,8 +65,8 @@ def main(
             client.auth.role_grant_prefix(role, "read" if read_only else "readwrite", os.fsencode(each))
         members = client.members()
     credentials = node.credentials(name)
-    if is_new and credentials.certificate.exists():
-        credentials.certificate.unlink()  # the new user gets a key of its own
+    if is_new and (credentials.certificate.exists() or (node.retired / name).exists()):
+        credentials.certificate.unlink(missing_ok=True)  # the new user gets a key of its own
         typer.echo(f"An earlier user had this name. Copies of its credentials work again, {UNLESS_ROTATED}.")
     credentials.path.mkdir(exist_ok=True, mode=0o700)
     node.renew()

@@ -151,6 +151,7 @@ class NodeDirectory:
         self.config = self.path / "actd.yaml"
         self.pki = self.path / "pki"
         self.authorities_file = self.pki / AUTHORITIES_FILE
+        self.retired = self.path / "deleted-users"
         self.root = self.credentials(ROOT)
 
     def credentials(self, user: str) -> Credentials:
@@ -172,7 +173,7 @@ class NodeDirectory:
         gone = [folder for folder in folders if folder.name not in existing]
         with self._locked():
             for folder in filter(Path.exists, gone):
-                retired = self.path / "deleted-users" / folder.name
+                retired = self.retired / folder.name
                 retired.parent.mkdir(exist_ok=True, mode=0o700)
                 shutil.rmtree(retired, ignore_errors=True)
                 folder.rename(retired)
