@@ -345,7 +345,9 @@ class Timelines:
         age_ms = self._age_ms(core, now)
         is_younger = age_ms is not None and report.age_ms > age_ms + OLDER_BY_MS and report.timeline not in memory.kept
         # The first member of a grown cluster has only its own address, and the older cluster comes to it.
-        claims_us = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
+        # With further members, a claim without a leader can be that of a forgotten machine.
+        is_listed = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
+        claims_us = is_listed and (report.has_leader or len(core.configuration.members) == 1)
         rival.writes.advance(core.log)
         # The parting has a time of the other clock, which can be ahead of ours, or have been set back since.
         ahead_ms = max(0, report.unix_ms - self._unix_ms(core))

@@ -76,6 +76,10 @@ def choose(world: TimelineWorld, winner: Site) -> None:
         others = [site for site in world.sites if site.node.memory.timeline not in (NO_TIMELINE, timeline)]
         sites = [site for site in others if site.core is not None]
         world.given_up.update(site.node.memory.timeline for site in sites)
+        # A member that has joined since the choice withdraws again.
+        sites += [
+            site for site in world.sites if site.timeline == timeline and site.node.memory.withdrawn_for and site.core
+        ]
         is_held_by_drill = any("may be a drill" in site.waits_for for site in world.sites)
         for copy in [each for each in world.copies if is_held_by_drill and each.node.powered]:
             copy.is_away = True
