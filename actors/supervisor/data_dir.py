@@ -349,6 +349,7 @@ class DataDirectory:
             else:
                 joined = self._join()
                 self.founding, self.member, self.memory = joined.founding, joined.member, Memory(joined.timeline)
+            self.check_locked()
             self.store = new_store_id()
             self._link_log()
             write_timeline(self.path, self.memory.timeline)
@@ -368,6 +369,13 @@ class DataDirectory:
                 f"{self.path}: is a fork, and this is the address of a member of the cluster from which it was "
                 "copied. Move it away, and that member repairs itself; to serve this data here, add --fork"
             )
+
+    def check_locked(self) -> None:
+        """Raise `StartRefused` unless the path still leads to the directory that was locked, before a write by path."""
+        with suppress(FileNotFoundError):
+            if self._lock is None or os.path.samestat(os.fstat(self._lock), (self.path / LOCK_FILE).stat()):
+                return
+        raise StartRefused(f"{self.path}: was mounted or replaced after this node had started; start it again")
 
     def _take_lock(self) -> None:
         try:
@@ -436,6 +444,7 @@ class DataDirectory:
         """
         joined, disk = repair.joined, PosixDisk(self.path)
         assert joined is not None, "the repair was granted"
+        self.check_locked()
         try:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
@@ -578,6 +587,7 @@ class DataDirectory:
         """Store `memory`. If the disk is full, the actors of this start still get it."""
         before, self.memory = self.memory, memory
         with suppress(StartRefused):
+            self.check_locked()
             if memory.timeline != before.timeline:
                 write_timeline(self.path, memory.timeline)
             if memory[1:] != before[1:]:
@@ -601,6 +611,7 @@ class DataDirectory:
         return [path.stat().st_ino for path in (self.path, self.path / LOCK_FILE)]
 
     def _write(self) -> None:
+        self.check_locked()
         memory = self.memory
         # A directory that has never run is no original yet: a takeover builds it elsewhere.
         if not memory.is_copy and self._incarnation:

@@ -177,6 +177,7 @@ class Supervisor:
                 directory.open()
                 directory.check_address()
                 return self._check_not_succeeded()
+            directory.check_locked()
             directory.close()
             (directory.path / LOCK_FILE).unlink()
 
@@ -296,6 +297,7 @@ class Supervisor:
                     is_repeated = True
                     continue
                 except (ClusterStarted, Damaged):
+                    directory.check_locked()
                     write_timeline(directory.path, NO_TIMELINE)
                     raise
                 self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])

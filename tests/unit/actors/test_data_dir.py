@@ -182,6 +182,24 @@ def test_unreadable_identity_file_is_refused_and_named(tmp_path: Path, text: str
     assert (tmp_path / "identity.json").read_text() == text
 
 
+def test_directory_that_is_mounted_during_the_start_is_not_written(tmp_path: Path) -> None:
+    path, volume = tmp_path / "data", tmp_path / "volume"
+    with closing(DataDirectory(volume, config(), "n1")) as real:
+        real.open()
+    identity = (volume / "identity.json").read_bytes()
+
+    def mount() -> None:
+        path.rename(tmp_path / "below")
+        volume.rename(path)
+
+    with (
+        closing(DataDirectory(path, config(), "n1", inquire=mount)) as late,
+        pytest.raises(StartRefused, match="mounted"),
+    ):
+        late.open()
+    assert (path / "identity.json").read_bytes() == identity
+
+
 def test_empty_folder_that_wal_dir_names_is_no_lost_data(tmp_path: Path) -> None:
     (tmp_path / "wal").mkdir()
     plain = config()
