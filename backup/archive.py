@@ -8,7 +8,7 @@ is unpacked only up to a bound.
 import hashlib
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from io import BytesIO
 from pathlib import Path
@@ -20,7 +20,7 @@ import pyrage
 from pydantic import ValidationError
 
 from backup import names, plans
-from backup.bucket import Bucket
+from backup.bucket import Bucket, Stored
 from backup.catalog import About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
 from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Point
 from protocol.entries import Entry
@@ -83,25 +83,41 @@ class Archive:
         """What was wrong with files that were listed or read, by name."""
 
     def catalog(self, cluster: int | None = None) -> Catalog:
-        """Return what the archive has now, of one cluster or of all."""
-        stored = self._bucket.list("" if cluster is None else names.cluster_folder(cluster))
+        """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id."""
+        stored = self._bucket.list("" if cluster is None else names.FORMAT_DIR)
         files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
         self.damaged = {name: reason for name, reason in self.damaged.copy().items() if name in stored}
         self._contents = {name: content for name, content in self._contents.items() if name in stored}
         self._intact, self._written = (each.copy().intersection(stored) for each in (self._intact, self._written))
-        for _, file in files:
-            if file.size != stored[file.name].size:
-                self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
-            elif isinstance(file, Copy | Note) and file.size > JSON_BYTES_MAX:
-                self.damaged[file.name] = "is larger than a file of its kind can be"
-            elif isinstance(file, Copy) or (isinstance(file, Note) and file.kind == "about"):
-                self._read_json(file.name, Manifest if isinstance(file, Copy) else About)
+        self._check_files([file for _, file in files if isinstance(file, Note)], stored)
+        if cluster is not None:
+            files = self._of_relatives(files, cluster)
+        self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
         listing = Listing(self._contents, self.damaged, {name: each.unix_ms for name, each in stored.items()})
         has_newer = any(re.match(r"v([2-9]|\d\d+)/[0-9a-f]{16}/", name) for name in stored)
         while True:
             catalog = Catalog(files, listing, has_newer=has_newer)
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive]):
                 return catalog
+
+    def _of_relatives(self, files: list[tuple[Generation, File]], cluster: int) -> list[tuple[Generation, File]]:
+        """Return the files of a cluster, and of the generations that have a timeline in common with one of its own."""
+        abouts = [(generation, self._contents.get(file.name)) for generation, file in files if isinstance(file, Note)]
+        ids = {key: {each.id for each in about.lineage} for key, about in abouts if isinstance(about, About)}
+        own = {timeline for generation, each in ids.items() if generation.cluster == cluster for timeline in each}
+        related = {generation for generation, each in ids.items() if each & own}
+        return [
+            (generation, file) for generation, file in files if generation.cluster == cluster or generation in related
+        ]
+
+    def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
+        for file in files:
+            if file.size != stored[file.name].size:
+                self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
+            elif isinstance(file, Copy | Note) and file.size > JSON_BYTES_MAX:
+                self.damaged[file.name] = "is larger than a file of its kind can be"
+            elif isinstance(file, Copy) or (isinstance(file, Note) and file.kind == "about"):
+                self._read_json(file.name, Manifest if isinstance(file, Copy) else About)
 
     def _read_json(self, name: str, model: type[Manifest | About]) -> None:
         if name not in self._contents and name not in self.damaged:

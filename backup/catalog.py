@@ -410,7 +410,7 @@ class Catalog:
             missing = f"there is no generation {began_ms}; see `actd backup list`"
             raise ArchiveError(missing if began_ms else "there is no backup")
         tips = self.tips() if began_ms is None else found
-        if len(tips) != 1 or len({each.generation.cluster for each in found}) > 1:
+        if len(tips) != 1:
             rows = "".join(f"\n  {'  ' * depth}{self.title(history)}" for depth, history in self.tree())
             raise ArchiveError(f"this backup has several branches:{rows}\nChoose one with --generation")
         if target.is_end:

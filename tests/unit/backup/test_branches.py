@@ -45,16 +45,13 @@ def test_a_child_with_all_entries_is_the_same_branch_with_a_gap_before_it(origin
         production.restore(unix_ms=production.unix_ms + 500)
 
 
-@pytest.mark.parametrize("case", ["earlier moment", "parent still runs", "unrelated", "other cluster id"])
+@pytest.mark.parametrize("case", ["earlier moment", "parent still runs", "unrelated"])
 @pytest.mark.parametrize("target", [Target(), Target(revision=2), Target(unix_ms=1 << 41)])
 def test_two_branches_are_shown_and_not_chosen_by_time_or_revision(case: str, target: Target) -> None:
     origin = Origin.FOUNDING if case == "unrelated" else Origin.RESTORE
     production, child = production_and_child(origin, lost=case == "earlier moment")
     if case == "parent still runs":
         production.describe(5 * HOUR_MS, branches=(child.generation.began_ms,))
-    elif case == "other cluster id":
-        child.generation = child.generation._replace(cluster=1)
-        child.branch(Origin.RESTORE, HOUR_MS)
     catalog = child.archive.catalog()
     with pytest.raises(
         ArchiveError, match=f"(?s)several branches.*generation {child.generation.began_ms}.*--generation"
@@ -185,3 +182,16 @@ def test_a_later_upload_refutes_an_invalid_file_that_claims_to_follow_the_end() 
         world.restore()
     world.seconds(1)
     assert world.restore().revision == world.store.revision
+
+
+def test_a_descendant_with_another_cluster_id_is_in_the_line_of_its_parent() -> None:
+    production, child = twins()
+    production.describe(HOUR_MS)
+    child.lineage, child.generation = production.lineage, GENERATION._replace(cluster=7)
+    child.branch(Origin.RESTORE, HOUR_MS)
+    for cluster in (None, 7, GENERATION.cluster):
+        catalog = production.archive.catalog(cluster)
+        assert (len(catalog.histories), catalog.choose(Target()).generation) == (2, child.generation)
+    child.generation = GENERATION._replace(cluster=8)
+    child.branch(Origin.FOUNDING, HOUR_MS)
+    assert len(production.archive.catalog(7).histories) == 2
