@@ -25,7 +25,7 @@ from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
 from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
-from storage.mvcc.stamps import ASKER_SKEW_MS, doubt_the_end, last_doubt
+from storage.mvcc.stamps import ASKER_SKEW_MS, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 
@@ -245,13 +245,13 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None) -> Stor
 
     With a `revision`, it continues there, and all before it counts as compacted.
     """
+    if store.version >= V0_4:
+        store.begin_gap()
     store.save_counts()
     state = store.state()._replace(applied=Index(store.applied + 1), term=Term(term))
     if revision is not None:
         cursor = Revision(store.cursor if store.compacting else max(store.finished, 0))
         state = state._replace(revision=Revision(revision), compacted=Revision(revision), cursor=cursor)
-    if store.version >= V0_4:
-        state = doubt_the_end(store.engine, state)
     # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
     for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):
         store.engine.write([(key, None) for key in store.engine.scan_keys(start, end)])

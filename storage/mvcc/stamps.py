@@ -40,6 +40,8 @@ _KEY: Final = Struct(">cQ")
 _HEAD: Final = Struct(">QQ?")
 _DOUBT: Final = Struct(">QQQ")
 OPEN: Final = (1 << 63) - 1
+_GAP: Final = 1
+"""The floor of an open doubt that gets a row also without revisions."""
 _NOOP: Final = int(EntryKind.NOOP)
 JUMP_MS: Final = 10_000
 """A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
@@ -67,6 +69,7 @@ class Doubt(NamedTuple):
     """The revisions `first` to `last` were made after `after_ms` and before `until_ms`; nobody knows when.
 
     Until a sure time follows, `last` and `until_ms` are `OPEN`.
+    One without revisions is a gap, in which writes may have been lost.
     """
 
     first: int
@@ -114,6 +117,12 @@ class StampWriter:
             self.unix_ms = unix_ms
         elif not self.doubts % 2:
             self._begin_doubt(-back_ms, compacted)
+
+    def begin_gap(self) -> None:
+        """Let no time until the next sure one name a revision, because writes of that time can be lost."""
+        if not self.doubts % 2 and self.unix_ms:
+            self.doubts += 1
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, _GAP)
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
         jump = self._leap(JUMP_KEY)
@@ -170,8 +179,12 @@ class StampWriter:
 
     def _end_doubt(self, doubt: Doubt, unix_ms: int) -> None:
         self._drop_doubts(doubt.first)
-        if doubt.first <= self._written:
-            self._unwritten.changes[_doubt_key(self._written)] = _DOUBT.pack(doubt.first, doubt.after_ms, unix_ms)
+        if doubt.first <= self._written or self._floor_ms() == _GAP:
+            first, after_ms = doubt.first, doubt.after_ms
+            earlier = _doubt_from(self._unwritten.engine, self._written)
+            if earlier is not None and earlier.last == self._written < first:  # it has the same key
+                first, after_ms = earlier.first, earlier.after_ms
+            self._unwritten.changes[_doubt_key(self._written)] = _DOUBT.pack(first, after_ms, unix_ms)
         self.doubts += 1
 
     def attribute(self, revision: int, user: str = "", *, is_expiry: bool = False) -> None:
@@ -267,20 +280,12 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     if low < oldest or not (is_certain or stamp_of(engine, low)):
         raise ClientError(ErrorCode.COMPACTED)
     first = doubt.first - 1 if doubt is not None and unix_ms < doubt.until_ms else low
+    gap = _doubt_from(engine, low)
+    if gap is not None and gap.last == low < gap.first and gap.after_ms < unix_ms < gap.until_ms:
+        return low, gap.first
     if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:
         return first, state.revision
     return first, low
-
-
-def doubt_the_end(engine: Engine, state: StoreState) -> StoreState:
-    """Let no time until the next entry name the last revision, because writes can be missing; return the new state."""
-    if state.doubts % 2:
-        return state
-    doubt = Doubt(state.revision + 1, OPEN, state.unix_ms, OPEN)  # a revision without a time needs no doubt
-    if stamp := stamp_of(engine, state.revision):
-        doubt = doubt_of(engine, state.revision) or doubt._replace(first=state.revision, after_ms=stamp.unix_ms)
-    engine.write([(_doubt_key(state.revision), None), (_doubt_key(OPEN), _DOUBT.pack(doubt.first, doubt.after_ms, 0))])
-    return state._replace(doubts=state.doubts + 1)
 
 
 def is_of_other_history(earlier: Engine, later: Engine) -> bool:

@@ -12,7 +12,8 @@ from typing import NamedTuple
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption
-from protocol.timeline import packed_lineage_in
+from protocol.timeline import Origin as TimelineOrigin
+from protocol.timeline import packed_lineage_in, unpack_lineage
 from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision
 from protocol.versions import V0_3, V0_4, cluster_version_of
 from storage.dedup import AppliedBatches
@@ -186,6 +187,11 @@ class MvccStore(CommandHandlers):
         self._postponed.clear()
         return BatchResults(origin, tuple(results), postponed) if encode else None
 
+    def begin_gap(self) -> None:
+        """Record that writes after the last entry can be lost, because the store is a restored one."""
+        self._stamps.begin_gap()
+        self._commit(self.clock())
+
     def defragmented(self) -> None:
         """Record that the engine was rewritten, so `size` falls to `size_in_use`."""
         self._writer.defragmented()
@@ -199,6 +205,9 @@ class MvccStore(CommandHandlers):
         self._writer.writes_stubs = self.version >= V0_3
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
         if lineage := packed_lineage_in(entry.data):
+            is_new = lineage != self.engine.get(LINEAGE_KEY)
+            if is_new and unpack_lineage(lineage)[-1].origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
+                self._stamps.begin_gap()
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._own_origin())

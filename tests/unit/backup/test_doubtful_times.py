@@ -9,7 +9,8 @@ from test_archive import HOUR_MS, World
 from backup.catalog import ArchiveError
 from backup.names import Point
 from backup.replay import begin_new_cluster
-from protocol.entries import EntryKind
+from protocol.entries import LOG_START, EntryKind
+from protocol.timeline import Origin
 from raft.configuration import Configuration
 from storage.mvcc.stamps import revisions_at
 
@@ -125,14 +126,23 @@ def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind() -> Non
     assert story.check() == [2, 3, 8, 9]
 
 
-def test_a_restored_store_names_no_revision_for_a_time_in_the_gap() -> None:
+@pytest.mark.parametrize("origin", [Origin.RECOVERY, Origin.RESTORE])
+def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin) -> None:
     story = Story()
     story.write(2)
-    store = story.world.restore()
-    state = begin_new_cluster(store, store.term + 1, None)
-    assert revisions_at(store.engine, state, story.made_ms[3] + 500) == (3, 3)
-    assert revisions_at(store.engine, state, story.true_ms + 500) == (3, 4)
-    assert Point.of(begin_new_cluster(story.world.restore(), store.term + 1, 1000)).is_doubtful
+    world = story.world
+    if origin is Origin.RESTORE:
+        assert Point.of(begin_new_cluster(world.restore(), world.store.term + 1, None)).is_doubtful
+        world.store.begin_gap()
+    else:
+        world.unix_ms = None
+        world.apply(EntryKind.CONFIGURATION, Configuration((1,)).branched(origin, LOG_START, 0, 1, 1).encode())
+    world.unix_ms = story.true_ms = story.true_ms + 60_000
+    world.apply(EntryKind.NOOP, b"")
+    story.write(1)
+    times = (story.made_ms[3] + 500, story.made_ms[4] + 500, story.made_ms[5] - 500, story.made_ms[5])
+    found = [revisions_at(world.store.engine, world.store.state(), each) for each in times]
+    assert found == [(3, 3), (4, 5), (4, 4), (5, 5)]
 
 
 def test_a_clock_that_is_hours_behind_casts_doubt_only_on_those_hours() -> None:
