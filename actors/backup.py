@@ -110,8 +110,6 @@ class BackupActor:
         """Other generations for which a restore would ask."""
         self._has_compared = False
         self._is_time_sure = False
-        self._wanted: set[str] = set()
-        """The requests for a copy that this actor has served."""
         self._end = NOWHERE
         """The point after which the log is archived next."""
         self._last = NOWHERE
@@ -266,7 +264,9 @@ class BackupActor:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
             entries += map(_without_secrets, more)
-            has_writes = bool(entries) and (has_writes or not all(map(is_hash_check, more)))
+            has_writes = bool(entries) and (
+                has_writes or last.doubts != self._end.doubts or not all(map(is_hash_check, more))
+            )
             is_copied = bool(entries) and entries[0].index <= self._copied
             is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
             if is_copied or is_large or (has_writes and (began >= write_at or self._stop_at is not None)):
@@ -456,7 +456,9 @@ class BackupActor:
         # A copy can be ahead of the log files.
         starts = tuple(span.first.index for span in history.spans if span.first.index <= written)[-STARTS_MAX:]
         copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
-        self._about = self._about.model_copy(update={"starts": starts, "copied": copied, "reported": lossy})
+        self._about = self._about.model_copy(
+            update={"starts": starts, "copied": copied, "reported": lossy, "served": noted.served}
+        )
         self._has_compared = True
 
     def _tend(self) -> Task[bool]:
@@ -481,7 +483,7 @@ class BackupActor:
         if "log" in self._failures or self._stop_at is not None:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]
-        wanted = [note for note in requests if note.name not in self._wanted]
+        wanted = [note for note in requests if note.number not in self._about.served]
         if any(note.kind == "damaged" for note in wanted):
             self._on_vanished()
         yield partial(self._introduce, history)
@@ -504,7 +506,7 @@ class BackupActor:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
         self._log("info", "backup_copied", index=point.index, revision=point.revision)
         self._copied, self._is_doubted = point.index, False
-        self._wanted = {note.name for note in requests}
+        self._about = self._about.model_copy(update={"served": tuple(note.number for note in requests)})
         for note in wanted:
             with suppress(ActdError):  # the bucket may refuse deletions
                 yield partial(self._archive.delete, note)

@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
 from backup.names import FILE_BYTES_MAX
@@ -139,11 +139,16 @@ class ObjectStore:
 
     def list(self, prefix: str) -> dict[str, Stored]:
         with _failing(self._url):
-            pages, files = iter(self._store.list(prefix or None, chunk_size=PAGE_FILES)), {}
-            while page := within_deadline(partial(next, pages, None), PAGE_BYTES, can_repeat=False):
+            (pages, page), files = within_deadline(partial(self._first_page, prefix), PAGE_BYTES), {}
+            while page:
                 for each in page:
                     files[each["path"]] = Stored(each["size"], int(each["last_modified"].timestamp() * 1000))
+                page = within_deadline(partial(next, pages, None), PAGE_BYTES, can_repeat=False)
             return files
+
+    def _first_page(self, prefix: str) -> tuple[Iterator[Any], Any]:
+        pages = iter(self._store.list(prefix or None, chunk_size=PAGE_FILES))
+        return pages, next(pages, None)
 
     def get(self, name: str) -> bytes:
         with _failing(self._url, passes=FileNotFoundError):

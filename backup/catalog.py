@@ -74,6 +74,8 @@ class About(BaseModel):
     starts: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     copied: Count = 0
     """The indexes at which its last spans have begun, and that of its last copy. They show that files are gone."""
+    served: tuple[int, ...] = Field((), fail_fast=True)
+    """The requests for a copy that it has followed. The bucket may refuse to delete them."""
     reported: tuple[int, ...] = Field((), fail_fast=True)
     """The earlier generations whose loss of moments it has reported."""
 

@@ -31,7 +31,7 @@ def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict
     if history.about is None or not history.about.beats:
         raise ArchiveError("the cluster in the backup does not show whether it runs; restore it with `actd restore`")
     if len(history.about.voters) > members:
-        raise ArchiveError("the cluster in the backup has members that this node cannot ask; use `actd restore`")
+        raise ArchiveError("the cluster in the backup has members that this node cannot ask; start those first")
     return history, {name: unix_ms for each in catalog.histories.values() for name, unix_ms in each.stored_ms.items()}
 
 
