@@ -221,7 +221,9 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper |
     if fork or (node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists()):
         try:
             if not has_identity(node.data_dir):
-                raise ConfigError(f"{node.data_dir}: has no member's data; copy a member's directory there")
+                raise ConfigError(
+                    f"{node.data_dir}: has no data; for a new fork copy a member's directory there, else drop --fork"
+                )
             force_new_cluster(node.data_dir, node.config, node.node.name, node.founding, fork=fork)
         except ActdError as error:
             log.error("node_failed", reason=f"{'--fork' if fork else '--force-new-cluster'}: {error}")

@@ -101,7 +101,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
-        found += [*_slow_disk(member, old), *_unshared(member), *_scrub(member, now.time)]
+        found += [*_slow_disk(member, old), *_deleted_log(member), *_unshared(member), *_scrub(member, now.time)]
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
     if any(finding.kind in _CAUSES for finding in found):
@@ -199,6 +199,16 @@ def _lost_disks(reading: Reading) -> Iterator[Finding]:
             "waits for you; then this finding ends."
         )
         yield Finding("lost_disk", "warn", f"{each['name']} has lost its disk", evidence, remedy)
+
+
+def _deleted_log(member: MemberReading) -> Iterator[Finding]:
+    for each in member.labels("actd_log_deleted_info"):
+        evidence = (
+            f"Its log is gone from {each['directory']}. What it has, and what it writes, ends with its processes."
+        )
+        remedy = "Save the keys at once. Then restart such members one by one, each when the last is ready:"
+        steps = ("actdctl export '' > keys.jsonl",)
+        yield Finding("log_deleted", "bad", f"The files of {member.name} were deleted", evidence, remedy, steps)
 
 
 def _unshared(member: MemberReading) -> Iterator[Finding]:
@@ -351,8 +361,9 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
     first, last = (member.value("actd_time_doubtful_revision", end=end) or 0 for end in ("from", "to"))
     until = member.value("actd_time_doubtful_until_timestamp_seconds")
     if until is not None and 0 < first <= last and (not until or reading.time - until < DAY_S):
-        evidence = f"Clocks have jumped or differed, or a restore has left a gap, at the revisions {first:.0f}"
-        evidence += f" to {last:.0f}."
+        evidence = (
+            f"A clock has jumped, or the clocks did not agree, when the revisions {first:.0f} to {last:.0f} were made."
+        )
         evidence += f" Times are right again since {time_text(until)}." if until else " No sure time has followed yet."
         remedy = "For `undo` and `restore`, name such a moment by its revision. Check the clock of each member:"
         yield Finding("doubtful_time", "warn", "Some times are doubtful", evidence, remedy, ("timedatectl",))
@@ -631,7 +642,7 @@ def _backup_place(reading: Reading, url: str) -> Iterator[Finding]:
         yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
     if leader.value("actd_backup_branches"):
         evidence = "A restore will ask which is meant, and a restore at the start will fail."
-        remedy = "It can have writes that this cluster lacks. If not, give its cluster another URL, and delete it:"
+        remedy = "Give a drill another URL. Delete no branch unseen: it can have this cluster's past, or later writes:"
         yield Finding("backup_branch", "warn", "The backup has another branch", evidence, remedy, listing)
 
 

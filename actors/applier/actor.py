@@ -538,7 +538,9 @@ class ApplierActor:
         # While it is unknown who is right, the old store can be the last with the right values.
         is_disputed = self.store is not None and self.store.alarms.has(CORRUPT)
         is_damaged = self._damage.known is not None
-        is_unshared = self.store is not None and not is_damaged and self._is_unshared(self.store, message.stage)
+        is_unshared = (
+            self.store is not None and not is_damaged and (is_disputed or self._is_unshared(self.store, message.stage))
+        )
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
         self._hash_checks.cancel()
@@ -546,7 +548,7 @@ class ApplierActor:
         self.store = None
         if is_damaged:
             gc.collect()  # an iterator in the traceback of an error keeps RocksDB's lock on the directory's name
-        is_worth_keeping = is_disputed or (is_damaged and not self._is_store_empty)
+        is_worth_keeping = is_damaged and (is_disputed or not self._is_store_empty)
         repair = self._damage.set_aside(is_worth_keeping=is_worth_keeping, is_unshared=is_unshared)
         try:
             store = self._opener.replace(message.stage, message.index)

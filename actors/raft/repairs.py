@@ -21,7 +21,7 @@ from actors.raft.peers import is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
 from protocol.damage import Damage, RepairStory
-from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
 from protocol.node import member_id_of
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
@@ -78,7 +78,9 @@ class Repairs:
         ticket = hashlib.sha256(secret.encode()).digest()[:16]
         verdict, reason = self._decide(core, committed, member, request, has_ticket=request.ticket == ticket)
         self._waiting[member] = Waiting(now, request.damage, reason if verdict == "wait" else "")
-        views = committed.views()
+        views, awaited = committed.views(), committed.awaited().get(member)
+        if awaited is not None and verdict == "wait":  # the node compares the name before it shows the ticket
+            views += (MemberView(member, awaited.name, awaited.peer_urls, (), is_learner=True),)
         reply = RepairReply(
             store=request.store, verdict=verdict, reason=reason, ticket=ticket if core.leading else b"", members=views
         )

@@ -20,6 +20,7 @@ from certificate_files import HOSTS, CertificateFiles
 from clusters import Cluster, put_until_acknowledged, running, wait_until
 from command_line import ctl, spawn
 from etcd_server import CTL_ENVIRONMENT
+from flag_nodes import single_node
 from mounts import SmallDisk
 from programs import need
 
@@ -167,6 +168,15 @@ def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_pat
     assert [finding["kind"] for finding in content["findings"]] == ["no_quorum", "down", "down"]
     assert all("etcd_mvcc_put_total" in metrics for each in content["readings"] for metrics in each["metrics"].values())
     assert "File exists" in ctl("doctor", *endpoints, "--bundle", bundle, code=Exit.USAGE).err
+
+
+def test_running_member_whose_log_was_deleted_is_named(tmp_path: Path) -> None:
+    with contextlib.closing(single_node(tmp_path)) as node:
+        node.start()
+        node.await_ready()
+        shutil.rmtree(tmp_path / "s1" / "wal")
+        url = next(each for each in node.arguments if each.startswith("--listen-client")).partition("=")[2]
+        assert "The files of s1 were deleted" in ctl("doctor", "--endpoints", url, *SOON, code=Exit.NO).lines[0]
 
 
 def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_path: Path) -> None:

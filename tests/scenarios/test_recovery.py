@@ -178,7 +178,9 @@ def test_lost_member_returns_at_another_address_if_it_knows_its_old_directory(re
     reply = ask_for_repair(node, "http://new:2380", world.data_directory_of(MemberId(2)) if returns else 5)
     assert (reply.verdict == "replaced") is returns
     assert awaited(node).get(MemberId(2)) == (None if returns else ("http://n2:2380",))
-    assert [view.peer_urls for view in reply.members if view.name == "n2"] == [("http://new:2380",)] * returns
+    assert [view.peer_urls for view in reply.members if view.name == "n2"] == [
+        (f"http://{'new' if returns else 'n2'}:2380",)
+    ]
 
 
 def test_member_whose_removal_was_half_done_stays_out() -> None:

@@ -150,6 +150,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_store_scrub_timestamp_seconds": Description(
         _G, "Unix time at which the whole store was last read without damage; 0: not yet."
     ),
+    "actd_log_deleted_info": Description(
+        _G, "1 if the log's files are gone from the data directory of this running member. Alert.", from_start=False
+    ),
     "actd_unshared_writes_info": Description(
         _G,
         "1 for each folder with old data that can have writes which the cluster lacks. Alert if there is one.",

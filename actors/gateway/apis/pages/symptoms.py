@@ -19,6 +19,7 @@ from protocol.errors import DiskFailed
 from protocol.messages.lifecycle import MetricsReported
 from storage.engine.disk import PosixDisk
 from storage.kept_data import unshared_folders
+from storage.wal.reader import WAL_DIR
 
 RECENT_MS: Final = 600_000
 LEADER_CHANGES_MAX: Final = 1000
@@ -67,6 +68,8 @@ def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, has_auth
             yield "actd_disk_free_bytes", {"directory": directory}, usage.free
             yield "actd_disk_size_bytes", {"directory": directory}, usage.used + usage.free
     with contextlib.suppress(OSError, DiskFailed):
+        if not (data_dir / WAL_DIR).is_dir() or not any((data_dir / WAL_DIR).iterdir()):
+            yield "actd_log_deleted_info", {"directory": str(data_dir)}, 1
         for folder in unshared_folders(PosixDisk(data_dir)):
             yield "actd_unshared_writes_info", {"folder": str(data_dir / folder)}, 1
     for port, tls in (
