@@ -29,6 +29,7 @@ from storage.mvcc.records import (
     STAMP,
     STAMP_END,
     STATE_KEY,
+    TERM_START_KEY,
     StoreState,
     unpack_state,
 )
@@ -101,13 +102,15 @@ class StampWriter:
     def begin_entry(self, entry: Entry, version: int, compacted: int) -> None:
         """Take the time of the next entry. Nothing is unwritten yet."""
         unix_ms = time_of(entry)
+        if entry.kind == _NOOP and version >= V0_4:  # it has no time, so the next one is the first of its term
+            self._unwritten.changes[TERM_START_KEY] = self.unix_ms.to_bytes(8, "big")
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
             return
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
         if back_ms <= 0 and is_sure:
             if not self.doubts % 2 or unix_ms >= self._floor_ms():
-                self._go_on(unix_ms, is_new_term=entry.kind == _NOOP)
+                self._go_on(unix_ms)
         elif STEP_MS_MAX < back_ms <= ZONES_MS:
             self._take_back(unix_ms, compacted)
         elif back_ms > ZONES_MS and is_sure and (leap := self._leap(LEAP_KEY)).from_ms <= unix_ms < leap.to_ms:
@@ -132,18 +135,21 @@ class StampWriter:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
 
-    def _go_on(self, unix_ms: int, *, is_new_term: bool) -> None:
+    def _go_on(self, unix_ms: int) -> None:
         """Take a sure time, and note the steps at which a clock can have become wrong."""
         first, step_ms, has_doubted = self._written + 1, unix_ms - self.unix_ms, self.doubts % 2 == 1
         if has_doubted:
             doubt = self._open_doubt()
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
-        if step_ms > JUMP_MS and self.unix_ms and (has_doubted or is_new_term):
+        if step_ms > JUMP_MS and self.unix_ms and (has_doubted or self._is_first_of_term()):
             self._unwritten.changes[JUMP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
         if step_ms > ZONES_MS and self.unix_ms:
             self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
         self.unix_ms = unix_ms
+
+    def _is_first_of_term(self) -> bool:
+        return self._unwritten.engine.get(TERM_START_KEY) == self.unix_ms.to_bytes(8, "big")
 
     def _open_doubt(self) -> Doubt:
         doubt = _doubt_from(self._unwritten.engine, OPEN)

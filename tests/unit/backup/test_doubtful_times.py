@@ -117,7 +117,7 @@ def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind() -> Non
     story = Story()
     story.write(2)
     story.true_ms += 14 * HOUR_MS
-    story.world.unix_ms = story.true_ms - 5 * HOUR_MS
+    story.world.unix_ms = None
     story.world.apply(EntryKind.NOOP, b"")
     story.write(2, -5 * HOUR_MS)
     story.write(1, is_doubtful=True)
