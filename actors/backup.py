@@ -8,7 +8,6 @@ Invariants: it writes only committed entries, and only into the generation that 
 actor does no harm; it holds one log file and one piece of a copy in memory; it takes at most half of the free disk.
 """
 
-import re
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -63,8 +62,6 @@ IDLE_ENTRIES_MAX: Final = 2000
 """Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
 HELD_BYTES_MAX: Final = 4 << 20
 _HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
-_SECRETS: Final = re.compile(r"\?\S+|(?<=://)[^/\s]*@")
-"""The parts of a URL in an error that can have a token."""
 
 
 class Pace(NamedTuple):
@@ -212,7 +209,7 @@ class BackupActor:
             result = yield from task
         except ActdError as error:
             if what not in self._failures:
-                self._log("error", "backup_failed", task=what, reason=_SECRETS.sub("", str(error)))
+                self._log("error", "backup_failed", task=what, reason=str(error))
             self._failures.add(what)
             return None
         if what in self._failures:
@@ -264,12 +261,16 @@ class BackupActor:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
             entries += map(_without_secrets, more)
-            has_writes = bool(entries) and (
-                has_writes or last.doubts != self._end.doubts or not all(map(is_hash_check, more))
-            )
+            has_writes = bool(entries) and (has_writes or not all(map(is_hash_check, more)))
             is_copied = bool(entries) and entries[0].index <= self._copied
             is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
-            if is_copied or is_large or (has_writes and (began >= write_at or self._stop_at is not None)):
+            is_doubt_new = bool(entries) and last.doubts != self._end.doubts  # only a file's name shows that
+            if (
+                is_copied
+                or is_large
+                or is_doubt_new
+                or (has_writes and (began >= write_at or self._stop_at is not None))
+            ):
                 write = partial(self._archive.write_log, self._generation, entries, last)
                 while (yield from self._attempt("log", _call(write))) is None:
                     yield self._pace.log_ms
@@ -424,10 +425,10 @@ class BackupActor:
         branches = {began_ms: about for began_ms, about in others if about and about.follows(self._about)}
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
         self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
-        known = [about for _, about in others if about and about.lineage]
-        self._rivals = sum(about.follows(self._about) or not self._about.follows(about) for about in known)
-        if self._config.restore_at_start:  # which stops at any choice
-            self._rivals = max(self._rivals, len(catalog.tips()) - 1)
+        # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
+        tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
+        rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
+        self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
         self._note_losses(catalog, written)
         return catalog
 

@@ -34,6 +34,8 @@ PAGE_FILES: Final = 1000
 PAGE_BYTES: Final = 500_000
 """About the size of one answer of a listing."""
 REASON_CHARACTERS_MAX: Final = 400
+_SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")
+"""The parts of a URL in an error that can have a password, or Azure's signature."""
 SPARED_SHARE: Final = 0.05
 SPARED_BYTES_MAX: Final = 2 << 30
 """What a directory leaves free of its file system, which can be that of a member, also because a mount is missing."""
@@ -90,7 +92,7 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
         raise
     except Exception as error:  # obstore's errors have no common base, and a dump after their first paragraph
         reason = " ".join(str(error).partition("\n\n")[0].split())
-        reason = re.sub(r"(?<=\S)\?\S+", "", reason)[:REASON_CHARACTERS_MAX]  # a query can have Azure's signature
+        reason = _SECRETS.sub("", reason)[:REASON_CHARACTERS_MAX]
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
         if "empty path segment" in reason:
             reason += "; no listing works until that object is deleted"

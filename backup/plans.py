@@ -54,7 +54,7 @@ class Ages:
         self._stored_ms = max(own.stored_ms.values(), default=0)
         self._now_ms = 0 if own.end.is_doubtful else min(now_ms, own.end.unix_ms)
         # A directory can have the member's own clock. So a leap counts only after a day, in which it is noticed.
-        for before, after in pairwise(own.points):
+        for before, after in pairwise(point for point in own.points if point.unix_ms):
             if after.unix_ms - before.unix_ms > DAY_MS > self._now_ms - after.unix_ms:
                 self._now_ms = min(self._now_ms, before.unix_ms)
 

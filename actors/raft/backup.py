@@ -123,7 +123,8 @@ class BackupFeed:
         while points and points[0][0] <= log.mark.index:
             points.popleft()
         before = points[-2][0] if len(points) > 1 else log.mark.index
-        if points and log.bytes_between(Index(before), Index(points[-1][0])) < POINT_DISTANCE_BYTES:
+        is_near = points and log.bytes_between(Index(before), Index(points[-1][0])) < POINT_DISTANCE_BYTES
+        if is_near and points[-1][4] == message.point[4]:  # a file ends where the count of doubts changes
             points.pop()
         points.append(message.point)
 

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -34,7 +35,7 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     try:
         listing = ThreadPoolExecutor(1).submit(_list, config, cluster)
         names = listing.result(None if config.restore_at_start else LIST_TIMEOUT_S)
-    except (ActdError, TimeoutError) as error:
+    except (ActdError, OSError) as error:  # also a timeout
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
         structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
         return NOT_CHECKED if config.restore_at_start else ""
@@ -62,8 +63,13 @@ def _list(config: BackupConfig, cluster: ClusterId) -> Iterable[str]:
 
 
 def _open(config: BackupConfig) -> "Bucket":
+    from backup.archive import read_identities
     from backup.bucket import Directory, open_bucket
 
+    if config.restore_at_start and config.recipients and config.identity_file:
+        keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
+        if keys.isdisjoint(config.recipients):
+            raise ActdError(f"{config.identity_file}: has no key for the recipients, so it could restore nothing")
     bucket = open_bucket(config.url)
     if config.restore_at_start and isinstance(bucket, Directory) and not bucket.root.is_dir():
         raise ActdError(f"{bucket.root}: is no directory; mount its volume, or make it for the first start")
@@ -85,7 +91,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
             found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config)), *own))
             successor = found.result(LIST_TIMEOUT_S if directory.voters else None)
             break
-        except (ActdError, TimeoutError) as error:
+        except (ActdError, OSError) as error:  # also a timeout
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"
             structlog.get_logger().warning("backup_not_checked", reason=reason, waits=not directory.voters)
             if directory.voters:

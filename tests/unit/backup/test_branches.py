@@ -7,7 +7,7 @@ from test_archive import GENERATION, HOUR_MS, World, twins
 from test_doubtful_times import Story
 
 from backup import plans, succession
-from backup.catalog import ArchiveError, Target
+from backup.catalog import NOWHERE, ArchiveError, Target
 from protocol.timeline import Origin
 from testing.simulator.storage.recorder import START_MS
 
@@ -195,3 +195,11 @@ def test_a_descendant_with_another_cluster_id_is_in_the_line_of_its_parent() -> 
     child.generation = GENERATION._replace(cluster=8)
     child.branch(Origin.FOUNDING, HOUR_MS)
     assert len(production.archive.catalog(7).histories) == 2
+
+
+def test_a_first_copy_without_a_time_is_no_leap() -> None:
+    world = World()
+    world.seconds(2)
+    history = world.history()
+    history.points.insert(0, NOWHERE)
+    assert plans.Ages(history, world.unix_ms).of(START_MS, START_MS) == 3000
