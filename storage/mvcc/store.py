@@ -147,9 +147,9 @@ class MvccStore(CommandHandlers):
             raise Corruption(f"entry {entry.index} follows entry {self.applied}: the log has a gap")
         if entry.term != self.term:
             self._set_term(entry.term)
-        self._stamps.begin_entry(entry, self.version, self.compacted)
         applied = None
         try:
+            self._stamps.begin_entry(entry, self.version, self.compacted)
             if self._to_skip and skip_row(entry)[0] in self._to_skip:
                 self._skip_entry(entry)
             elif entry.kind == EntryKind.COMMANDS:
