@@ -6,6 +6,7 @@ from typing import NamedTuple
 from protocol.entries import validated_by_position
 from protocol.errors import StartRefused
 from protocol.timeline import TimelineId
+from protocol.types import MemberId
 
 
 class Damage(StrEnum):
@@ -43,6 +44,14 @@ class Damaged(StartRefused):
         super().__init__(reason)
         self.damage = damage
         self.unshared_after = unshared_after
+
+
+def empty_directory(member: MemberId) -> str:
+    """Return why a member that has run before cannot start without data."""
+    return (
+        f"member {member:x} has already been bootstrapped: the cluster knows it with another data directory, and this "
+        "one is empty"
+    )
 
 
 class StoreDamage(NamedTuple):

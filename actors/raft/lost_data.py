@@ -13,7 +13,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.metrics import labels_text
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.runtime.effects import Halt, Log
-from protocol.damage import Damage, Departure
+from protocol.damage import Damage, Departure, empty_directory
 from protocol.errors import ActdError, LogsDiverged
 from protocol.message import Message
 from protocol.messages.peer import AppendEntriesReply, ClusterDescription
@@ -25,14 +25,6 @@ STARTING_ELECTION_TIMEOUTS: Final = 10
 """A rollback takes effect at a start, and the members that know better speak within this time."""
 DIVERGED_MAX: Final = 16
 """The most members that are remembered, because a sender chooses its own id."""
-
-
-def empty_directory(member: MemberId) -> str:
-    """Return why a member that has run before cannot start without data."""
-    return (
-        f"member {member:x} has already been bootstrapped: the cluster knows it with another data directory, and this "
-        "one is empty"
-    )
 
 
 def halt_for_loss(core: Raft, proof: ActdError | None = None, departure: Departure | None = None) -> Halt:

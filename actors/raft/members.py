@@ -13,9 +13,9 @@ from typing import Final
 
 from actors.links.peers import PEER_WARNING_INTERVAL_MS
 from actors.raft.effects import ActorEffects
-from actors.raft.lost_data import empty_directory
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Halt, Log, Send
+from protocol.damage import empty_directory
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange

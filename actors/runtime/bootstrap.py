@@ -32,7 +32,7 @@ from actors.links.zmtp import pack_packet, unpack_packet
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.codec import MESSAGE_BYTES_MAX
-from protocol.damage import Damage, Damaged
+from protocol.damage import Damage, Damaged, empty_directory
 from protocol.errors import PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import peer
@@ -252,7 +252,7 @@ class Inquiry:
             if is_timeline(header.timeline):  # the cluster runs, and waits for this member
                 self._listens_ms, self._backup = 0, ""
         elif self._knows_this_node(header, message):
-            raise Damaged(Damage.EMPTY, f"this node has no data, and cluster {self._cluster:x} has had a member here")
+            raise Damaged(Damage.EMPTY, empty_directory(self._own.member))
         elif isinstance(message, peer.ClusterDescription) and self._is_awaited(header, message):
             members = ",".join(
                 f"{self._own.name if view.member == header.receiver else view.name}={url}"

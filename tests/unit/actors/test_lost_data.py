@@ -133,6 +133,13 @@ def test_follower_halts_at_the_first_heartbeat_that_shows_lost_entries(commit: i
     assert reason in halts(driver)[0]
 
 
+def test_node_without_data_gives_etcds_reason_also_if_a_call_comes_before_the_answer() -> None:
+    header = PeerHeader.unpack(ANONYMOUS_HEADER)._replace(cluster=THREE.cluster).pack()
+    call = peer.ClusterDescription(members=(), refusal="", store=StoreId(5))
+    with pytest.raises(Damaged, match="has already been bootstrapped"):
+        Inquiry(THREE, N2).receive(pack_packet(header, [codec.encode(call)]))
+
+
 def test_node_without_data_does_not_found_a_cluster_beside_a_damaged_member() -> None:
     request = peer.RepairRequest(peer_urls=("http://n1:2380",), member=N1, damage="log", store=StoreId(5), ticket=b"")
     with pytest.raises(Damaged, match="the member at http://n1:2380 has run before"):
