@@ -246,7 +246,7 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None) -> Stor
     With a `revision`, it continues there, and all before it counts as compacted.
     """
     if store.version >= V0_4:
-        store.begin_gap()
+        store.begin_gap(revision or store.revision)
     store.save_counts()
     state = store.state()._replace(applied=Index(store.applied + 1), term=Term(term))
     if revision is not None:

@@ -121,11 +121,11 @@ class StampWriter:
         elif not self.doubts % 2:
             self._begin_doubt(-back_ms, compacted)
 
-    def begin_gap(self) -> None:
-        """Let no time until the next sure one name a revision, because writes of that time can be lost."""
+    def begin_gap(self, revision: int) -> None:
+        """Let no time until the next sure one name a revision, because writes after `revision` can be lost."""
         if not self.doubts % 2 and self.unix_ms:
             self.doubts += 1
-            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, _GAP)
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(revision + 1, self.unix_ms, _GAP)
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
         jump = self._leap(JUMP_KEY)

@@ -187,9 +187,9 @@ class MvccStore(CommandHandlers):
         self._postponed.clear()
         return BatchResults(origin, tuple(results), postponed) if encode else None
 
-    def begin_gap(self) -> None:
-        """Record that writes after the last entry can be lost, because the store is a restored one."""
-        self._stamps.begin_gap()
+    def begin_gap(self, revision: int) -> None:
+        """Record that writes after the last entry can be lost, because the store is restored to go on at `revision`."""
+        self._stamps.begin_gap(revision)
         self._commit(self.clock())
 
     def defragmented(self) -> None:
@@ -207,7 +207,7 @@ class MvccStore(CommandHandlers):
         if lineage := packed_lineage_in(entry.data):
             is_new = lineage != self.engine.get(LINEAGE_KEY)
             if is_new and unpack_lineage(lineage)[-1].origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
-                self._stamps.begin_gap()
+                self._stamps.begin_gap(self.revision)
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._own_origin())

@@ -12,7 +12,9 @@ from backup.replay import begin_new_cluster
 from protocol.entries import LOG_START, EntryKind
 from protocol.timeline import Origin
 from raft.configuration import Configuration
-from storage.mvcc.stamps import revisions_at
+from storage.mvcc.stamps import last_doubt, revisions_at
+from storage.mvcc.store import MvccStore
+from testing.simulator.storage.store_driver import CLUSTER, MEMBER
 
 YEAR_MS = 365 * 24 * HOUR_MS
 
@@ -133,7 +135,7 @@ def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin
     world = story.world
     if origin is Origin.RESTORE:
         assert Point.of(begin_new_cluster(world.restore(), world.store.term + 1, None)).is_doubtful
-        world.store.begin_gap()
+        world.store.begin_gap(world.store.revision)
     else:
         world.unix_ms = None
         world.apply(EntryKind.CONFIGURATION, Configuration((1,)).branched(origin, LOG_START, 0, 1, 1).encode())
@@ -143,6 +145,18 @@ def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin
     times = (story.made_ms[3] + 500, story.made_ms[4] + 500, story.made_ms[5] - 500, story.made_ms[5])
     found = [revisions_at(world.store.engine, world.store.state(), each) for each in times]
     assert found == [(3, 3), (4, 5), (4, 4), (5, 5)]
+
+
+def test_the_revisions_that_a_restore_skips_are_not_doubtful() -> None:
+    story = Story()
+    story.write(2)
+    world, restored = story.world, story.world.restore()
+    begin_new_cluster(restored, restored.term + 1, 1000)
+    world.store = MvccStore(restored.engine, CLUSTER, MEMBER)
+    story.write(1)
+    doubt = last_doubt(restored.engine)
+    assert doubt is not None
+    assert (doubt.first, doubt.last) == (1001, 1000)
 
 
 def test_a_clock_that_is_hours_behind_casts_doubt_only_on_those_hours() -> None:
