@@ -224,4 +224,4 @@ def _inherit_owner(path: Path) -> None:
     parent = path.parent.stat()
     if os.geteuid() == 0 and parent.st_uid != 0:
         with suppress(OSError):  # the server of a network file system can refuse it
-            os.chown(path, parent.st_uid, parent.st_gid)
+            os.chown(path, parent.st_uid, parent.st_gid, follow_symlinks=False)  # the owner can swap it for one

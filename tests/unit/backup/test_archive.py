@@ -333,6 +333,23 @@ def test_what_root_writes_belongs_to_the_owner_of_the_directory(tmp_path: Path) 
     assert [path.stat().st_uid for path in tmp_path.rglob("*")] == [1234, 1234]
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_gives_away_no_file_behind_a_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder, secret = tmp_path / "backup", tmp_path / "secret"
+    folder.mkdir()
+    secret.touch()
+    os.chown(folder, 1234, 1234)
+
+    def swap(_descriptor: int) -> None:
+        for path in folder.glob("*.partial"):
+            path.unlink()
+            path.symlink_to(secret)
+
+    monkeypatch.setattr(os, "fsync", swap)
+    open_bucket(folder.as_uri()).put("note", b"")
+    assert secret.stat().st_uid == 0
+
+
 @pytest.mark.parametrize("is_lasting", [False, True])
 def test_a_copy_that_replaces_another_is_not_thinned_out(is_lasting: bool) -> None:
     world = World()
