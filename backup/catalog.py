@@ -351,6 +351,11 @@ class Catalog:
         """Return the generations that have a valid copy or log file."""
         return [history for history in self.histories.values() if history.end != NOWHERE]
 
+    def of_timeline(self, timeline: int) -> list[History]:
+        """Return those of them that this timeline has written; several if its disks were cloned or rolled back."""
+        found = self.with_data()
+        return [each for each in found if each.about and [last.id for last in each.about.lineage[-1:]] == [timeline]]
+
     def tips(self) -> list[History]:
         """Return the generations with data that no other one continues."""
         found = self.with_data()
@@ -360,9 +365,8 @@ class Catalog:
         """Return the nearest generation of an earlier timeline, and the timeline that has branched from it."""
         lineage = history.about.lineage if history.about else ()
         for ancestor, child in reversed(list(pairwise(lineage))):
-            for other in self.with_data():
-                if other.about and [each.id for each in other.about.lineage[-1:]] == [ancestor.id]:
-                    return other, child
+            for other in self.of_timeline(ancestor.id):
+                return other, child
         return None, None
 
     def tree(self) -> list[tuple[int, History]]:
@@ -391,9 +395,8 @@ class Catalog:
 
     def choose_for(self, timeline: int, target: Target) -> History:
         """Return the generation in which the past of a running cluster has `target`. Raises as `choose`."""
-        found = self.with_data()
-        own = [each for each in found if each.about and [last.id for last in each.about.lineage[-1:]] == [timeline]]
-        if not own and all(each.about and each.about.lineage for each in found):
+        own = self.of_timeline(timeline)
+        if not own and all(each.about and each.about.lineage for each in self.with_data()):
             raise ArchiveError("the backup has no generation of this cluster's timeline; see `actd backup list`")
         if len(own) == 1 and own[0].copies and target.distance_from(start_of(own[0].copies[0])) >= 0:
             return own[0]

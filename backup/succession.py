@@ -16,7 +16,7 @@ from typing import Final
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import ArchiveError, History, Target
+from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
 from protocol.timeline import Origin
 
@@ -95,12 +95,19 @@ def renewing(renew: Callable[[], object]) -> Iterator[None]:
 def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> Generation | None:
     """Return a generation that was restored from `timeline`, and beside which that one has not run.
 
-    The member first shows that it is back, so a node that restores now either is found or gives up.
+    If there is none, the member shows that it is back and looks again, so a node that restores now either is found or
+    gives up. A bucket that refuses this note, because it is full, refuses that node's claim too.
     """
-    for history in archive.catalog(cluster).with_data():
-        if history.about and [each.id for each in history.about.lineage[-1:]] == [timeline]:
-            archive.write_note(history.generation, "seen", member)
     catalog = archive.catalog(cluster)
+    if found := _successor(catalog, timeline):
+        return found
+    for history in catalog.of_timeline(timeline):
+        with suppress(BucketFailed):
+            archive.write_note(history.generation, "seen", member)
+    return _successor(archive.catalog(cluster), timeline)
+
+
+def _successor(catalog: Catalog, timeline: int) -> Generation | None:
     abouts = {each.generation: each.about for each in catalog.with_data() if each.about and each.about.lineage}
     beside = {began_ms for about in abouts.values() if about.lineage[-1].id == timeline for began_ms in about.branches}
     for generation, about in reversed(abouts.items()):

@@ -7,6 +7,7 @@ from test_archive import GENERATION, HOUR_MS, World, twins
 from test_doubtful_times import Story
 
 from backup import plans, succession
+from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, Target
 from protocol.timeline import Origin
 from testing.simulator.storage.recorder import START_MS
@@ -171,7 +172,20 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
     assert not claim.holds()
     child.lineage = production.lineage
     child.branch(Origin.RESTORE, HOUR_MS)
-    assert succession.successor_of(archive, cluster, timeline, 1) == child.generation
+    files = set(production.bucket)
+    assert succession.successor_of(archive, cluster, timeline, 2) == child.generation
+    assert set(production.bucket) == files, "or a pod that is started again and again keeps its generation young"
+
+
+def test_a_full_bucket_keeps_no_member_with_data_from_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    world.describe(HOUR_MS, beats=True)
+
+    def refuse(_name: str, _data: bytes) -> None:
+        raise BucketFailed("full")
+
+    monkeypatch.setattr(world.bucket, "put", refuse)
+    assert succession.successor_of(world.archive, GENERATION.cluster, world.lineage[-1].id, 1) is None
 
 
 def test_a_later_upload_refutes_an_invalid_file_that_claims_to_follow_the_end() -> None:
