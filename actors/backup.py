@@ -47,6 +47,7 @@ from raft.configuration import Configuration
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.scrub import scrub_slices
 from storage.snapshot_dirs import snapshot_path
 
 Result = TypeVar("Result")
@@ -529,7 +530,9 @@ class BackupActor:
         )
 
     def _describe(self, path: str) -> tuple[Point, int, list[str]]:
-        """Return the point, the hash and the files of a checkpoint."""
+        """Return the point, the hash and the files of a checkpoint. The hash alone would not read all its blocks."""
+        for _ in scrub_slices(self._open_engine, path):
+            pass
         with closing(self._open_engine(path)) as engine:
             return Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine)), engine.files()
 
