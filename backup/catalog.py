@@ -356,6 +356,16 @@ class Catalog:
         found = self.with_data()
         return [each for each in found if each.about and [last.id for last in each.about.lineage[-1:]] == [timeline]]
 
+    def ancestors(self, history: History) -> list[History]:
+        """Return the other generations that `history` follows, oldest first; also those beyond its own lineage."""
+        lineages = {each: [at.id for at in each.about.lineage] for each in self.histories.values() if each.about}
+        ids: set[int] = set()
+        more: set[int] = set(lineages.get(history, ()))
+        while more:
+            ids |= more
+            more = {each for lineage in lineages.values() if more.intersection(lineage[-1:]) for each in lineage} - ids
+        return [each for each, lineage in lineages.items() if each is not history and ids.intersection(lineage[-1:])]
+
     def tips(self) -> list[History]:
         """Return the generations with data that no other one continues."""
         found = self.with_data()

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final
 
-from backup.catalog import Catalog, History
+from backup.catalog import About, Catalog, History
 from backup.names import MERGED, Copy, File, Generation, LogFile, Note, Piece
 
 DAY_MS: Final = 86_400_000
@@ -73,14 +73,18 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
     ages = Ages(history, now_ms)
     age_ms = {copy: ages.of(copy.taken_ms, history.stored_ms[copy.name]) for copy in history.copies}
     needless = _needless(history, age_ms, keep_ms)
-    own_ms = ages.of(own.began_ms, min(history.stored_ms.values())) if history.copies else 0
-    for other in catalog.histories.values():
-        about = other.about
-        if other is history or about is None or history.about is None or not history.about.follows(about):
-            continue
+    line = {each: each.about for each in (*catalog.ancestors(history), history) if each.about and history.copies}
+    kept: list[About] = []
+    for other, about in list(line.items())[:-1]:
+        later = [each for each, its in line.items() if each is not other and its.follows(about)]
+        began_ms = max([ages.of(each.generation.began_ms, min(each.stored_ms.values())) for each in later], default=0)
         ended_ms = ages.of(other.end.unix_ms, max(other.stored_ms.values()))
-        # An idle ancestor that still runs has had that long to name this generation as its branch.
-        if min(ended_ms, own_ms) >= about.keep_ms and own.began_ms not in about.branches:
+        # An idle ancestor that still runs has had that long to name a later generation as its branch.
+        has_run_beside = any(each.generation.began_ms in about.branches for each in later)
+        is_link = any(about.follows(each) and not line[history].follows(each) for each in kept)
+        if min(ended_ms, began_ms) < about.keep_ms:
+            kept.append(about)
+        elif not has_run_beside and not is_link:
             needless += sorted(other.files, key=lambda file: isinstance(file, Note))
     return needless
 

@@ -9,7 +9,7 @@ from test_doubtful_times import Story
 from backup import plans, succession
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, Target
-from protocol.timeline import Origin
+from protocol.timeline import LINEAGE_MAX, Origin
 from testing.simulator.storage.recorder import START_MS
 
 DAY_MS = 24 * HOUR_MS
@@ -217,3 +217,16 @@ def test_a_first_copy_without_a_time_is_no_leap() -> None:
     history = world.history()
     history.points.insert(0, NOWHERE)
     assert plans.Ages(history, world.unix_ms).of(START_MS, START_MS) == 3000
+
+
+def test_generations_are_deleted_also_if_none_lives_as_long_as_its_keep_or_names_all_its_ancestors() -> None:
+    """As on a machine without a lasting disk, which restores every hour."""
+    world, hours = World(), LINEAGE_MAX + 4
+    world.describe(hours * HOUR_MS)
+    for _ in range(hours + 6):
+        world.branch(Origin.RESTORE, hours * HOUR_MS)
+        world.seconds(1, HOUR_MS)
+    world.tidy(hours * HOUR_MS)
+    catalog = world.archive.catalog()
+    assert len(catalog.histories) == hours
+    assert catalog.choose(Target()).generation == world.generation
