@@ -224,6 +224,10 @@ class History:
         """Return the time of a point; or, if later points show that its clock was ahead, the earliest of theirs."""
         return min([point.unix_ms, *(unix_ms for doubts, unix_ms in self._first_ms.items() if doubts > point.doubts)])
 
+    def learn_times(self, child: "History") -> None:
+        """Take the doubts of a generation that continues this one: only its clock may have shown that this was ahead."""
+        self._first_ms = child._first_ms | self._first_ms
+
     def _corrected(self, point: Point) -> Point:
         return point._replace(unix_ms=self.latest_ms(point))
 
@@ -346,6 +350,10 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self._has_newer = has_newer
+        for history in reversed(self.with_data()):
+            parent = self.parent(history)[0]
+            if parent is not None and history.continues(parent):
+                parent.learn_times(history)
 
     def with_data(self) -> list[History]:
         """Return the generations that have a valid copy or log file."""

@@ -6,7 +6,7 @@ import re
 import pytest
 from test_archive import HOUR_MS, World
 
-from backup.catalog import ArchiveError
+from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from backup.replay import begin_new_cluster
 from protocol.entries import LOG_START, EntryKind
@@ -184,3 +184,16 @@ def test_every_answer_is_exact_or_refused(seed: int) -> None:
     story.true_ms += 4 * HOUR_MS
     story.write(2)
     assert story.world.store.revision - 1 in story.check()
+
+
+def test_times_that_only_a_later_generation_takes_back_are_doubtful_in_its_parent_too() -> None:
+    story = Story()
+    world, parent = story.world, story.world.generation
+    world.describe(HOUR_MS)
+    story.write(2)
+    story.write(3, 600_000)
+    world.branch(Origin.RECOVERY, HOUR_MS)
+    story.write(2)
+    with pytest.raises(ArchiveError):
+        world.replay().restore("restored", parent, Target(unix_ms=story.made_ms[6] + 500))
+    assert world.replay().restore("restored", parent, Target(unix_ms=story.made_ms[2] + 500)).revision == 2
