@@ -20,7 +20,7 @@ from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
 from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Listing, Span, Target, start_of
 from backup.names import Generation, Point
-from backup.plans import DAY_MS, FILES_PER_MERGE
+from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay, finish, store_hash_slices
 from backup.succession import BEAT_MS
 from config.backup import BackupConfig
@@ -430,6 +430,7 @@ class BackupActor:
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
         self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
+        self._about = with_keep(self._about, history, self._config.keep_ms)
         self._note_losses(catalog, written)
         return catalog
 
@@ -472,7 +473,7 @@ class BackupActor:
         if catalog is not None:
             if self._is_whole:  # an added file can claim to be a later one
                 yield from self._attempt("end", _call(partial(self._history(catalog).base, Target())))
-            keep_ms, files = self._config.keep_ms, self._pace.files_per_merge
+            keep_ms, files = self._about.keep_ms, self._pace.files_per_merge
             steps = self._archive.tidy(catalog, self._generation, self._unix_ms * self._is_time_sure, keep_ms, files)
             yield from self._attempt("tidy", _step_by_step(steps))
         return self._is_whole and "copy" not in self._failures
@@ -524,7 +525,7 @@ class BackupActor:
         copy, pace = history.copies[-1], self._pace
         copy_bytes = sum(history.pieces[name].size for name in history.pieces_of(copy))
         return (
-            self._end.unix_ms - start_of(copy).unix_ms >= min(pace.copy_ms, self._config.keep_ms)
+            self._end.unix_ms - start_of(copy).unix_ms >= min(pace.copy_ms, self._about.keep_ms)
             or self._end.index - copy.point.index >= pace.copy_entries
             or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
         )

@@ -201,7 +201,7 @@ class Directory:
                 PosixDisk(folder.parent).sync_dir(".")
             usage = shutil.disk_usage(path.parent)
             if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX):
-                raise DiskFailed(f"{self.root}: its file system is nearly full; make room, or keep less")
+                raise DiskFailed(f"{self.root}: its file system is nearly full; make room")
             descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as file:

@@ -63,6 +63,8 @@ class About(BaseModel):
     lineage: Lineage = Field((), max_length=LINEAGE_MAX, fail_fast=True)
     """Empty at cluster version 0.3."""
     keep_ms: Count
+    shortened_at: Count = 0
+    """The index at which its setting became shorter than `keep_ms`, which still holds for the moments up to there."""
     voters: tuple[int, ...] = Field((), fail_fast=True)
     """Any of them can be the next to write."""
     branches: tuple[int, ...] = Field((), fail_fast=True)

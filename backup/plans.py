@@ -62,6 +62,18 @@ class Ages:
         return min(self._now_ms - unix_ms, self._stored_ms - stored_ms)
 
 
+def with_keep(about: About, history: History, keep_ms: int) -> About:
+    """Return `about` for the setting `keep_ms`. A shorter one counts when the moments of the longer one are gone.
+
+    It can be a slip of the pen, or the setting of a clone, which has the same timeline.
+    """
+    noted = history.about or about
+    shortened_at = noted.shortened_at or history.end.index
+    if keep_ms < noted.keep_ms and any(span.first.index <= shortened_at for span in history.spans):
+        return about.model_copy(update={"keep_ms": noted.keep_ms, "shortened_at": shortened_at})
+    return about.model_copy(update={"keep_ms": keep_ms, "shortened_at": 0})
+
+
 def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> list[File]:
     """Return the files of `own` and its ancestors that are not to be kept; a manifest before its pieces.
 

@@ -8,7 +8,7 @@ from test_doubtful_times import Story
 
 from backup import plans, succession
 from backup.bucket import BucketFailed
-from backup.catalog import NOWHERE, ArchiveError, Target
+from backup.catalog import NOWHERE, About, ArchiveError, Target
 from protocol.timeline import LINEAGE_MAX, Origin
 from testing.simulator.storage.recorder import START_MS
 
@@ -87,6 +87,18 @@ def test_a_descendant_with_a_shorter_keep_still_deletes_its_parent_in_the_end() 
     assert len(child.archive.catalog().histories) == 2
     run_for(child, 3)
     assert list(child.archive.catalog().histories) == [child.generation]
+
+
+def test_a_shorter_keep_takes_no_moment_that_was_written_under_the_longer_one() -> None:
+    world, keeps = World(), []
+    world.describe(5 * HOUR_MS)
+    for _ in range(7):
+        history = world.history()
+        about = plans.with_keep(About(keep_ms=HOUR_MS), history, HOUR_MS)
+        world.archive.write_about(history, about)
+        run_for(world, 1, about.keep_ms)
+        keeps.append(about.keep_ms // HOUR_MS)
+    assert keeps == [5, 5, 5, 5, 5, 5, 1]
 
 
 def test_the_end_is_refused_if_a_voter_has_not_seen_the_files() -> None:
