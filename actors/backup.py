@@ -447,20 +447,27 @@ class BackupActor:
                 about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1])
             )
 
+        earlier = {each: each.about for each in catalog.ancestors(history) if each.about}
         lossy = tuple(
             each.generation.began_ms
-            for each in catalog.histories.values()
-            if each is not history and each.about and own.follows(each.about)
+            for each, about in earlier.items()
             if each.generation.began_ms in noted.reported
-            or (not is_aged(each.end, each.about.keep_ms) and has_lost(each, each.about, each.about.keep_ms))
+            or (not is_aged(each.end, about.keep_ms) and has_lost(each, about, about.keep_ms))
         )
-        if has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or set(lossy) - set(noted.reported):
+        ends = tuple(
+            (each.generation.began_ms, span.last.index, span.last.unix_ms + about.keep_ms)
+            for each, about in earlier.items()
+            for span in each.spans[-1:]
+        )[-STARTS_MAX:]
+        reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
+        is_cut = any(reach.get(began_ms, 0) < index and self._unix_ms < until for began_ms, index, until in noted.ends)
+        if is_cut or has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or set(lossy) - set(noted.reported):
             self._on_vanished()
         # A copy can be ahead of the log files.
         starts = tuple(span.first.index for span in history.spans if span.first.index <= written)[-STARTS_MAX:]
         copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
         self._about = self._about.model_copy(
-            update={"starts": starts, "copied": copied, "reported": lossy, "served": noted.served}
+            update={"starts": starts, "copied": copied, "reported": lossy, "ends": ends, "served": noted.served}
         )
         self._has_compared = True
 

@@ -80,6 +80,8 @@ class About(BaseModel):
     """The requests for a copy that it has followed. The bucket may refuse to delete them."""
     reported: tuple[int, ...] = Field((), fail_fast=True)
     """The earlier generations whose loss of moments it has reported."""
+    ends: tuple[tuple[int, int, int], ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
+    """The last earlier generations, each with its last restorable index, and until when that is to be kept."""
 
     def follows(self, other: "About") -> bool:
         """Return whether its timeline is that of `other`, or descends from that."""
@@ -227,7 +229,7 @@ class History:
         return min([point.unix_ms, *(unix_ms for doubts, unix_ms in self._first_ms.items() if doubts > point.doubts)])
 
     def learn_times(self, child: "History") -> None:
-        """Take the doubts of a generation that continues this one: only its clock may have shown that this was ahead."""
+        """Take the doubts of a generation that continues this one: its clock can show that this was ahead."""
         self._first_ms = child._first_ms | self._first_ms
 
     def _corrected(self, point: Point) -> Point:

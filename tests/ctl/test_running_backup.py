@@ -184,6 +184,19 @@ def test_a_later_leader_notices_that_the_oldest_files_are_gone(backed: Backed, f
     backed.await_metric("actd_backup_vanished_timestamp_seconds")
 
 
+def test_a_later_leader_notices_that_a_whole_earlier_generation_is_gone(backed: Backed) -> None:
+    archive = Archive(open_bucket(backed.bucket.as_uri()))
+    for flags in ((), ("--force-new-cluster",)):
+        backed.start(*flags)
+        backed.put_and_await()
+        if flags:
+            wait_until(lambda: archive.catalog().with_data()[-1].about.ends, 60, "the parent is noted")
+        assert backed.node.stop() == 0
+    shutil.rmtree(backed.bucket / archive.catalog().with_data()[0].generation.folder)
+    backed.start()
+    backed.await_metric("actd_backup_vanished_timestamp_seconds")
+
+
 def test_damage_that_the_command_has_found_is_an_alarm_and_no_part_of_the_next_copy(backed: Backed) -> None:
     url = backed.bucket.as_uri()
     backed.start()
