@@ -99,7 +99,7 @@ def main(
     known = node.authorities().certificates() if node.authorities_file.exists() else []
     if node.has_data and not known:
         raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
-    # A token comes from the keys of both sides, so one that fits shows that the node has missed no rotation.
+    # Every rotation ends the tokens, so one that fits shows that the node has missed none.
     if not node.has_data or node.authorities().token(parsed.end_s).text != parsed.text:
         join(node, own, keeper, parsed, known)
     typer.echo(

@@ -1,4 +1,4 @@
-"""Replaces the authorities of a running cluster without a failed request: `actd rotate [clients|members]`.
+"""Replaces the authorities of a running cluster without a failed request: `actd rotate [members]`.
 
 Run it on any member while all members are up. It lists the members, and sends the new keys only to the addresses that
 you confirm, or name with `--to`. The users in their directories get new certificates at once. Users on other machines
@@ -168,7 +168,7 @@ def check_all_have_keys(node: NodeDirectory, recipients: Sequence[Member]) -> No
 
 @app.command()
 def main(
-    only: Annotated[str, typer.Argument(metavar="[clients|members]", help="the authority; by default both")] = "",
+    only: Annotated[str, typer.Argument(metavar="[members]", help="only the authority for members")] = "",
     grace: Annotated[
         str,
         typer.Option(help="how long users' old certificates are accepted: 0s after a theft; by default, to their end"),
@@ -178,13 +178,14 @@ def main(
     ] = "",
     node_dir: console.Directory = None,
 ) -> None:
-    """Replace the authority for clients, the one for members, or both.
+    """Replace both authorities, or only the one for members.
 
     Exit status: 0 done, 1 not confirmed, 2 refused or failed, or a member is left without the new keys.
     """
-    sides = [side for side in SIDES if only in ("", side)]
-    if not sides:
-        raise ConfigError(f"{only!r}: give clients or members, or nothing for both")
+    if only not in ("", "members", "clients"):  # release 0.3 has the last one
+        raise ConfigError(f"{only!r}: give members, or nothing for both authorities")
+    # Never only that for clients: a machine that is rolled back would stay a member, and accept the ended certificates.
+    sides = [side for side in SIDES if only != "members" or side == only]
     node = console.open_directory(node_dir)
     lifetime_s = node.authorities().lifetime_s
     grace_s = console.seconds("--grace", grace, 0) if grace else lifetime_s
@@ -200,7 +201,7 @@ def main(
     for side, end_s in ends_s.items():
         until = f"until {datetime.fromtimestamp(end_s, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_s else "no longer"
         typer.echo(f"Older certificates of {side} are accepted {until}.")
-    if only and not grace_s:
+    if only == "members" and not grace_s:
         typer.echo(f"A token or a member's directory has both keys. If one was stolen, run this without `{only}`.")
     check_all_have_keys(node, recipients)
 

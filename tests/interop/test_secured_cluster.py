@@ -321,6 +321,7 @@ def test_renewal_and_rotation_fail_no_request(machines: Machines, tmp_path: Path
         client.auth.user_delete("load")
     assert "the user load was deleted" in command(renew.app, str(renewing.path), status=2)
     command(rotate.app, "clients", "--grace=0s", machines.recipients(), directory)
+    assert all(len(set(node.authorities().generations.values())) == 1 for node in machines.nodes), "both are replaced"
     shutil.copy(machines.nodes[0].root.ca, stale.ca)
     assert not any(succeeds(lambda url=url: handshake(stale, url)) for url in seen)
     assert all(handshake(machines.nodes[2].root, url) for url in seen)

@@ -165,10 +165,8 @@ class Authorities(BaseModel):
             own[:] = sorted(distinct.values(), key=lambda each: (each.generation, each.certificate))
 
     def token(self, end_s: int) -> Token:
-        signer, clients = self.signer("members"), self.signer("clients")
-        # A token yields both keys, so the rotation of either ends it. Release 0.3 knows only the members' part.
-        key = signer.key + (clients.key if clients.generation > 1 else b"")
-        secret = hmac.new(key, f"join until {end_s}".encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
+        signer = self.signer("members")
+        secret = hmac.new(signer.key, f"join until {end_s}".encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
         return Token(fingerprint(signer.certificate), end_s, secret)
 
     def check_token(self, text: str) -> None:

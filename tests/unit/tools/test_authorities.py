@@ -116,7 +116,6 @@ def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -
         (authorities, expired.text, "has expired"),
         (authorities, expired._replace(end_s=valid.end_s).text, "is wrong"),
         (rotated(authorities, "members"), valid.text, "older than a rotation"),
-        (rotated(authorities, "clients"), valid.text, "older than a rotation"),
         (authorities, valid.text[:-1], "not a whole token"),
     ):
         with pytest.raises(ConfigError, match=reason):
