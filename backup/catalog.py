@@ -370,7 +370,7 @@ class Catalog:
 
     def ancestors(self, history: History) -> list[History]:
         """Return the other generations that `history` follows, oldest first; also those beyond its own lineage."""
-        lineages = {each: [at.id for at in each.about.lineage] for each in self.histories.values() if each.about}
+        lineages = {each: [int(at.id) for at in each.about.lineage] for each in self.histories.values() if each.about}
         ids: set[int] = set()
         more: set[int] = set(lineages.get(history, ()))
         while more:
