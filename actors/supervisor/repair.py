@@ -47,6 +47,8 @@ DATA: Final = (WAL_DIR, END_FILE, STORE_DIR, STAGE_DIR)
 """What a node gives up with its identity. The log is first, because without it the rest never starts again."""
 ASK_INTERVAL_MS: Final = 200
 REPORT_INTERVAL_S: Final = 30.0
+UNANSWERED_MAX: Final = 25
+"""After so many questions without an answer, the last reason for waiting no longer holds."""
 SUCCESSOR_REPORTS: Final = 3
 """So many reports of a later timeline, without a sign of the node's own between them, let the node ask that one."""
 DEPARTURE_PATIENCE_S: Final = 10.0
@@ -106,7 +108,7 @@ class Repair:
         self._voters, self._name = set(voters), name
         self._tickets: deque[bytes] = deque(maxlen=TICKETS_MAX)
         self._cluster, self._timeline = history
-        self._reports = 0
+        self._reports = self._unanswered = 0
         self._successors: dict[int, int] = {}
         """Later timelines that may repair the node, each with the last entry that they surely have of its log."""
         self._add_contacts(contacts)
@@ -131,6 +133,9 @@ class Repair:
     def next_request(self) -> bytes:
         """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""
         self._tickets.rotate()
+        self._unanswered += 1
+        if self._unanswered == UNANSWERED_MAX:
+            self.waits_for = NO_ANSWER
         request = peer.RepairRequest(
             peer_urls=self._peer_urls,
             member=self._member,
@@ -188,7 +193,7 @@ class Repair:
             self._successors[report.timeline] = later[0].commit
 
     def _on_reply(self, header: PeerHeader, reply: peer.RepairReply) -> None:
-        self._answered_s = None
+        self._answered_s, self._unanswered = None, 0
         shared_until = self._successors.get(header.timeline)
         # Without data it has no timeline of its own. If it found this one by a report, that can be a drill.
         is_found = self._timeline == NO_TIMELINE and self._reports >= SUCCESSOR_REPORTS

@@ -7,7 +7,7 @@ import pytest
 from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
-from actors.supervisor.repair import Repair
+from actors.supervisor.repair import NO_ANSWER, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.errors import LogsDiverged, StartRefused
@@ -91,3 +91,14 @@ def test_node_without_data_takes_only_the_place_of_its_name(name: str, is_refuse
     with pytest.raises(StartRefused, match="that member is n1") if is_refused else nullcontext():
         repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1), reply)
     assert (b"ticket" in repair._tickets) != is_refused
+
+
+def test_reason_for_waiting_ends_with_the_answers() -> None:
+    """It would hide the remedy for a node whose timeline is gone."""
+    repair = Repair(Damaged(Damage.LOG, ""), (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE))
+    reply = peer.RepairReply(store=StoreId(3), verdict="wait", reason="a quorum", ticket=b"", members=())
+    for unanswered, expected in ((UNANSWERED_MAX - 1, "a quorum"), (UNANSWERED_MAX, NO_ANSWER)):
+        repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER), reply)
+        for _ in range(unanswered):
+            repair.next_request()
+        assert repair.waits_for == expected
