@@ -199,6 +199,7 @@ class Replay:
         store.take_hash_checks()
         store.leases.take_ttls()
         store.auth.take_token_changes()
+        store.auth.take_restrictions()
         while store.compacting:
             store.compact_step(SLICE_ROWS)
         return True

@@ -78,6 +78,7 @@ class ErrorCode(IntEnum):
     """Not an error, and never sent to a client: the response follows after the gateway's `ResumeCall`."""
     SPOOL_FAILED = 37
     RESPONSE_LOST = 38
+    PERMISSIONS_CHANGED = 39
     INTERNAL = 40
     LOST_TWICE = 41
     MEMBER_EXISTS = 50
@@ -157,6 +158,9 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
         _G.UNAVAILABLE, "etcdserver: leader changed", retryable=True, outcome_unknown=True
     ),
     ErrorCode.STOPPED: WireError(_G.UNAVAILABLE, "etcdserver: server stopped", retryable=True, outcome_unknown=True),
+    ErrorCode.PERMISSIONS_CHANGED: WireError(
+        _G.UNAVAILABLE, "etcdserver: permissions have changed; open the stream again", retryable=True
+    ),
     ErrorCode.TIMEOUT: WireError(_G.UNAVAILABLE, "etcdserver: request timed out", retryable=True, outcome_unknown=True),
     ErrorCode.TIMEOUT_LEADER_FAILED: WireError(
         _G.UNAVAILABLE,

@@ -236,6 +236,7 @@ class AppliedReports:
 def auth_update(store: MvccStore) -> Effect:
     """Return the message that gives the gateway the authentication state. It precedes answers that depend on it."""
     auth = store.auth
+    restrictions = auth.take_restrictions()
     changed = AuthChanged(
         applied=store.applied,
         enabled=auth.enabled,
@@ -243,6 +244,8 @@ def auth_update(store: MvccStore) -> Effect:
         root_users=auth.root_users,
         token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
         refuses_plain_tokens=store.version >= V0_4,
+        restricted_since=restrictions.since,
+        restricted_users=restrictions.users,
     )
     return Send("gateway", changed)
 

@@ -97,6 +97,7 @@ class AuthChanged(LocalMessage):
     `root_users` are not subject to permissions. `token_changes` are the changes to tokens by this entry, in order, as
     `(user, hashed token)`. An empty token removes all tokens of the user; an empty user removes all tokens.
     `refuses_plain_tokens` is set from cluster version 0.4 on; the tokens from before that end.
+    `restricted_users` may have lost a right or a password since the auth revision `restricted_since`.
     """
 
     applied: Index
@@ -105,6 +106,8 @@ class AuthChanged(LocalMessage):
     root_users: tuple[str, ...]
     token_changes: tuple[tuple[str, str], ...]
     refuses_plain_tokens: bool = False
+    restricted_since: int = 0
+    restricted_users: tuple[str, ...] = ()
 
 
 class PasswordHashFinished(LocalMessage):

@@ -78,6 +78,14 @@ class TokenChanges(NamedTuple):
     token: str
 
 
+class Restrictions(NamedTuple):
+    """The users that may have lost a right or a password since an auth revision."""
+
+    since: int
+    users: tuple[str, ...]
+    """The empty name stands for requests without a user."""
+
+
 class Grants(NamedTuple):
     """The ranges that a user can read and write through all its roles."""
 
@@ -100,6 +108,8 @@ class AuthStore:
         state = engine.get(AUTH_KEY)
         if state is not None:
             self.enabled, self.revision = _unpack_state(state)
+        self._restricted: set[str] = set()
+        self._restricted_since = self.revision
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}
         for key, data in engine.scan(USER, USER_END):
@@ -144,6 +154,12 @@ class AuthStore:
         self.changed = False
         token_changes, self._token_changes = self._token_changes, []
         return token_changes
+
+    def take_restrictions(self) -> Restrictions:
+        """Return the restrictions since the last call, or since the store was opened."""
+        taken = Restrictions(self._restricted_since, tuple(sorted(self._restricted)))
+        self._restricted_since, self._restricted = self.revision, set()
+        return taken
 
     def status(self) -> bytes:
         """Return an AuthStatusResponse without its header."""
@@ -245,7 +261,7 @@ class AuthStore:
             raise ClientError(ErrorCode.INVALID_AUTH_MANAGEMENT)
         self._user(name)
         self._put_user(name, None)
-        self._token_changes.append(TokenChanges(name, ""))
+        self._log_out(name)
         self._increment_revision()
 
     def change_password(self, request: rpc.AuthUserChangePasswordRequest) -> None:
@@ -254,7 +270,7 @@ class AuthStore:
         if not user.options.no_password:
             user.password = _decode_hash(request.hashedPassword)
         self._put_user(request.name, user)
-        self._token_changes.append(TokenChanges(request.name, ""))
+        self._log_out(request.name)
         self._increment_revision()
 
     def grant_role(self, request: rpc.AuthUserGrantRoleRequest) -> None:
@@ -293,6 +309,7 @@ class AuthStore:
             raise ClientError(ErrorCode.INVALID_AUTH_MANAGEMENT)
         self._role(name)
         self._put_role(name, None)
+        self._restrict_role(name)
         for user_name, user in self.users.items():
             self._remove_role(user_name, user, name)
         self._increment_revision()
@@ -307,6 +324,8 @@ class AuthStore:
         role = self._role(request.name)
         for permission in role.keyPermission:
             if (permission.key, permission.range_end) == (given.key, given.range_end):
+                if given.permType not in (permission.permType, Permission.READWRITE):
+                    self._restrict_role(request.name)
                 permission.permType = given.permType
                 break
         else:
@@ -326,6 +345,7 @@ class AuthStore:
         if len(kept) == len(role.keyPermission):
             raise ClientError(ErrorCode.PERMISSION_NOT_GRANTED)
         self._put_role(request.role, Role(name=role.name, keyPermission=kept))
+        self._restrict_role(request.role)
         self._increment_revision()
 
     # --- tables ------------------------------------------------------------------------------------
@@ -347,7 +367,16 @@ class AuthStore:
             return False
         user.roles.remove(role)
         self._put_user(name, user)
+        self._restricted.add(name)
         return True
+
+    def _log_out(self, name: str) -> None:
+        self._token_changes.append(TokenChanges(name, ""))
+        self._restricted.add(name)
+
+    def _restrict_role(self, role: str) -> None:
+        """Note the users of a role. Requests without a user can have any role, by a setting."""
+        self._restricted.update(["", *[name for name, user in self.users.items() if role in user.roles]])
 
     def _put_user(self, name: str, user: User | None) -> None:
         if user is None:

@@ -98,6 +98,38 @@ def test_token_is_renewed_for_calls_and_watches(secured: Secured) -> None:
             assert next(watch).revision == revision
 
 
+@pytest.mark.parametrize("loss", ["user", "password", "role", "grant", "permission", "type", "other permission"])
+def test_open_watch_ends_with_the_right_to_it(secured: Secured, loss: str) -> None:
+    if secured.servers.kind != GRPC:
+        pytest.skip("in etcd it goes on")
+    with secured.client() as root, secured.client(user=loss, password="secret") as user:
+        auth = root.auth
+        auth.user_add(loss, "secret")
+        auth.role_add(loss)
+        auth.user_grant_role(loss, loss)
+        auth.role_grant_prefix(loss, "read", "open/")
+        auth.role_grant_prefix(loss, "read", "other/")
+        losses = {
+            "user": lambda: auth.user_delete(loss),
+            "password": lambda: auth.user_change_password(loss, "new"),
+            "role": lambda: auth.role_delete(loss),
+            "grant": lambda: auth.user_revoke_role(loss, loss),
+            "permission": lambda: auth.role_revoke(loss, "open/", "open0"),
+            "type": lambda: auth.role_grant_prefix(loss, "write", "open/"),
+            "other permission": lambda: auth.role_revoke(loss, "other/", "other0"),
+        }
+        before = root.put("open/k").revision
+        with user.watch("open/k", start_revision=before) as watch:
+            assert next(watch).revision == before
+            losses[loss]()
+            after = root.put("open/k").revision
+            if loss == "other permission":
+                assert next(watch).revision == after
+            else:
+                with pytest.raises((PermissionDenied, AuthenticationFailed)):
+                    next(watch)
+
+
 def test_watches_that_start_together_each_get_their_own_answer(secured: Secured) -> None:
     async def main() -> None:
         options = tls_of(secured.files, "root") | {"user": "app", "password": "secret", "timeout_s": TIMEOUT_S}

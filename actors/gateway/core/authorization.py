@@ -6,7 +6,7 @@ enabled, the auth revision, the users with the role root, and the tokens.
 Invariant: this copy never becomes older, also while a restarted applier replays the log.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -51,6 +51,8 @@ class Authorization:
         """
         self.is_current = False
         """Whether the copy is as new as before the last restart."""
+        self.on_restricted: Callable[[Collection[str] | None], None] = lambda _users: None
+        """Called with the users whose earlier permits no longer hold; None stands for all."""
         self._applied = Index(0)
         self._refuses_plain_tokens = False
 
@@ -58,6 +60,8 @@ class Authorization:
         """Update the copy of the auth store."""
         if message.applied < self._applied:
             return
+        is_for_all = not self.enabled or message.restricted_since > self.revision  # a snapshot skips changes
+        is_first = not self.revision
         self._applied = message.applied
         self.enabled = message.enabled
         self.must_authorize = message.enabled or not self.is_current
@@ -68,6 +72,8 @@ class Authorization:
             self.tokens.on_token_changes([("", "")], now)
         self._refuses_plain_tokens = message.refuses_plain_tokens
         self.tokens.on_token_changes(message.token_changes, now)
+        if message.enabled and not is_first and (is_for_all or message.restricted_users):
+            self.on_restricted(None if is_for_all else frozenset(message.restricted_users))
 
     def on_caught_up(self) -> None:
         """Rely on the copy from now on, because the store has caught up."""

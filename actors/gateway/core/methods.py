@@ -123,6 +123,8 @@ class StreamMethod(NamedTuple):
     name: str
     json_paths: tuple[str, ...] = ()
     at_learner: AtLearner = AtLearner.NEVER
+    is_permitted_once: bool = True
+    """False if it needs no permission, or if each of its responses has a check of its own."""
 
     @property
     def path(self) -> bytes:

@@ -101,6 +101,7 @@ class Core:
         self.streams = StreamTable(config.limits.max_open_streams, election_timeout_ms, self.errors, self.scheduler)
         self.streams.bursts_below_bytes = config.limits.max_pending_bytes // 8
         self.streams.identify = self.access.identify
+        self.access.on_restricted = self.streams.end_permits
         self.meter = self.streams.meter = calls.meter
         self.batch_numbers = numbers = BatchNumbers(identity)
         late = LateAnswers(calls, watermark, self.spools)

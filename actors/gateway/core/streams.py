@@ -18,7 +18,7 @@ Invariants:
 """
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple, Protocol
 
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
@@ -434,6 +434,15 @@ class StreamTable:
         for stream in list(self._streams.values()):
             if (code := refusal_of(stream.method)) is not None:
                 self.abort(stream, code)
+
+    def end_permits(self, users: Collection[str] | None) -> None:
+        """Abort the streams that rest on an earlier check of these users, or of all. Clients open them again.
+
+        A stream whose user was unknown at its start can belong to anybody.
+        """
+        for stream in list(self._streams.values()):
+            if stream.method.is_permitted_once and (users is None or not stream.user or stream.user in users):
+                self.abort(stream, ErrorCode.PERMISSIONS_CHANGED)
 
     def end_all(self, code: ErrorCode) -> None:
         """Abort every stream with this status."""

@@ -98,7 +98,7 @@ class Flows:
     def serve(self, method: Method | StreamMethod, request: type[M], begin: Callable[[M, Respond], Flow]) -> None:
         """Run the flow that `begin` returns for each call of `method`."""
         if isinstance(method, Method):
-            stream_method = StreamMethod(None, method.service, method.name)
+            stream_method = StreamMethod(None, method.service, method.name, is_permitted_once=False)
             self.core.serve(method, partial(self._open_unary, stream_method))
             method = stream_method
         self.core.streams.serve(method, lambda stream, _now: _Session(self, request, begin, stream))

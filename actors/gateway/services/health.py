@@ -14,7 +14,7 @@ from protocol.errors import ErrorCode
 from protocol.protobuf import health_pb2 as health
 from protocol.types import Millis
 
-HEALTH_WATCH: Final = StreamMethod(101, "grpc.health.v1.Health", "Watch")
+HEALTH_WATCH: Final = StreamMethod(101, "grpc.health.v1.Health", "Watch", is_permitted_once=False)
 METHODS: Final = (HEALTH_WATCH,)
 _Status = health.HealthCheckResponse
 

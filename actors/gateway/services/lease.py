@@ -63,7 +63,7 @@ LEASES: Final = Method(
     STORE,
     ("/lease/leases", "/kv/lease/leases"),
 )
-KEEP_ALIVE_STREAM: Final = StreamMethod(103, _LEASE, "LeaseKeepAlive", ("/lease/keepalive",))
+KEEP_ALIVE_STREAM: Final = StreamMethod(103, _LEASE, "LeaseKeepAlive", ("/lease/keepalive",), is_permitted_once=False)
 METHODS: Final = (GRANT, REVOKE, KEEP_ALIVE, TIME_TO_LIVE, LEASES, KEEP_ALIVE_STREAM)
 
 

@@ -7,10 +7,13 @@ from core_parts import ME, MEMBERS, applied, get, lead, make_core, method, only_
 from actors.gateway.actor import Gateway
 from actors.gateway.core.credentials import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
 from actors.gateway.core.methods import RequiredAccess
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.auth.passwords import BcryptPasswords
 from actors.gateway.services.auth.service import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX, VERIFY_PASSWORD, Authenticator
 from actors.gateway.services.auth.tokens import SimpleTokens
+from actors.gateway.services.lease import KEEP_ALIVE_STREAM
 from actors.gateway.services.table import METHODS
+from actors.gateway.services.watch.service import WATCH
 from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground
 from protocol.caller import Identity, decode_token_assignment, decode_with_identity, hash_prefix, hash_token
@@ -462,3 +465,27 @@ def test_bcrypt_hashes_have_etcds_format() -> None:
     assert len(prefix) == 16
     assert prefix.isalpha()
     assert prefix != passwords.token_prefix()
+
+
+@pytest.mark.parametrize(
+    ("was_enabled", "since", "users", "ended"),
+    [
+        (True, 7, (), set()),
+        (True, 7, ("alice",), {"alice", ""}),
+        (True, 7, ("bob",), {""}),
+        (True, 8, (), {"alice", "root", ""}),  # a snapshot has skipped a change
+        (False, 7, (), {"alice", "root", ""}),
+    ],
+)
+def test_streams_end_if_their_user_can_have_lost_a_right(
+    core: Gateway, was_enabled: bool, since: int, users: tuple[str, ...], ended: set[str]
+) -> None:
+    changed(core, enabled=was_enabled)
+    tokens = {"alice": "alice.3", "root": "root.4", "": ""}
+    for number, token in enumerate(tokens.values()):
+        core.streams.open(number, WATCH, StreamHead(credentials=Credentials(token)), Millis(0))
+    core.streams.open(3, KEEP_ALIVE_STREAM, StreamHead(credentials=ALICE), Millis(0))
+    state = {"applied": 6, "enabled": True, "revision": 9, "root_users": ("root",), "token_changes": ()}
+    tell(core, "applier", AuthChanged.model_validate({**state, "restricted_since": since, "restricted_users": users}))
+    outcomes = {[*tokens][stream.call_id]: stream.outcome for stream in core.streams.dirty}
+    assert outcomes == dict.fromkeys(ended, ErrorCode.PERMISSIONS_CHANGED)
