@@ -21,7 +21,7 @@ from protocol.errors import ConfigError
 from protocol.urls import parse_url
 from tools.command import Command
 from tools.pki import console
-from tools.pki.authorities import SIDES, Authorities, Authority, Side
+from tools.pki.authorities import OTHER_ROTATION, SIDES, Authorities, Authority, Side
 from tools.pki.directory import CLIENT_PORT, NodeDirectory
 from tools.pki.port import Hello, Merge, Reply, Request, ask, keeper_address, tls_context
 
@@ -141,10 +141,7 @@ class Rotation:
     def _merge(self, member: Member, request: Merge, trusted: bytes) -> None:
         signers = self._ask(member, request, trusted).certificates
         if not all(self._authorities.signer(side).certificate in signers for side in self._sides):
-            raise ConfigError(
-                f"somebody else has begun a rotation at {address_of(member)}, whose log has the caller as "
-                "authorities_received; stop or cut off that machine, and run this command again"
-            )
+            raise ConfigError(f"{address_of(member)}: {OTHER_ROTATION}")
 
     def _ask(self, member: Member, request: Request, trusted: bytes) -> Reply:
         context = tls_context(ssl.PROTOCOL_TLS_CLIENT, trusted, self._node.certificate("members"))

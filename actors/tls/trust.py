@@ -27,11 +27,12 @@ def cas_of(context: ssl.SSLContext) -> Cas:
 
 def is_still_trusted(certificate: bytes, before: Cas, now: Cas) -> bool:
     """Return whether a certificate in DER, which a handshake has verified with `before`, is valid with `now` too."""
-    return before <= now or _is_issued_by(certificate, now)
+    return before <= now or is_issued_by(certificate, now)
 
 
 @lru_cache(maxsize=256)  # many connections have the same certificate
-def _is_issued_by(certificate: bytes, cas: Cas) -> bool:
+def is_issued_by(certificate: bytes, cas: Cas) -> bool:
+    """Return whether one of the CAs has signed a certificate directly."""
     # Imported here, because `cryptography` is large.
     from cryptography import x509
     from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm

@@ -1,7 +1,8 @@
 """The two authorities of a cluster with their predecessors and keys, and the tokens that let a machine join.
 
 Invariants: a merge only adds authorities and shortens trust, so copies agree in whatever order they are merged; the
-newest authority signs, and is always trusted; a merge never changes the key of a known authority.
+newest authority signs, and is always trusted; a merge never changes the key of a known authority; whoever
+merges has the key that signs for members before or after it, so a thief of an older key cannot do so unnoticed.
 """
 
 import hashlib
@@ -11,6 +12,7 @@ import re
 import secrets
 import ssl
 import time
+from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple, Self
 
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -18,13 +20,17 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cryptography.x509 import Certificate, load_pem_x509_certificate
 from pydantic import BaseModel, Field
 
-from actors.tls.trust import Cas, is_still_trusted
+from actors.tls.trust import Cas, is_issued_by, is_still_trusted
 from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
 from protocol.errors import ConfigError
 
 AUTHORITY_DAYS: Final = 3650
 DIGEST_DIGITS: Final = 32
 """Hexadecimal digits of the hash and of the secret in a token: 128 bits each."""
+OTHER_ROTATION: Final = (
+    "somebody else has begun a rotation there, and the log has the caller as authorities_received; stop or cut "
+    "off that machine, and run this command again"
+)
 
 Side = Literal["clients", "members"]
 SIDES: Final[tuple[Side, ...]] = ("clients", "members")
@@ -66,6 +72,10 @@ class Authority(BaseModel):
     @property
     def predecessors_end(self) -> float:
         return math.inf if self.predecessors_end_s is None else self.predecessors_end_s
+
+
+def _cas(authorities: Iterable[Authority]) -> Cas:
+    return frozenset(ssl.PEM_cert_to_DER_cert(each.certificate.decode()) for each in authorities)
 
 
 class Token(NamedTuple):
@@ -141,8 +151,7 @@ class Authorities(BaseModel):
 
     def check_caller(self, caller: Caller) -> None:
         """Raise `ConfigError` if the caller's authority has ended since the handshake: a thief can wait for that."""
-        now = frozenset(ssl.PEM_cert_to_DER_cert(each.certificate.decode()) for each in self._trusted(caller.side))
-        if not is_still_trusted(caller.certificate, caller.cas, now):
+        if not is_still_trusted(caller.certificate, caller.cas, _cas(self._trusted(caller.side))):
             raise ConfigError("the authority of this certificate was replaced")
 
     def bundle(self, side: Side) -> bytes:
@@ -154,7 +163,11 @@ class Authorities(BaseModel):
         crosses = (each.cross_certificate for each in self._trusted(side)[:-1])
         return certificate.public_bytes(Encoding.PEM) + b"".join(crosses)
 
-    def merge(self, other: "Authorities") -> None:
+    def merge(self, other: "Authorities", sender: Caller | None = None) -> None:
+        """Add `other`. If `sender` may not do that, raise `ConfigError`; this object is then to be dropped."""
+        if sender is not None:
+            self.check_caller(sender)
+        signer = self.signer("members")
         for side, own in self.sides.items():
             distinct = {each.certificate: each for each in own}
             for each in other.sides[side]:
@@ -163,6 +176,8 @@ class Authorities(BaseModel):
                 if each.predecessors_end < known.predecessors_end:
                     distinct[each.certificate] = known.model_copy(update={"predecessors_end_s": each.predecessors_end})
             own[:] = sorted(distinct.values(), key=lambda each: (each.generation, each.certificate))
+        if sender is not None and not is_issued_by(sender.certificate, _cas((signer, self.signer("members")))):
+            raise ConfigError(OTHER_ROTATION)
 
     def token(self, end_s: int) -> Token:
         signer = self.signer("members")

@@ -290,13 +290,11 @@ class NodeDirectory:
         """Add authorities to those of this node, and use them. Return all of them.
 
         Raises:
-            ConfigError: `sender` is no longer trusted.
+            ConfigError: `sender` does not have the newest key.
         """
         with self._locked():
             merged = self.authorities() if self.authorities_file.exists() else authorities
-            if sender is not None:
-                merged.check_caller(sender)
-            merged.merge(authorities)
+            merged.merge(authorities, sender)
             write_if_changed(self.authorities_file, merged.model_dump_json(indent=2).encode(), 0o600)
         self.renew()
         return merged

@@ -111,6 +111,17 @@ def test_authority_that_a_thief_plants_between_the_steps_fails_the_rotation(node
         rotation.finish(AT_ONCE)
 
 
+def test_previous_key_changes_nothing_between_the_steps(nodes: list[NodeDirectory]) -> None:
+    """With an end for the old clients' authority, the thief could renew its certificate by the new one."""
+    thief = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", nodes[0].certificate("members"))
+    rotation_at(nodes[0], nodes).begin()
+    forged = nodes[0].authorities()
+    forged.signer("clients").predecessors_end_s = 4e9
+    with pytest.raises(ConfigError, match="somebody else"):
+        port.ask(port.keeper_address(nodes[0].member().peer_urls[0]), thief, port.Merge(authorities=forged))
+    assert nodes[0].authorities().signer("clients").predecessors_end_s is None
+
+
 @pytest.mark.parametrize("side", SIDES)
 def test_request_is_refused_if_its_authority_has_ended_since_the_handshake(
     nodes: list[NodeDirectory], side: Side, monkeypatch: pytest.MonkeyPatch
