@@ -17,7 +17,7 @@ from protocol.messages.peer import (
     PeerMessage,
     UnverifiedHeartbeatReply,
 )
-from protocol.types import NO_MEMBER, Index, MemberId, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4, Version
 from raft.configuration import Configuration
 from raft.election import Elections
@@ -32,6 +32,8 @@ _KINDS: Final = frozenset(int(kind) for kind in EntryKind)
 
 LAG_FACTOR: Final = 4
 """A follower accepts new entries until its unapplied ones take this many times `max_unapplied_bytes`."""
+CLAIM_ELECTION_TIMEOUTS: Final = 3
+"""A leader that still sends heartbeats after so long has a quorum; otherwise it would have stepped down."""
 ENTRY_OVERHEAD_BYTES: Final = 300
 """Memory of an entry besides its data."""
 
@@ -97,6 +99,15 @@ def _check_election(state: MemberState, sender: MemberId, term: Term) -> None:
         raise LogsDiverged(f"{sender:x} leads term {term} without the vote of the only voter")
 
 
+def _loss(state: MemberState, message: Heartbeat) -> str:
+    """Return what the log has lost if the heartbeat is right; "" if nothing."""
+    if message.commit > state.log.last.index:
+        return f"it has acknowledged entry {message.commit}, and its log ends at {state.log.last.index}"
+    if message.commit_term and state.log.term_at(message.commit) not in (None, message.commit_term):
+        return f"it has acknowledged entry {message.commit}, and its log has an older one in its place"
+    return ""
+
+
 def acknowledge(state: MemberState, matched: Index) -> None:
     """Tell the leader, after the next fsync, that our log matches its log up to `matched`."""
     reply = AppendEntriesReply.make(
@@ -112,6 +123,11 @@ class Follower:
         self._state = state
         self._elections = elections
         self._proposals = proposals
+        self._commit_at_start = state.commit
+        self._is_confirmed = False
+        """Since the start, a leader has confirmed an entry of this log."""
+        self._claim: tuple[Term, Millis] | None = None
+        """The term of a leader that claims that this log has lost entries, and since when no other has spoken."""
 
     def _accept_leader(self, sender: MemberId, message: PeerMessage) -> bool:
         """Follow the sender if its term is current; otherwise reply with our term and return False."""
@@ -187,14 +203,18 @@ class Follower:
         Raises:
             EntriesLost: our log lacks the entry at the commit index, although a leader sends none that we have not
                 acknowledged.
+            PeerFault: the same, but the sender can be the leader of a copy of the cluster.
         """
+        state = self._state
+        loss = _loss(state, message)
+        if loss and message.term >= state.term:
+            self._check_claim(sender, message.term, loss)
         if not self._accept_leader(sender, message):
             return
-        state = self._state
-        if message.commit > state.log.last.index:
-            raise EntriesLost(f"it has acknowledged entry {message.commit}, and its log ends at {state.log.last.index}")
-        if message.commit_term and state.log.term_at(message.commit) not in (None, message.commit_term):
-            raise EntriesLost(f"it has acknowledged entry {message.commit}, and its log has an older one in its place")
+        if loss:
+            raise EntriesLost(loss)
+        self._claim = None
+        self._is_confirmed |= message.commit > 0
         state.commit_to(message.commit)
         if not state.disk_stuck:
             is_unverified = state.is_unverified and state.version >= V0_4
@@ -206,3 +226,20 @@ class Follower:
                 lacks_store=state.wants_store,
             )
             state.send(sender, reply)
+
+    def _check_claim(self, sender: MemberId, term: Term, loss: str) -> None:
+        """Raise `PeerFault` unless a leader's claim of lost entries is to be believed.
+
+        A rollback takes effect at a start, so until the member has taken part one heartbeat is enough. Later the claim
+        must last while no other leader speaks. The leader of a copy of the cluster lasts only if most of its addresses
+        lead to copies, so it cannot stop a quorum.
+        """
+        state = self._state
+        if not self._is_confirmed and state.commit == self._commit_at_start:
+            return
+        if sender != state.leader or term > state.term:
+            _check_election(state, sender, term)
+        if self._claim is None or self._claim[0] != term or state.leading is not None:
+            self._claim = term, state.now
+        if state.now - self._claim[1] < CLAIM_ELECTION_TIMEOUTS * state.config.election_timeout_ms:
+            raise PeerFault(f"{sender:x} may lead a copy of this cluster; it claims of this member that {loss}")

@@ -4,7 +4,7 @@ from collections import defaultdict
 from contextlib import nullcontext
 
 import pytest
-from test_peer_admission import bound_driver
+from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.links.zmtp import pack_packet
@@ -18,8 +18,9 @@ from protocol.messages import peer
 from protocol.node import InitialCluster
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import NO_TIMELINE
-from protocol.types import ClusterId, Index, MemberId, StoreId, Term
+from protocol.types import ClusterId, Index, MemberId, Millis, StoreId, Term
 from raft.configuration import founding_configuration
+from raft.follower import CLAIM_ELECTION_TIMEOUTS
 
 FIVE = InitialCluster(ClusterId(9), RaftDriver(5).initial_members)
 THREE = FIVE._replace(initial_members=FIVE.initial_members[:3])
@@ -131,6 +132,22 @@ def test_follower_halts_at_the_first_heartbeat_that_shows_lost_entries(commit: i
     driver = with_entry(EntryKind.NOOP, commit=0)
     driver.turn(peer.Heartbeat(term=Term(2), commit=Index(commit), commit_term=Term(2), round=0), sender=N2)
     assert reason in halts(driver)[0]
+
+
+@pytest.mark.parametrize("has_other_leader", [False, True])
+def test_member_that_has_taken_part_halts_only_for_a_leader_that_lasts(has_other_leader: bool) -> None:
+    """That of a drill can reach the members for a moment, when it has lost its own."""
+    driver = with_entry(EntryKind.NOOP)
+    true = peer.Heartbeat(term=Term(1), commit=Index(1), commit_term=Term(1), round=0)
+    claim = peer.Heartbeat(term=Term(2), commit=Index(7), commit_term=Term(2), round=0)
+    driver.turn(true, sender=N2)
+    for _ in range(CLAIM_ELECTION_TIMEOUTS + 1):
+        assert not halts(driver)
+        if has_other_leader:
+            driver.turn(true, sender=N2)
+        driver.turn(claim, sender=N3)
+        driver.now = Millis(driver.now + driver.config.election_timeout_ms)
+    assert (bool(halts(driver)), raft_of(driver).term) == ((False, 1) if has_other_leader else (True, 2))
 
 
 def test_node_without_data_gives_etcds_reason_also_if_a_call_comes_before_the_answer() -> None:
