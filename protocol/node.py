@@ -49,7 +49,7 @@ class Memory(NamedTuple):
 
     timeline: TimelineId = NO_TIMELINE
     met: tuple[TimelineId, ...] = ()
-    """Timelines that had removed this member when it met them, while it had a leader."""
+    """Timelines that had removed this member when it met them, while it had a leader; its own, if that has split."""
     kept: tuple[TimelineId, ...] = ()
     """Timelines against which an operator has kept this one."""
     withdrawn_for: TimelineId = NO_TIMELINE

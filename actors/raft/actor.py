@@ -480,8 +480,9 @@ class RaftActor(ActorEffects):
                 self.admission.on_fault(source.member, PeerFault(f"{message.kind} is not for raft"), now)
         except PeerFault as error:
             self.admission.on_fault(source.member, error, now)
-            if isinstance(error, LogsDiverged):
-                self.divergence.note(core, source.member, message, error, self.timelines.own)
+            memory = self.timelines.memory
+            if isinstance(error, LogsDiverged) and self.divergence.note(core, source.member, message, error, memory):
+                self.timelines.note_met(memory.timeline)
         except EntriesLost as lost:
             self.halt(halt_for_loss(core, lost))
 

@@ -17,7 +17,7 @@ from protocol.damage import Damage, Departure, empty_directory
 from protocol.errors import ActdError, LogsDiverged
 from protocol.message import Message
 from protocol.messages.peer import AppendEntriesReply, ClusterDescription
-from protocol.timeline import TimelineId
+from protocol.node import Memory
 from protocol.types import MemberId, Millis
 from raft.core import Raft
 
@@ -49,21 +49,25 @@ class Divergence:
     def on_start(self, core: Raft, now: Millis) -> None:
         self._starting_until = Millis(now + STARTING_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
 
-    def note(self, core: Raft, sender: MemberId, message: Message, diverged: LogsDiverged, own: TimelineId) -> None:
-        """Report the contradiction in a message; halt if it shows that this directory is the older one."""
+    def note(self, core: Raft, sender: MemberId, message: Message, diverged: LogsDiverged, memory: Memory) -> bool:
+        """Report the contradiction in a message; halt if it shows that this directory is the older one.
+
+        Return whether this is an only voter that goes on beside other voters.
+        """
         views = message.members if isinstance(message, ClusterDescription) else ()
         # Learners alone show no other quorum, and could not repair this member.
         voters = [view.member for view in views if not view.is_learner]
         has_other_voters = not isinstance(message, AppendEntriesReply) and voters != [core.member]
-        is_only_voter = core.configuration.all_voters() == (core.member,)
-        is_outgrown = is_only_voter and has_other_voters and core.now < self._starting_until
+        is_beside_voters = has_other_voters and core.configuration.all_voters() == (core.member,)
+        is_outgrown = is_beside_voters and core.now < self._starting_until and memory.timeline not in memory.met
         if decide(Evidence(has_quorum=True, is_outgrown=is_outgrown)) is Verdict.LEAVE:
             # Nothing tells at which of its starts the directory was rolled back, so all its writes are marked.
-            departure = Departure(own, tuple([url for view in views for url in view.peer_urls]), 0)
+            departure = Departure(memory.timeline, tuple([url for view in views for url in view.peer_urls]), 0)
             self._actor.halt(halt_for_loss(core, diverged, departure))
         elif len(self.reasons) < DIVERGED_MAX:
             self.reasons[sender] = str(diverged)
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(diverged)}))
+        return is_beside_voters and not is_outgrown
 
     def measure(self, core: Raft) -> None:
         gauges = self._actor.metrics.gauges

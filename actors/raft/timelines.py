@@ -164,6 +164,11 @@ class Timelines:
     def _unix_ms(self, core: Raft) -> int:
         return max(0, self._probes.agreed_time(core, core.now) or self._probes.unix_ms())
 
+    def note_met(self, timeline: TimelineId) -> None:
+        """Remember that this member has served beside another history, so that no restart gives its own up."""
+        if timeline not in self.memory.met:
+            self._remember(self.memory._replace(met=(*self.memory.met, timeline)[-RIVALS_MAX:]))
+
     def _remember(self, memory: Memory) -> None:
         if memory != self.memory:
             self.memory = memory
@@ -368,8 +373,8 @@ class Timelines:
         """Act on the verdict about each rival, and about a notice that this timeline has replaced this directory."""
         has_quorum, is_about_to_leave = self._has_quorum(core, now), False
         for timeline, rival in self.rivals.items() if self.memory.withdrawn_for == NO_TIMELINE else ():
-            if _has_leader(core) and rival.is_removed and timeline not in self.memory.met:
-                self._remember(self.memory._replace(met=(*self.memory.met, timeline)[-RIVALS_MAX:]))
+            if _has_leader(core) and rival.is_removed:
+                self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return

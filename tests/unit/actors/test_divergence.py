@@ -14,7 +14,7 @@ from protocol.errors import LogsDiverged, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import NO_TIMELINE
-from protocol.types import ClusterId, Index, StoreId, Term
+from protocol.types import ClusterId, Index, Millis, StoreId, Term
 from raft import snapshot
 from raft.configuration import Configuration, MemberRecord
 
@@ -102,3 +102,20 @@ def test_reason_for_waiting_ends_with_the_answers() -> None:
         for _ in range(unanswered):
             repair.next_request()
         assert repair.waits_for == expected
+
+
+def test_only_voter_that_has_served_beside_other_voters_remembers_that() -> None:
+    """Otherwise its next start would make the choice that was left to a person."""
+    records = {N1: MemberRecord("n1", ("http://n1:2380",), (), STORES[N1])}
+    own = Configuration((N1,), members=records)
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
+    added = peer.MemberView(STRANGER, "n3", ("http://n3:2380",), (), is_learner=False)
+    described = peer.ClusterDescription(members=(*own.views(), added), refusal="", store=STORES[N1])
+    late, restarted = RaftDriver(), RaftDriver()
+    for driver in (late, restarted):
+        driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    late.actor.divergence._starting_until = Millis(0)
+    late.turn(described, sender=STRANGER)
+    restarted.actor.timelines.memory = late.actor.timelines.memory
+    restarted.turn(described, sender=STRANGER)
+    assert (restarted.halts(), [*restarted.actor.divergence.reasons]) == ([], [STRANGER])
