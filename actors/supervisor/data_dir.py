@@ -112,11 +112,12 @@ def check_links(data_dir: Path, original: Path) -> None:
     Raises:
         StartRefused: it is a copy with the links of its original, such as the one to a log in `wal_dir`.
     """
-    for name in (WAL_DIR, STORE_DIR):
+    log_files = [f"{WAL_DIR}/{each.name}" for each in (data_dir / WAL_DIR).glob("*")]  # `cp -l` makes hard links
+    for name in (WAL_DIR, STORE_DIR, *log_files):
         with suppress(OSError):
             if (data_dir / name).samefile(original / name) and not data_dir.samefile(original):
                 raise StartRefused(
-                    f"{data_dir}: is a copy of {original}, and would write to its {(data_dir / name).resolve()}. Copy "
+                    f"{data_dir}: is a copy of {original}, and would write to its {(original / name).resolve()}. Copy "
                     "what the links lead to (`cp -aL`); or, if the member has moved here, move the old directory away"
                 )
 

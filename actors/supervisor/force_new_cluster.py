@@ -22,6 +22,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.snapshot_dirs import STORE_DIR, stage_path
+from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 
 
@@ -65,6 +66,7 @@ def force_new_cluster(
             alone = latest  # without data it would serve an empty store
         else:
             if fork:
+                _check_own_log(path / WAL_DIR)
                 record = record._replace(peer_urls=own_urls, client_urls=config.node(name).client_urls)
                 alone = replace(alone, members={directory.member: record}, returning={})
             last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
@@ -92,6 +94,12 @@ def force_new_cluster(
         removed=[f"{member:x}" for member in removed],
     )
     return removed
+
+
+def _check_own_log(log: Path) -> None:
+    """Raise `StartRefused` if the original can share the log. In a container it is out of sight."""
+    if log.is_symlink() or any(each.stat().st_nlink > 1 for each in log.iterdir() if each.is_file()):
+        raise StartRefused(f"{log}: has links, so the fork can change its original; copy it with `cp -aL`")
 
 
 def _is_forked(

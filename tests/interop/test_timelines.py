@@ -6,6 +6,7 @@ import shutil
 import subprocess
 from contextlib import ExitStack, closing
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -333,10 +334,14 @@ def test_copy_of_an_only_member_shares_neither_its_log_nor_its_timeline(running:
     timeline = timeline_of(original)["timeline"]
     original.stop()
     with closing(Member(tmp_path, "drill", {"drill": f"http://127.0.0.1:{free_ports(1)[0]}"}, "--fork")) as copy:
-        shutil.copytree(original.data, copy.data, symlinks=True)
-        copy.start()
-        copy.await_refusal("would write to its")
-        shutil.rmtree(copy.data)
+        hidden = original.data.with_name("hidden")
+        for options, is_hidden in product(("-a", "-alL"), (False, True)):
+            subprocess.run(["cp", options, original.data, copy.data], check=True)
+            place = original.data.rename(hidden if is_hidden else original.data)
+            copy.start()
+            copy.await_refusal("can change its original" if is_hidden else "would write to its")
+            place.rename(original.data)
+            shutil.rmtree(copy.data)
         subprocess.run(["cp", "-aL", original.data, copy.data], check=True)
         copy.arguments.pop()
         start(copy)
