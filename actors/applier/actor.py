@@ -75,11 +75,13 @@ from protocol.messages.raft_applier import (
 from protocol.messages.raft_backup import PointApplied
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
+from protocol.timeline import timeline_text, unpack_lineage
 from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
+from storage.mvcc.records import LINEAGE_KEY
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
@@ -231,6 +233,13 @@ class AppliedReports:
     def has_new_alarms(self, store: MvccStore) -> bool:
         """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""
         return store.alarms.change_count != self._alarm_changes_reported
+
+
+def _check_timeline(store: MvccStore, log: OpenStore) -> None:
+    """Raise `StoreDamaged` for the store of another history, such as a fork. One beyond the log shows that as lost."""
+    for own in unpack_lineage(store.engine.get(LINEAGE_KEY))[-1:]:
+        if log.timelines and store.applied <= log.last and own.id not in log.timelines:
+            raise StoreDamaged(f"store and log do not belong together: the store has timeline {timeline_text(own.id)}")
 
 
 def auth_update(store: MvccStore) -> Effect:
@@ -505,6 +514,7 @@ class ApplierActor:
                 self._is_store_empty = store.applied == 0
                 begin = f"the log begins at {message.mark.index + 1}, the store has applied {store.applied}"
                 raise StoreDamaged(f"store and log do not belong together: {begin}")
+            _check_timeline(store, message)
             next_expiry(store.engine)  # the gateway's update reads it
         except StoreDamaged as error:
             return self._start_without_store(Damage.STORE, str(error))

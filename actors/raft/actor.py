@@ -364,7 +364,9 @@ class RaftActor(ActorEffects):
                 # Raises `UnsupportedVersion` while the store is untouched: to open it changes its files.
                 _, latest = LoggedConfigurations(self._founding, message.mark, self._replay.entries).entries[-1]
                 latest.require_supported(self.identity.member)
-                self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark)))
+                last = self._replay.entries[-1].index if self._replay.entries else message.mark.index
+                timelines = tuple([each.id for each in latest.timelines])
+                self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark, last=last, timelines=timelines)))
             else:
                 self.emit(Send("wal", raft_wal.RecoverLog()))
         elif isinstance(message, raft_applier.StoreOpened):

@@ -13,10 +13,12 @@ class OpenStore(LocalMessage):
     """Raft's first message to the applier; answered by `StoreOpened`. `mark` is that of the WAL.
 
     If the mark names a staged snapshot, the applier first completes its installation. It deletes all other staged
-    snapshots.
+    snapshots. A store that is within the log, which ends at `last`, must be of one of its `timelines`.
     """
 
     mark: LogMark
+    last: Index = Index(0)
+    timelines: tuple[int, ...] = ()
 
 
 class StoreOpened(LocalMessage):

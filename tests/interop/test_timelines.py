@@ -346,6 +346,15 @@ def test_copy_of_an_only_member_shares_neither_its_log_nor_its_timeline(running:
         copy.arguments.pop()
         start(copy)
         assert (copy.value(), timeline_of(copy)["timeline"] == timeline) == ("data", False)
+        copy.stop()
+        start(original)
+        for _ in range(10):  # so that its log is the longer one
+            etcdctl(original.endpoint, "put", "more", "data")
+        original.stop()
+        (original.data / "store").rename(tmp_path / "own store")
+        (copy.data / "store").rename(original.data / "store")
+        original.start()
+        original.await_refusal("the store has timeline")
 
 
 @pytest.mark.long

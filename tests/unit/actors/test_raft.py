@@ -190,7 +190,7 @@ def test_start_reads_the_log_then_opens_the_store() -> None:
     driver.turn(
         raft_wal.LogRecovered(mark=mark, hard_state=HardState(Term(2), N1, Index(3)), entries=(second,), final=True)
     )
-    assert driver.sent(raft_applier.OpenStore, "applier") == [raft_applier.OpenStore(mark=mark)]
+    assert driver.sent(raft_applier.OpenStore, "applier") == [raft_applier.OpenStore(mark=mark, last=Index(5))]
     driver.turn(raft_applier.StoreOpened(applied=Index(4), revision=Revision(7)))
 
     core = driver.actor.core
