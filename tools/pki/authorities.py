@@ -1,8 +1,8 @@
 """The two authorities of a cluster with their predecessors and keys, and the tokens that let a machine join.
 
 Invariants: a merge only adds authorities and shortens trust, so copies agree in whatever order they are merged; the
-newest authority signs, and is always trusted; a merge never changes the key of a known authority; whoever
-merges has the key that signs for members before or after it, so a thief of an older key cannot do so unnoticed.
+newest authority signs, and is always trusted; an authority has the key of its certificate; whoever merges has the key
+that signs for members before or after the merge, so a thief of an older key cannot do so unnoticed.
 """
 
 import hashlib
@@ -68,6 +68,12 @@ class Authority(BaseModel):
         key = load_pem_private_key(self.key, password=None)
         assert isinstance(key, EllipticCurvePrivateKey), "`make` has made the key"
         return CertificateAndKey(load_pem_x509_certificate(self.certificate), key)
+
+    def check_key(self) -> None:
+        """Raise `ConfigError` unless the key is that of the certificate, or `ValueError` if either is unreadable."""
+        key, certificate = load_pem_private_key(self.key, password=None), load_pem_x509_certificate(self.certificate)
+        if not isinstance(key, EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
+            raise ConfigError("an authority has another key than its certificate")
 
     @property
     def predecessors_end(self) -> float:
@@ -171,7 +177,10 @@ class Authorities(BaseModel):
         for side, own in self.sides.items():
             distinct = {each.certificate: each for each in own}
             for each in other.sides[side]:
-                # Only the end is taken. Certificates are public, and a planted key would let its owner make tokens.
+                # Certificates are public, and a planted key would let its owner make tokens. So a new authority must
+                # have its own key, and of a known one only the end is taken.
+                if each.certificate not in distinct:
+                    each.check_key()
                 known = distinct.setdefault(each.certificate, each)
                 if each.predecessors_end < known.predecessors_end:
                     distinct[each.certificate] = known.model_copy(update={"predecessors_end_s": each.predecessors_end})

@@ -108,6 +108,15 @@ def test_merge_keeps_the_key_of_a_known_authority() -> None:
     assert (authorities.signer("members").key, authorities.signer("members").predecessors_end_s) == (key, -1)
 
 
+def test_merge_refuses_a_new_authority_with_another_key() -> None:
+    """A thief reads its certificate at the first keeper, and is at the last one before the rotation."""
+    authorities = Authorities.make(HOUR_S)
+    forged = rotated(authorities.model_copy(deep=True), "members")
+    forged.signer("members").key = Authority.make("members").key
+    with pytest.raises(ConfigError, match="another key"):
+        authorities.merge(forged)
+
+
 def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -> None:
     authorities, now = Authorities.make(HOUR_S), int(time.time())
     valid, expired = authorities.token(now + HOUR_S), authorities.token(now - 1)
