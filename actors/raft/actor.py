@@ -449,7 +449,7 @@ class RaftActor(ActorEffects):
         record = core.configuration.members.get(source.member)
         # This cheap check is for the hot path: a member that sends from the data directory it is bound to.
         known = record is not None and record.store == source.store and source.store != NO_STORE
-        if source.member in self.divergence.reasons:
+        if source.member in self.divergence.reasons and self.divergence.ignores(core, source.member, message, now):
             return
         try:
             if not known and not self.admission.admits(core, message, source, now):

@@ -16,13 +16,16 @@ from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure, empty_directory
 from protocol.errors import ActdError, LogsDiverged
 from protocol.message import Message
-from protocol.messages.peer import AppendEntriesReply, ClusterDescription
+from protocol.messages.peer import AppendEntries, AppendEntriesReply, ClusterDescription, Heartbeat
 from protocol.node import Memory
-from protocol.types import MemberId, Millis
+from protocol.types import MemberId, Millis, Term
 from raft.core import Raft
+from raft.follower import CLAIM_ELECTION_TIMEOUTS
 
 STARTING_ELECTION_TIMEOUTS: Final = 10
 """A rollback takes effect at a start, and the members that know better speak within this time."""
+PROBATION_ELECTION_TIMEOUTS: Final = 30
+"""A member that really has another history shows that again within this time, if it can win an election."""
 DIVERGED_MAX: Final = 16
 """The most members that are remembered, because a sender chooses its own id."""
 
@@ -39,15 +42,38 @@ def halt_for_loss(core: Raft, proof: ActdError | None = None, departure: Departu
 
 
 class Divergence:
-    """The members whose logs contradict this one. Raft hears nothing more of them until it restarts."""
+    """The members whose logs contradict this one. Raft hears nothing more of them until it restarts.
+
+    But a leader's id can be that of a copy in a drill. So a member is heard again when that leadership has fallen
+    silent, and is ignored for good only if it soon contradicts once more.
+    """
 
     def __init__(self, actor: ActorEffects) -> None:
         self._actor = actor
         self.reasons: dict[MemberId, str] = {}
+        self._leaderships: dict[MemberId, tuple[Term, Millis]] = {}
+        """Of the ignored members that can be heard again: the term, and the last message as its leader."""
+        self._pardoned_at: dict[MemberId, Millis] = {}
         self._starting_until = Millis(0)
 
     def on_start(self, core: Raft, now: Millis) -> None:
         self._starting_until = Millis(now + STARTING_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+
+    def ignores(self, core: Raft, sender: MemberId, message: Message, now: Millis) -> bool:
+        """Return whether a message of a member in `reasons` is dropped."""
+        term = _led_term(message)
+        if sender in self._leaderships and self._leaderships[sender][0] == term:
+            self._leaderships[sender] = term, now
+        self._pardon(core, now)
+        return sender in self.reasons
+
+    def _pardon(self, core: Raft, now: Millis) -> None:
+        for member, (_, heard_at) in list(self._leaderships.items()):
+            if now - heard_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
+                del self._leaderships[member]
+                self._actor.metrics.gauges.pop(_gauge(member, self.reasons.pop(member)), None)
+                self._pardoned_at[member] = now
+                self._actor.emit(Log("warning", "diverged_leader_gone", {"peer": f"{member:x}"}))
 
     def note(self, core: Raft, sender: MemberId, message: Message, diverged: LogsDiverged, memory: Memory) -> bool:
         """Report the contradiction in a message; halt if it shows that this directory is the older one.
@@ -66,14 +92,28 @@ class Divergence:
             self._actor.halt(halt_for_loss(core, diverged, departure))
         elif len(self.reasons) < DIVERGED_MAX:
             self.reasons[sender] = str(diverged)
+            pardoned_at, term = self._pardoned_at.pop(sender, None), _led_term(message)
+            probation_ms = PROBATION_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+            if term and (pardoned_at is None or core.now - pardoned_at >= probation_ms):
+                self._leaderships[sender] = term, core.now
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(diverged)}))
         return is_beside_voters and not is_outgrown
 
     def measure(self, core: Raft) -> None:
+        self._pardon(core, core.now)
         gauges = self._actor.metrics.gauges
         for member, reason in self.reasons.items():
-            key = f"actd_log_diverged_info{labels_text(member=f'{member:x}', reason=reason)}"
+            key = _gauge(member, reason)
             if member in core.configuration.removed:
                 gauges.pop(key, None)
             else:
                 gauges[key] = 1
+
+
+def _led_term(message: Message) -> Term:
+    """Return the term that the sender of a message leads; 0 if it is no message of a leader."""
+    return message.term if isinstance(message, Heartbeat | AppendEntries) else Term(0)
+
+
+def _gauge(member: MemberId, reason: str) -> str:
+    return f"actd_log_diverged_info{labels_text(member=f'{member:x}', reason=reason)}"

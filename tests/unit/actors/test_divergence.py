@@ -17,6 +17,7 @@ from protocol.timeline import NO_TIMELINE
 from protocol.types import ClusterId, Index, Millis, StoreId, Term
 from raft import snapshot
 from raft.configuration import Configuration, MemberRecord
+from raft.follower import CLAIM_ELECTION_TIMEOUTS
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
@@ -43,6 +44,19 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
     driver.actor.measure()
     assert (protected_state(driver), driver.halts()) == (before, [])
     assert any(key.startswith(f'actd_log_diverged_info{{member="{N3:x}"') for key in driver.actor.metrics.gauges)
+
+
+def test_member_is_heard_again_once_when_its_contradicting_leadership_has_ended() -> None:
+    """That leader can have been its copy in a drill."""
+    driver = bound_driver()
+    term, ignored = raft_of(driver).term, []
+    contradiction = append(term + 1, Entry(Term(term + 1), Index(2), EntryKind.NOOP, b""))
+    answer = peer.RequestVoteReply(term=term, requested_term=term, granted=False, pre_vote=True)
+    for message in ([contradiction] * 5 + [answer] * CLAIM_ELECTION_TIMEOUTS) * 2:
+        driver.turn(message, sender=N3)
+        driver.now = Millis(driver.now + driver.config.election_timeout_ms)
+        ignored.append(N3 in driver.actor.divergence.reasons)
+    assert ignored == [True] * 7 + [False] + [True] * 8
 
 
 @pytest.mark.parametrize(("known", "after"), [((2, 3), None), ((2,), 0), ((2, 3, 4), 0)])
