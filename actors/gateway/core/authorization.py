@@ -60,19 +60,19 @@ class Authorization:
         """Update the copy of the auth store."""
         if message.applied < self._applied:
             return
-        is_for_all = not self.enabled or message.restricted_since > self.revision  # a snapshot skips changes
-        is_first = not self.revision
+        has_missed = 0 < self.revision < message.restricted_since  # a snapshot skips changes
+        is_for_all = has_missed or (self.revision > 0 and not self.enabled)
         self._applied = message.applied
         self.enabled = message.enabled
         self.must_authorize = message.enabled or not self.is_current
         self.revision = message.revision
         self.root_users = frozenset(message.root_users)
-        if message.refuses_plain_tokens and not self._refuses_plain_tokens:
-            # Old backups have the tokens so far. This is state and no token change, because a snapshot skips those.
+        # Old backups have the plain tokens. That is state and no token change, because a snapshot skips those.
+        if has_missed or (message.refuses_plain_tokens and not self._refuses_plain_tokens):
             self.tokens.on_token_changes([("", "")], now)
         self._refuses_plain_tokens = message.refuses_plain_tokens
         self.tokens.on_token_changes(message.token_changes, now)
-        if message.enabled and not is_first and (is_for_all or message.restricted_users):
+        if message.enabled and (is_for_all or message.restricted_users):
             self.on_restricted(None if is_for_all else frozenset(message.restricted_users))
 
     def on_caught_up(self) -> None:

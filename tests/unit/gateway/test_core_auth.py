@@ -489,3 +489,4 @@ def test_streams_end_if_their_user_can_have_lost_a_right(
     tell(core, "applier", AuthChanged.model_validate({**state, "restricted_since": since, "restricted_users": users}))
     outcomes = {[*tokens][stream.call_id]: stream.outcome for stream in core.streams.dirty}
     assert outcomes == dict.fromkeys(ended, ErrorCode.PERMISSIONS_CHANGED)
+    assert (core.access.tokens.identity("root.4", 9, Millis(0)) is None) == (since == 8)
