@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -93,12 +94,12 @@ class ProcessContext:
 
         return RocksEngine(self.data_dir, path, self.config.storage)
 
-    def open_checkpoint(self, path: str) -> "RocksEngine":
+    def open_checkpoint(self, path: str, *, direct: bool = False) -> "RocksEngine":
         """Return the checkpoint in the directory `path` of the data directory, for reading."""
         from storage.engine.rocksdb import RocksEngine
 
         config = self.config.storage.model_copy(update={"block_cache_bytes": CHECKPOINT_CACHE_BYTES})
-        engine = RocksEngine(self.data_dir, path, config, read_only=True)
+        engine = RocksEngine(self.data_dir, path, config, read_only=True, direct=direct)
         engine.on_progress = self.supervisor_link.progress.step  # a scan skips compacted rows without a turn
         return engine
 
@@ -205,7 +206,7 @@ def run_applier(context: ProcessContext) -> int:
         context.open_store,
         context.config,
         on_progress,
-        context.open_checkpoint,
+        partial(context.open_checkpoint, direct=True),  # the page cache would hide damage from a scrub
         context.unix_ms,
     )
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)

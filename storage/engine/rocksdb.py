@@ -10,6 +10,7 @@ rocksdict holds the GIL in write, get and iteration, and releases it in flush, c
 import os
 import resource
 from collections.abc import Callable, Iterable, Iterator
+from mmap import PAGESIZE, mmap
 from pathlib import Path
 from time import perf_counter, sleep
 from typing import Any, Final
@@ -122,10 +123,24 @@ def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     return options
 
 
-class RocksEngine:
-    """A RocksDB store at `root/path`. Opens or creates it; `close` must be called."""
+def _can_read_directly(file: Path) -> bool:
+    """Return whether the file system can read past the page cache."""
+    try:
+        with os.fdopen(os.open(file, os.O_RDONLY | os.O_DIRECT), "rb", 0) as opened, mmap(-1, PAGESIZE) as page:
+            return bool(opened.readinto(page))
+    except (OSError, AttributeError):  # macOS has no such flag
+        return False
 
-    def __init__(self, root: Path, path: str, config: StorageConfig, *, read_only: bool = False) -> None:
+
+class RocksEngine:
+    """A RocksDB store at `root/path`. Opens or creates it; `close` must be called.
+
+    With `direct` it reads the disk and not the page cache, where the file system can do that.
+    """
+
+    def __init__(
+        self, root: Path, path: str, config: StorageConfig, *, read_only: bool = False, direct: bool = False
+    ) -> None:
         self._root, self._path = root, path
         self.on_progress: ProgressCallback = no_report
         self.timings = Timings(perf_counter)
@@ -133,6 +148,7 @@ class RocksEngine:
         self._cache = Cache(config.block_cache_bytes)
         self._cache_bytes_min = config.block_cache_bytes
         options = rocks_options(config, self._cache)
+        options.set_use_direct_reads(direct and _can_read_directly(root / path / "CURRENT"))
         try:
             # Without options for the column family, rocksdict takes those in the files of an existing store, with a
             # cache of 8 MiB and without bloom filters.

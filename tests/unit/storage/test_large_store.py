@@ -1,5 +1,6 @@
 """RocksDB's options for stores of many gigabytes."""
 
+import os
 import random
 import re
 import resource
@@ -11,7 +12,7 @@ import pytest
 from rocksdict import Options, Rdict
 
 from config.cluster import StorageConfig
-from storage.engine.rocksdb import RocksEngine
+from storage.engine.rocksdb import RocksEngine, _can_read_directly
 
 
 @pytest.fixture
@@ -40,6 +41,19 @@ def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> N
     files = set((tmp_path / "store").resolve().glob("*.sst"))
     assert len(files) > 256
     assert files <= opened
+
+
+def test_direct_engine_reads_past_the_page_cache(tmp_path: Path) -> None:
+    engine = RocksEngine(tmp_path, "store", StorageConfig())
+    engine.write([(b"k", b"v")])
+    engine.close()
+    if not _can_read_directly(tmp_path / "store/CURRENT"):
+        pytest.skip("this file system has no direct reads")
+    engine = RocksEngine(tmp_path, "store", StorageConfig(), read_only=True, direct=True)
+    assert list(engine.scan(b"", b"\xff")) == [(b"k", b"v")]
+    tables = [file for file in psutil.Process().open_files() if file.path.startswith(f"{tmp_path.resolve()}/store/0")]
+    engine.close()
+    assert [file.flags & os.O_DIRECT for file in tables if file.path.endswith(".sst")] == [os.O_DIRECT]
 
 
 def test_values_are_compressed_across_rows_and_readable_with_the_options_of_0_2(tmp_path: Path) -> None:
