@@ -96,6 +96,16 @@ def may_be_same(one: int, other: int) -> bool:
     return one // _HALF == other // _HALF and (one % _HALF == 0 or other % _HALF == 0)
 
 
+def timeline_ends(lineage: Lineage, last: Index) -> tuple[tuple[int, Index], ...]:
+    """Return each id with the last index at which a store can be of that timeline, for a log that ends at `last`.
+
+    A restored store keeps the timeline of its source for some entries, because no entry begins the new one.
+    """
+    begun_by_entry = (Origin.RECOVERY, Origin.FORCE, Origin.FORK)
+    ends = [each.first if each.origin in begun_by_entry else last for each in lineage[1:]]
+    return tuple(zip([each.id for each in lineage], [*ends, last], strict=False))
+
+
 def timeline_text(timeline: int) -> str:
     return f"{timeline:016x}"
 

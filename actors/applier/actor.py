@@ -75,7 +75,7 @@ from protocol.messages.raft_applier import (
 from protocol.messages.raft_backup import PointApplied
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
-from protocol.timeline import timeline_text, unpack_lineage
+from protocol.timeline import may_be_same, timeline_text, unpack_lineage
 from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
@@ -238,7 +238,8 @@ class AppliedReports:
 def _check_timeline(store: MvccStore, log: OpenStore) -> None:
     """Raise `StoreDamaged` for the store of another history, such as a fork. One beyond the log shows that as lost."""
     for own in unpack_lineage(store.engine.get(LINEAGE_KEY))[-1:]:
-        if log.timelines and store.applied <= log.last and own.id not in log.timelines:
+        is_ours = any(may_be_same(own.id, timeline) and store.applied <= end for timeline, end in log.timelines)
+        if log.timelines and store.applied <= log.last and not is_ours:
             raise StoreDamaged(f"store and log do not belong together: the store has timeline {timeline_text(own.id)}")
 
 

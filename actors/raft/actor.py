@@ -51,6 +51,7 @@ from protocol.messages.gateway_raft import BatchCommitted
 from protocol.messages.lifecycle import ActorStalled
 from protocol.messages.raft_backup import BACKUP
 from protocol.node import NodeIdentity
+from protocol.timeline import timeline_ends
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
 from protocol.versions import OLDEST
 from raft import invariants, membership
@@ -365,7 +366,7 @@ class RaftActor(ActorEffects):
                 _, latest = LoggedConfigurations(self._founding, message.mark, self._replay.entries).entries[-1]
                 latest.require_supported(self.identity.member)
                 last = self._replay.entries[-1].index if self._replay.entries else message.mark.index
-                timelines = tuple([each.id for each in latest.timelines])
+                timelines = timeline_ends(latest.timelines, last)
                 self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark, last=last, timelines=timelines)))
             else:
                 self.emit(Send("wal", raft_wal.RecoverLog()))

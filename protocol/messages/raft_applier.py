@@ -13,12 +13,13 @@ class OpenStore(LocalMessage):
     """Raft's first message to the applier; answered by `StoreOpened`. `mark` is that of the WAL.
 
     If the mark names a staged snapshot, the applier first completes its installation. It deletes all other staged
-    snapshots. A store that is within the log, which ends at `last`, must be of one of its `timelines`.
+    snapshots. A store that is within the log, which ends at `last`, must be of one of its `timelines`, and not
+    beyond the index that goes with it.
     """
 
     mark: LogMark
     last: Index = Index(0)
-    timelines: tuple[int, ...] = ()
+    timelines: tuple[tuple[int, Index], ...] = ()
 
 
 class StoreOpened(LocalMessage):

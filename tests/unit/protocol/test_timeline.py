@@ -20,6 +20,7 @@ from protocol.timeline import (
     compare,
     may_be_same,
     packed_lineage_in,
+    timeline_ends,
     unnamed_id,
     unpack_lineage,
 )
@@ -93,3 +94,11 @@ def test_lineage_is_bounded_and_reaches_the_store_but_not_a_cluster_of_version_0
 def test_undecodable_lineage_is_corruption(packed: bytes) -> None:
     with pytest.raises(Corruption):
         unpack_lineage(packed)
+
+
+def test_store_of_a_parent_ends_where_an_entry_begins_the_child() -> None:
+    lineage: Lineage = EMPTY_LINEAGE
+    for origin, index in ((Origin.RESTORE, 5), (Origin.RECOVERY, 9)):
+        lineage = branched(lineage, origin, LogPosition(1, index), index, index << 32, 0)
+    assert [end for _, end in timeline_ends(lineage, 20)] == [20, 9, 20]
+    assert timeline_ends((), 20) == ()
