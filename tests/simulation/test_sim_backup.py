@@ -56,16 +56,6 @@ def name_with_another_revision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Archive, "write_log", lambda *a: write_log(*a[:3], a[3]._replace(revision=a[3].revision + 1)))
 
 
-def overlap_counts_as_duplicate(patch: pytest.MonkeyPatch) -> None:
-    """Gardener #1043: two leaders have written overlapping files."""
-
-    def planted(catalog, *arguments):
-        pairs = [pair for each in catalog.histories.values() for pair in zip(each.logs, each.logs[1:], strict=False)]
-        return deletions(catalog, *arguments) + [later for log, later in pairs if later.first <= log.last.index]
-
-    patch.setattr(plans, "deletions", planted)
-
-
 def replay_decides_on_leases(patch: pytest.MonkeyPatch) -> None:
     """Gardener #1046: leases do not end where they did in the cluster."""
 
@@ -104,7 +94,6 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     ("plant", "rule"),
     [
         (name_with_another_revision, "what is restorable restores"),
-        (overlap_counts_as_duplicate, "a kept moment loses no part"),
         (replay_decides_on_leases, "a restore has the cluster's state"),
         (failed_upload_counts_as_done, "the backup has what it reports"),
         (clean_up_takes_too_much, "a kept moment loses no part"),
@@ -113,9 +102,7 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
 )
 def test_planted_bug_is_found(plant: Callable, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    first_failure(
-        partial(run_backup_seed, options=TWO_LEADERS if plant is overlap_counts_as_duplicate else None), {rule}
-    )
+    first_failure(run_backup_seed, {rule})
 
 
 @pytest.mark.slow

@@ -256,6 +256,19 @@ def test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_mom
         assert hash_of(world.restore(unix_ms=point.unix_ms)) == hashed
 
 
+def test_overlap_that_counts_as_a_duplicate_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gardener #1043: two leaders have written overlapping files. In the simulator that takes hundreds of seeds."""
+    deletions = plans.deletions
+
+    def planted(catalog, *arguments):
+        pairs = [pair for each in catalog.histories.values() for pair in zip(each.logs, each.logs[1:], strict=False)]
+        return deletions(catalog, *arguments) + [later for log, later in pairs if later.first <= log.last.index]
+
+    monkeypatch.setattr(plans, "deletions", planted)
+    with pytest.raises(AssertionError):
+        test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_moment(0, 60 * HOUR_MS)
+
+
 def twins() -> tuple[World, World]:
     """Return two clusters with one id, one bucket and equal stores."""
     first, second = World(), World()
