@@ -61,6 +61,7 @@ class Node:
                 if isinstance(each, Circumstances):
                     self.circumstances = each
                 elif isinstance(each, LogState) and each.number == self.number:
+                    check_same_node(states.get(each.member, each), each)
                     states[each.member] = each
             if states and is_enough(states):
                 return states, True
@@ -72,6 +73,15 @@ class Node:
         if not states:
             raise ActdError("the node does not answer: it reads its log, or waits for a repair; see its log")
         return states
+
+
+def check_same_node(one: LogState, other: LogState) -> None:
+    """Raise `ActdError` if two nodes have answered for one member, as a copy and its original do."""
+    if one.peer_urls != other.peer_urls:
+        raise ActdError(
+            f"{one.name} answers both from {one.peer_urls[0]} and from {other.peer_urls[0]}, so one is a copy; stop "
+            "that one, or start a drill with --fork"
+        )
 
 
 def table_of(states: States) -> Configuration:
