@@ -71,7 +71,7 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
     authority = next((each for each in offered if fingerprint(each) == token.authority), None)
     if authority is None:
         raise ConfigError(f"{keeper.host}: is not in the cluster that has made the token; the secret was not sent")
-    if known and known[0] not in offered:
+    if known and set(known).isdisjoint(offered):
         raise ConfigError(f"{node.path}: belongs to another cluster; give this node its own --dir")
     with listen(listen_address(own.peer_urls[0])):  # the member connects before it changes anything
         request = Join(token=token.text, peer_url=None if node.has_data else own.peer_urls[0])

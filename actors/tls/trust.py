@@ -5,6 +5,7 @@ has a CA's key can make an intermediate CA of any name. So when a CA is removed,
 remaining CAs has signed its certificate directly. Others that are still valid connect again.
 """
 
+import secrets
 import ssl
 import threading
 from collections.abc import Callable
@@ -22,7 +23,12 @@ Cas = frozenset[bytes]
 
 @lru_cache(maxsize=8)
 def cas_of(context: ssl.SSLContext) -> Cas:
-    return frozenset(context.get_ca_certs(binary_form=True))
+    """Return what a context trusts.
+
+    Python does not list trusted certificates that are no CA. Random bytes stand for them, which no other context has.
+    """
+    cas = context.get_ca_certs(binary_form=True)
+    return frozenset(cas if context.cert_store_stats()["x509"] == len(cas) else [*cas, secrets.token_bytes()])
 
 
 def is_still_trusted(certificate: bytes, before: Cas, now: Cas) -> bool:

@@ -1,6 +1,6 @@
 """The two authorities of a cluster with their predecessors and keys, and the tokens that let a machine join.
 
-Invariants: a merge only adds authorities and shortens trust, so copies agree in whatever order they are merged; the
+Invariants: a merge keeps the newest authorities and only shortens trust, so copies agree in any order of merges; the
 newest authority signs, and is always trusted; an authority has the key of its certificate; whoever merges has the key
 that signs for members before or after the merge, so a thief of an older key cannot do so unnoticed.
 """
@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple, Self
 
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
-from cryptography.x509 import Certificate, load_pem_x509_certificate
+from cryptography.x509 import BasicConstraints, Certificate, load_pem_x509_certificate
 from pydantic import BaseModel, Field
 
 from actors.tls.trust import Cas, is_issued_by, is_still_trusted
@@ -25,6 +25,9 @@ from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
 from protocol.errors import ConfigError
 
 AUTHORITY_DAYS: Final = 3650
+AUTHORITY_BYTES_MAX: Final = 4096
+AUTHORITIES_MAX: Final = 100
+"""On each side, the newest. So all fit in one message, whatever a thief has added."""
 DIGEST_DIGITS: Final = 32
 """Hexadecimal digits of the hash and of the secret in a token: 128 bits each."""
 OTHER_ROTATION: Final = (
@@ -69,11 +72,15 @@ class Authority(BaseModel):
         assert isinstance(key, EllipticCurvePrivateKey), "`make` has made the key"
         return CertificateAndKey(load_pem_x509_certificate(self.certificate), key)
 
-    def check_key(self) -> None:
-        """Raise `ConfigError` unless the key is that of the certificate, or `ValueError` if either is unreadable."""
+    def check(self) -> None:
+        """Raise `ConfigError` unless `make` can have made it, or `ValueError` if it is unreadable."""
         key, certificate = load_pem_private_key(self.key, password=None), load_pem_x509_certificate(self.certificate)
         if not isinstance(key, EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
             raise ConfigError("an authority has another key than its certificate")
+        is_ca = any(isinstance(each.value, BasicConstraints) and each.value.ca for each in certificate.extensions)
+        is_alone = certificate.public_bytes(Encoding.PEM) == self.certificate
+        if not is_ca or not is_alone or len(self.model_dump_json()) > AUTHORITY_BYTES_MAX:
+            raise ConfigError("an authority must be one small certificate of a CA")
 
     @property
     def predecessors_end(self) -> float:
@@ -120,7 +127,7 @@ class Caller(NamedTuple):
 
 
 class Authorities(BaseModel):
-    """All authorities that a cluster has had, by side, the oldest first."""
+    """The authorities that a cluster has had, by side, the oldest first."""
 
     lifetime_s: float
     """Of the certificates that they issue."""
@@ -180,11 +187,11 @@ class Authorities(BaseModel):
                 # Certificates are public, and a planted key would let its owner make tokens. So a new authority must
                 # have its own key, and of a known one only the end is taken.
                 if each.certificate not in distinct:
-                    each.check_key()
+                    each.check()
                 known = distinct.setdefault(each.certificate, each)
                 if each.predecessors_end < known.predecessors_end:
                     distinct[each.certificate] = known.model_copy(update={"predecessors_end_s": each.predecessors_end})
-            own[:] = sorted(distinct.values(), key=lambda each: (each.generation, each.certificate))
+            own[:] = sorted(distinct.values(), key=lambda each: (each.generation, each.certificate))[-AUTHORITIES_MAX:]
         if sender is not None and not is_issued_by(sender.certificate, _cas((signer, self.signer("members")))):
             raise ConfigError(OTHER_ROTATION)
 

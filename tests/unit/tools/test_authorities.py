@@ -13,14 +13,15 @@ from typer.testing import CliRunner
 
 from actd import Member
 from actors.tls.certificates import _shake_hands
+from actors.tls.trust import cas_of, is_still_trusted
 from actors.tls.x509 import issue, write_file
 from protocol.errors import ConfigError
 from tools import init, join, start, user
 from tools.command import Command
 from tools.pki import console
-from tools.pki.authorities import Authorities, Authority, Side
+from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Side
 from tools.pki.directory import NodeDirectory, new_member
-from tools.pki.port import tls_context
+from tools.pki.port import MESSAGE_BYTES_MAX, tls_context
 
 HOUR_S = 3600
 
@@ -115,6 +116,40 @@ def test_merge_refuses_a_new_authority_with_another_key() -> None:
     forged.signer("members").key = Authority.make("members").key
     with pytest.raises(ConfigError, match="another key"):
         authorities.merge(forged)
+
+
+@pytest.mark.parametrize("kind", ["no CA", "two certificates", "large"])
+def test_merge_refuses_what_no_rotation_makes(kind: str) -> None:
+    authorities = Authorities.make(HOUR_S)
+    forged = rotated(authorities.model_copy(deep=True), "clients")
+    new = forged.signer("clients")
+    if kind == "no CA":
+        leaf = issue(new.pair, "root", (), 1, server=False, client=True)
+        new.certificate, new.key = leaf.certificate_pem, leaf.key_pem
+    elif kind == "large":
+        new.cross_certificate *= 10
+    else:
+        new.certificate += authorities.signer("clients").certificate
+    with pytest.raises(ConfigError, match="one small certificate"):
+        authorities.merge(forged)
+
+
+def test_authorities_fit_in_a_message_however_many_are_added() -> None:
+    authorities, many = Authorities.make(HOUR_S), Authorities.make(HOUR_S)
+    many.sides["clients"] += [Authority.make("clients") for _ in range(AUTHORITIES_MAX)]
+    authorities.merge(many)
+    assert len(authorities.sides["clients"]) == AUTHORITIES_MAX < MESSAGE_BYTES_MAX / 2 / AUTHORITY_BYTES_MAX
+
+
+def test_connection_of_a_trusted_certificate_that_is_no_ca_ends_with_that_trust() -> None:
+    authority = Authority.make("clients")
+    leaf = issue(Authority.make("clients").pair, "root", (), 1, server=False, client=True)
+    before, now = (
+        cas_of(tls_context(ssl.PROTOCOL_TLS_SERVER, authority.certificate + more))
+        for more in (leaf.certificate_pem, b"")
+    )
+    shown = ssl.PEM_cert_to_DER_cert(leaf.certificate_pem.decode())
+    assert (is_still_trusted(shown, before, before), is_still_trusted(shown, before, now)) == (True, False)
 
 
 def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -> None:
