@@ -36,6 +36,7 @@ from storage.mvcc.records import (
     ATTACHMENT,
     ATTACHMENT_END,
     KV,
+    KV_END,
     LEASE,
     LEASE_END,
     LOG,
@@ -74,6 +75,7 @@ _COMMON_TABLES: Final = (
 )
 """What Hash covers besides the history."""
 
+KEYS_PER_CHECK: Final = 10_000
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
 _U64: Final = Struct(">Q")
 
@@ -259,6 +261,34 @@ def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None,
             parts.clear()
             yield
     return int(google_crc32c.extend(crc, b"".join(parts)))
+
+
+class KeyWalk:
+    """Adds to each hash check the next part of the table of current keys, or all of it to a complete one.
+
+    No hash covers a row there that the history does not have as live, such as a deleted key.
+    """
+
+    def __init__(self) -> None:
+        self._next = KV
+
+    def check_slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
+        """Return as `hash_check_slices` does."""
+        budget = SliceBudget(engine.timings)
+        for count, (key, row) in enumerate(engine.scan(KV if check.is_complete else self._next, KV_END)):
+            if count == KEYS_PER_CHECK and not check.is_complete:
+                self._next = key
+                break
+            version = trailer(row)
+            is_logged = key == KV + record_key(row) and engine.get(log_key(version.main, version.sub)) == row
+            # The scan is of its start, and the key can have changed since.
+            if (not is_logged or _superseded_by(engine, row, version)) and engine.get(key) == row:
+                return INCONSISTENT_STORE
+            if budget.is_spent_by(row, lookups=2):
+                yield
+        else:
+            self._next = KV
+        return (yield from hash_check_slices(engine, check))
 
 
 def _superseded_by(engine: Engine, record: bytes, version: Trailer) -> int:

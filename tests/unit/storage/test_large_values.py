@@ -17,10 +17,10 @@ from protocol.v2 import V2Read, encode_v2_read
 from protocol.versions import Version
 from raft.configuration import Configuration
 from storage.engine.engine import SLICE_BYTES
-from storage.hash import HashCheck, hash_check_slices
+from storage.hash import HashCheck, KeyWalk
 from storage.mvcc.history import ranges_of, read_history
 from storage.mvcc.reads import ReadJob, begin_read
-from storage.mvcc.records import KV, STUB_TAIL_BYTES, VALUE, VALUE_END, log_key
+from storage.mvcc.records import KV, KV_END, STUB_TAIL_BYTES, VALUE, VALUE_END, log_key
 from storage.mvcc.sizes import SizesRequest
 from storage.mvcc.status import StatusFields
 from storage.mvcc.values import value_key
@@ -108,10 +108,10 @@ def read(driver: StoreDriver, kind: ReadKind, body: bytes) -> bytes:
     return response
 
 
-def checked(driver: StoreDriver) -> int:
+def checked(driver: StoreDriver, walk: KeyWalk | None = None) -> int:
     """Return the result of a hash check of the whole store."""
     revision = driver.store.revision
-    slices = hash_check_slices(driver.store.engine, HashCheck(Index(1), 1, revision, revision, -1))
+    slices = (walk or KeyWalk()).check_slices(driver.store.engine, HashCheck(Index(1), 1, revision, revision, -1))
     try:
         while True:
             next(slices)
@@ -208,6 +208,23 @@ def test_hash_check_finds_a_stub_that_differs_from_its_record(row_key: bytes) ->
     row[-STUB_TAIL_BYTES + 6] ^= 1
     engine.write([(row_key, bytes(row))])
     assert checked(driver) == INCONSISTENT_STORE
+
+
+@pytest.mark.sources
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_successive_checks_find_a_deleted_key_among_the_current_ones(
+    is_compacted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("storage.hash.KEYS_PER_CHECK", 1)
+    (driver, engine), walk = filled(10), KeyWalk()
+    driver.put(b"zz", b"deleted")
+    row = engine.get(KV + b"zz")
+    driver.delete(b"zz")
+    if is_compacted:
+        engine.write([(log_key(driver.store.revision - 1, 0), None)])
+    engine.write([(KV + b"zz", row)])
+    found = [checked(driver, walk) == INCONSISTENT_STORE for _ in engine.scan_keys(KV, KV_END)]
+    assert found == [False] * (len(found) - 1) + [True]
 
 
 def test_missing_value_is_corruption() -> None:
