@@ -64,6 +64,9 @@ class Elections:
         """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
         self.is_barred = False
         """As `abstains`, because its history may not be the cluster's."""
+        self.terms_to_skip = 0
+        """At the next campaign, unless a leader is known before. Copies of a cluster that start from the same state
+        would otherwise elect the same terms, and nothing would tell their entries and requests apart."""
         self._has_longer_log = False
         """Since it last heard a leader, this member has met a candidate with a shorter log. If that one needs its vote,
         this member must lead for a moment even without a store, or nobody would."""
@@ -234,6 +237,7 @@ class Elections:
             self._lease_requests.leader_changed()
             self._changes.leader_changed()
             self._state.set_leader(leader)
+            self.terms_to_skip = 0
         self._transfer.leader_known()
 
     def _become_leader(self) -> None:
@@ -259,7 +263,8 @@ class Elections:
         assert cause in (Cause.PRE_VOTE_WON, Cause.TIMEOUT_NOW_RECEIVED), f"{cause} starts no campaign"
         state = self._state
         self._change_role(cause)
-        state.enter_term(Term(state.term + 1))
+        state.enter_term(Term(state.term + 1 + self.terms_to_skip))
+        self.terms_to_skip = 0
         state.vote_for(state.member)
         # The next write contains the vote.
         self.own_vote_ticket = state.pending_writes.ticket + 1

@@ -52,6 +52,8 @@ QUORUM_ELECTION_TIMEOUTS: Final = 3
 """For so long after its last leader, or its start, a member counts as one of a working quorum."""
 RIVAL_ELECTION_TIMEOUTS: Final = 10
 """A rival that is silent for so long is no longer shown."""
+SKIPPED_TERMS_BITS: Final = 12
+"""Two copies of a cluster elect the same first term in one of 4,096 starts."""
 RIVALS_MAX: Final = 8
 TICKETS_MAX: Final = 32
 NEWBORN_MS: Final = 10 * 60_000
@@ -118,6 +120,8 @@ class Timelines:
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
         self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        if core.configuration.lineage[-1].is_named and len(core.configuration.all_voters()) > 1:
+            core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
         # Nobody could update the address of an only voter.
         may_be_clone = self.memory.has_moved and len(core.configuration.all_voters()) > 1
         may_be_copy = self.memory.is_copy or may_be_clone
