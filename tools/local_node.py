@@ -61,11 +61,26 @@ class Node:
                 if isinstance(each, Circumstances):
                     self.circumstances = each
                 elif isinstance(each, LogState) and each.number == self.number:
-                    check_same_node(states.get(each.member, each), each)
+                    self._check_sender(each, states.get(each.member, each))
                     states[each.member] = each
             if states and is_enough(states):
                 return states, True
         return states, False
+
+    def _check_sender(self, state: LogState, earlier: LogState) -> None:
+        """Raise `ActdError` if a member runs twice, as a copy and its original do.
+
+        It shows by two answers, or by one from the address that the member is said to have left.
+        """
+        elsewhere = earlier.peer_urls
+        if (named := self._peer_urls.get(state.name)) and set(named).isdisjoint(state.peer_urls):
+            record = configuration_of(state).members.get(state.member)
+            elsewhere = named if record is not None and record.peer_urls == state.peer_urls else elsewhere
+        if elsewhere != state.peer_urls:
+            raise ActdError(
+                f"{state.name} is at {elsewhere[0]}, but answers from {state.peer_urls[0]}, so one may be a copy; stop "
+                "the wrong one, or start a drill with --fork"
+            )
 
     def survey(self, wait_s: float) -> States:
         """Return the answers of all members, or of those that answer within `wait_s`."""
@@ -73,15 +88,6 @@ class Node:
         if not states:
             raise ActdError("the node does not answer: it reads its log, or waits for a repair; see its log")
         return states
-
-
-def check_same_node(one: LogState, other: LogState) -> None:
-    """Raise `ActdError` if two nodes have answered for one member, as a copy and its original do."""
-    if one.peer_urls != other.peer_urls:
-        raise ActdError(
-            f"{one.name} answers both from {one.peer_urls[0]} and from {other.peer_urls[0]}, so one is a copy; stop "
-            "that one, or start a drill with --fork"
-        )
 
 
 def table_of(states: States) -> Configuration:
