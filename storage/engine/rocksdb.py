@@ -7,6 +7,7 @@ is always checked, because an unreadable block otherwise looks like the end of t
 rocksdict holds the GIL in write, get and iteration, and releases it in flush, compact_range and close.
 """
 
+import errno
 import os
 import resource
 from collections.abc import Callable, Iterable, Iterator
@@ -345,9 +346,11 @@ def _check(iterator: Any, bounds: ReadOptions) -> None:
 
 
 def _failure(what: str, error: Exception) -> Corruption | DiskFailed:
-    """Return `StoreDamaged` if RocksDB's message names corruption or a missing file, otherwise `DiskFailed`."""
+    """Return `StoreDamaged` if the message names corruption, a bad sector or a missing file; else `DiskFailed`."""
     text = f"{what}: {error}"
-    if "Corruption" in text or ("No such file" in text and "MANIFEST" in text):
+    # ZFS and btrfs report every wrong checksum in this way too.
+    is_bad_sector = "While pread" in text and f".sst: {os.strerror(errno.EIO)}" in text
+    if "Corruption" in text or is_bad_sector or ("No such file" in text and "MANIFEST" in text):
         return StoreDamaged(text)
     hint = next((hint for number, hint in DISK_HINTS.items() if os.strerror(number) in text), "")
     return DiskFailed(f"{text} ({hint})" if hint else text)

@@ -12,7 +12,8 @@ import pytest
 from rocksdict import Options, Rdict
 
 from config.cluster import StorageConfig
-from storage.engine.rocksdb import RocksEngine, _can_read_directly
+from protocol.errors import DiskFailed, StoreDamaged
+from storage.engine.rocksdb import RocksEngine, _can_read_directly, _failure
 
 
 @pytest.fixture
@@ -41,6 +42,12 @@ def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> N
     files = set((tmp_path / "store").resolve().glob("*.sst"))
     assert len(files) > 256
     assert files <= opened
+
+
+@pytest.mark.parametrize(("action", "expected"), [("pread offset 9 len 7", StoreDamaged), ("appending", DiskFailed)])
+def test_bad_sector_is_a_damaged_block_and_a_failed_write_is_not(action: str, expected: type) -> None:
+    error = Exception(f"IO error: While {action}: /store/000012.sst: Input/output error")
+    assert type(_failure("read failed", error)) is expected
 
 
 def test_direct_engine_reads_past_the_page_cache(tmp_path: Path) -> None:
