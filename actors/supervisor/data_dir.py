@@ -456,7 +456,8 @@ class DataDirectory:
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
             self._incarnation, self._was_replaced, self._loss = 0, True, None
             self.memory = Memory(joined.timeline)
-            self._link_log()
+            if not (self._log_parent / WAL_DIR).exists():
+                self._link_log()
             self._write()
         except (OSError, DiskFailed) as error:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
@@ -465,7 +466,9 @@ class DataDirectory:
     def _move_linked_log(self, mark: Unshared | None) -> None:
         """Move a log outside of the data directory aside where it is, because that can be another file system."""
         link = self.path / WAL_DIR
-        for log in {link.resolve(), (self._log_parent / WAL_DIR).resolve()} - {self.path.resolve() / WAL_DIR}:
+        # Only a lost directory has lost its link. Any other one can be a copy that has the flags of its original.
+        own = link if (self.path / IDENTITY_FILE).exists() else self._log_parent / WAL_DIR
+        for log in {link.resolve(), own.resolve()} - {self.path.resolve() / WAL_DIR}:
             disk, names = PosixDisk(log.parent), (log.name,)
             if mark is not None and log == link.resolve() and log.exists():
                 # The folder in the data directory is the one that people are told of, so it links to the log.

@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
@@ -122,6 +123,19 @@ def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path
     assert (unshared_folders(PosixDisk(path / "data")), log.is_dir(), (folder / "store").is_dir()) == ([], True, True)
     assert repair_with_wal_dir(path, None, has_caught_up=True)
     assert (log.exists(), folder.exists()) == (False, False)
+
+
+def test_copy_with_a_log_of_its_own_leaves_that_in_wal_dir_alone(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.next_incarnation()
+    own, originals = tmp_path / "data" / "wal", (tmp_path / "data" / "wal").resolve()
+    own.unlink()
+    shutil.copytree(originals, own)
+    before = originals.stat().st_ino
+    for _ in range(2):
+        assert repair_with_wal_dir(tmp_path, None, has_caught_up=True)
+    assert (originals.stat().st_ino, own.is_symlink(), [*(tmp_path / "ssd").rglob("damaged.*")]) == (before, False, [])
 
 
 def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:
