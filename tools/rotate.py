@@ -139,9 +139,13 @@ class Rotation:
             self._merge(member, Merge(authorities=self._authorities), trusted)
 
     def _merge(self, member: Member, request: Merge, trusted: bytes) -> None:
-        signers = self._ask(member, request, trusted).certificates
-        if not all(self._authorities.signer(side).certificate in signers for side in self._sides):
-            raise ConfigError(f"{address_of(member)}: {OTHER_ROTATION}")
+        reply = self._ask(member, request, trusted)
+        for side in self._sides:
+            # Certificate and generation together only rise. The certificate alone can be pushed out and put back.
+            own = self._authorities.signer(side)
+            generation = reply.generations.get(side, own.generation)
+            if own.certificate not in reply.certificates or generation != own.generation:
+                raise ConfigError(f"{address_of(member)}: {OTHER_ROTATION}")
 
     def _ask(self, member: Member, request: Request, trusted: bytes) -> Reply:
         context = tls_context(ssl.PROTOCOL_TLS_CLIENT, trusted, self._node.certificate("members"))

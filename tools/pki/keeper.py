@@ -192,7 +192,8 @@ class Keeper:
         self._log.warning("authorities_received", caller=caller.host, **merged.generations, is_finished=is_finished)
         for peer_url in request.recipients:
             self._log.warning("rotation_recipient", peer_url=peer_url, caller=caller.host)
-        return port.Reply(certificates=[merged.signer(side).certificate for side in SIDES])
+        signers = [merged.signer(side).certificate for side in SIDES]
+        return port.Reply(certificates=signers, generations=merged.generations)
 
     def _authorities_for(self, token: str, caller: Caller) -> Authorities:
         """Return the present authorities if the token is valid for them; otherwise log it, and raise `ConfigError`."""

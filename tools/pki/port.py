@@ -72,7 +72,7 @@ class Reply(BaseModel):
     members: list[Member] = []
     shared_flags: dict[str, str] = {}
     generations: dict[Side, int] = {}
-    """To `Hello`: of both signers. Release 0.3 sends neither this nor the time."""
+    """To `Hello` and `Merge`: of both signers. Release 0.3 sends neither this nor the time."""
     time_s: float | None = None
     """To `Hello`: the keeper's Unix time."""
 

@@ -21,7 +21,7 @@ from actors.tls.x509 import make_key, signing_request
 from protocol.errors import ConfigError
 from tools import rotate
 from tools.pki import keeper, port
-from tools.pki.authorities import SIDES, Authorities, Authority, Side
+from tools.pki.authorities import AUTHORITIES_MAX, SIDES, Authorities, Authority, Side
 from tools.pki.directory import NodeDirectory, new_member
 
 WAIT_S = 60
@@ -106,6 +106,19 @@ def test_authority_that_a_thief_plants_between_the_steps_fails_the_rotation(node
     rotation.begin()
     for _ in range(2):
         stolen.sides["clients"].append(Authority.make("clients", stolen.signer("clients")))
+    nodes[1].merge(stolen)
+    with pytest.raises(ConfigError, match="somebody else has begun a rotation"):
+        rotation.finish(AT_ONCE)
+
+
+def test_new_authority_that_a_thief_has_pushed_out_and_put_back_fails_the_rotation(nodes: list[NodeDirectory]) -> None:
+    rotation = rotation_at(nodes[0], nodes)
+    rotation.begin()
+    stolen = nodes[1].authorities()
+    new, filler = stolen.signer("members"), {"generation": 3, "predecessors_end_s": None}
+    stolen.sides["members"] = [Authority.make("members").model_copy(update=filler) for _ in range(AUTHORITIES_MAX)]
+    nodes[1].merge(stolen)
+    stolen.sides["members"] = [new.model_copy(update={"generation": 4, "predecessors_end_s": 0})]
     nodes[1].merge(stolen)
     with pytest.raises(ConfigError, match="somebody else has begun a rotation"):
         rotation.finish(AT_ONCE)
