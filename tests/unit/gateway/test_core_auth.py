@@ -490,3 +490,13 @@ def test_streams_end_if_their_user_can_have_lost_a_right(
     outcomes = {[*tokens][stream.call_id]: stream.outcome for stream in core.streams.dirty}
     assert outcomes == dict.fromkeys(ended, ErrorCode.PERMISSIONS_CHANGED)
     assert (core.access.tokens.identity("root.4", 9, Millis(0)) is None) == (since == 8)
+
+
+def test_root_changes_members_only_after_the_copy_has_caught_up(core: Gateway) -> None:
+    """A member without a usable store never learns that this user was deleted."""
+    root = Credentials("root.4")
+    answers = [
+        core.access.authorize(RequiredAccess.ROOT, each, Index(5), Millis(0))
+        for each in (root, root._replace(has_caught_up=True))
+    ]
+    assert answers == [None, Identity("root", 7)]
