@@ -75,7 +75,6 @@ _COMMON_TABLES: Final = (
 )
 """What Hash covers besides the history."""
 
-KEYS_PER_CHECK: Final = 10_000
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
 _U64: Final = Struct(">Q")
 
@@ -274,9 +273,10 @@ class KeyWalk:
 
     def check_slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
         """Return as `hash_check_slices` does."""
-        budget = SliceBudget(engine.timings)
+        # As many keys as revisions, whose number the leader fits to the time that a check may take.
+        budget, keys_max = SliceBudget(engine.timings), max(1, check.last - check.first + 1)
         for count, (key, row) in enumerate(engine.scan(KV if check.is_complete else self._next, KV_END)):
-            if count == KEYS_PER_CHECK and not check.is_complete:
+            if count == keys_max and not check.is_complete:
                 self._next = key
                 break
             version = trailer(row)

@@ -108,10 +108,12 @@ def read(driver: StoreDriver, kind: ReadKind, body: bytes) -> bytes:
     return response
 
 
-def checked(driver: StoreDriver, walk: KeyWalk | None = None) -> int:
-    """Return the result of a hash check of the whole store."""
+def checked(driver: StoreDriver, walk: KeyWalk | None = None, last: int = 0) -> int:
+    """Return the result of a hash check up to the revision `last`, or of the whole store."""
     revision = driver.store.revision
-    slices = (walk or KeyWalk()).check_slices(driver.store.engine, HashCheck(Index(1), 1, revision, revision, -1))
+    slices = (walk or KeyWalk()).check_slices(
+        driver.store.engine, HashCheck(Index(1), 1, last or revision, revision, -1)
+    )
     try:
         while True:
             next(slices)
@@ -210,12 +212,8 @@ def test_hash_check_finds_a_stub_that_differs_from_its_record(row_key: bytes) ->
     assert checked(driver) == INCONSISTENT_STORE
 
 
-@pytest.mark.sources
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_successive_checks_find_a_deleted_key_among_the_current_ones(
-    is_compacted: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("storage.hash.KEYS_PER_CHECK", 1)
+def test_successive_checks_find_a_deleted_key_among_the_current_ones(is_compacted: bool) -> None:
     (driver, engine), walk = filled(10), KeyWalk()
     driver.put(b"zz", b"deleted")
     row = engine.get(KV + b"zz")
@@ -223,7 +221,7 @@ def test_successive_checks_find_a_deleted_key_among_the_current_ones(
     if is_compacted:
         engine.write([(log_key(driver.store.revision - 1, 0), None)])
     engine.write([(KV + b"zz", row)])
-    found = [checked(driver, walk) == INCONSISTENT_STORE for _ in engine.scan_keys(KV, KV_END)]
+    found = [checked(driver, walk, last=1) == INCONSISTENT_STORE for _ in engine.scan_keys(KV, KV_END)]
     assert found == [False] * (len(found) - 1) + [True]
 
 
