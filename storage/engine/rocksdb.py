@@ -9,6 +9,7 @@ rocksdict holds the GIL in write, get and iteration, and releases it in flush, c
 
 import errno
 import os
+import re
 import resource
 from collections.abc import Callable, Iterable, Iterator
 from mmap import PAGESIZE, mmap
@@ -345,12 +346,26 @@ def _check(iterator: Any, bounds: ReadOptions) -> None:
         raise _failure("store cannot be read", error) from error
 
 
+def _is_bad_sector(message: str) -> bool:
+    """Return whether a read has failed that fails again while the disk answers others, unlike in an outage.
+
+    ZFS and btrfs report every wrong checksum in this way too.
+    """
+    found = re.search(r"While pread offset (\d+) len (\d+): (.+\.sst): ", message)
+    if found is None or not _can_read_directly(Path(found[3]).with_name("CURRENT")):
+        return False
+    try:
+        with Path(found[3]).open("rb", 0) as table:
+            os.pread(table.fileno(), int(found[2]), int(found[1]))
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False
+
+
 def _failure(what: str, error: Exception) -> Corruption | DiskFailed:
     """Return `StoreDamaged` if the message names corruption, a bad sector or a missing file; else `DiskFailed`."""
     text = f"{what}: {error}"
-    # ZFS and btrfs report every wrong checksum in this way too.
-    is_bad_sector = "While pread" in text and f".sst: {os.strerror(errno.EIO)}" in text
-    if "Corruption" in text or is_bad_sector or ("No such file" in text and "MANIFEST" in text):
+    if "Corruption" in text or _is_bad_sector(text) or ("No such file" in text and "MANIFEST" in text):
         return StoreDamaged(text)
     hint = next((hint for number, hint in DISK_HINTS.items() if os.strerror(number) in text), "")
     return DiskFailed(f"{text} ({hint})" if hint else text)
