@@ -32,6 +32,7 @@ from actors.runtime.actor import ActorMetrics
 from config.tls import OPENSSL_SUITES, PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
 
+RELOAD_RETRY_S: Final = 1.0
 Loaded = TypeVar("Loaded")
 _PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
 
@@ -168,6 +169,7 @@ class Reloaded(Generic[Loaded]):
         self._lock = threading.Lock()
         self._loaded_versions = self._file_versions()
         self._loaded = make()
+        self._retry_at_s = math.inf
 
     def _file_versions(self) -> FileVersions:
         file_versions: list[tuple[int, int, int, int] | None] = []
@@ -183,19 +185,23 @@ class Reloaded(Generic[Loaded]):
         """Return the one for new connections; reload files that have changed."""
         with self._lock:
             file_versions = self._file_versions()
-            if file_versions != self._loaded_versions:
+            is_new = file_versions != self._loaded_versions
+            if is_new or time.monotonic() >= self._retry_at_s:
                 self._loaded_versions = file_versions
-                self._reload()
+                self._reload(is_new=is_new)
             return self._loaded
 
-    def _reload(self) -> None:
+    def _reload(self, *, is_new: bool) -> None:
         try:
             self._loaded = self._make()
         except ConfigError as error:
-            # Usually only one file of a pair has been replaced; the next change triggers another reload.
-            self._count("actd_tls_reloads_failed_total")
-            self._log.warning("tls_reload_failed", reason=str(error))
+            # Usually only one file of a pair has been replaced. But a fault that passes must not keep a CA trusted.
+            self._retry_at_s = time.monotonic() + RELOAD_RETRY_S
+            if is_new:
+                self._count("actd_tls_reloads_failed_total")
+                self._log.warning("tls_reload_failed", reason=str(error))
         else:
+            self._retry_at_s = math.inf
             self._count("actd_tls_reloads_total")
             self._log.info("tls_reloaded", files=[str(path) for path in self._files])
 

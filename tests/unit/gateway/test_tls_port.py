@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import cast
+from unittest import mock
 
 import grpc
 import pytest
@@ -25,10 +26,11 @@ from structlog.testing import capture_logs
 
 from actors.gateway.transports.listener.http2 import Http2Socket
 from actors.runtime.actor import ActorMetrics
-from actors.tls.contexts import ServerTls
+from actors.tls.contexts import Reloaded, ServerTls
 from actors.tls.transport import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
 from actors.tls.x509 import CertificateAndKey, cross_sign, issue, make_ca, write_file
 from config.tls import TlsConfig
+from protocol.errors import ConfigError
 from protocol.protobuf import rpc_pb2 as rpc
 
 PUT = "/etcdserverpb.KV/Put"
@@ -519,3 +521,12 @@ def test_handshake_over_time_limit_is_aborted(files: CertificateFiles, begun: bo
     connection.sweep(0)
     assert transport.aborted
     assert metrics.counters == {'actd_tls_handshakes_failed_total{reason="timeout"}': 1}
+
+
+@pytest.mark.sources
+def test_failed_reload_is_repeated_without_another_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actors.tls.contexts.RELOAD_RETRY_S", 0)
+    make = mock.Mock(side_effect=["old", ConfigError("no descriptor"), "new"])
+    reloaded = Reloaded(make, [str(tmp_path / "ca.pem")], lambda _counter: None, "port")
+    (tmp_path / "ca.pem").touch()
+    assert [reloaded.current() for _ in range(3)] == ["old", "new", "new"]
