@@ -22,6 +22,7 @@ from protocol.documents.rpc import decode
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2 import V2Action, V2Command, V2Read, decode_v2_command, decode_v2_read
+from protocol.versions import V0_4, Version
 from storage.auth.store import AuthStore, Grants
 from storage.key_ranges import KeyRange, prefix_end
 from storage.leases import lease_record
@@ -107,8 +108,9 @@ def _require(holds: bool) -> None:
 class PermissionChecks:
     """Checks requests against the auth store, while authentication is enabled."""
 
-    def __init__(self, auth_store: AuthStore) -> None:
+    def __init__(self, auth_store: AuthStore, cluster_version: Callable[[], Version]) -> None:
         self._auth_store = auth_store
+        self._cluster_version = cluster_version
 
     # --- keys --------------------------------------------------------------------------------------
 
@@ -154,6 +156,11 @@ class PermissionChecks:
         """Raise `ClientError` if the request has no user."""
         if not identity.revision:
             raise ClientError(ErrorCode.USER_EMPTY)
+
+    def require_existing_user(self, identity: Identity) -> None:
+        """As `require_user`, for a request that changes something. etcd lets a deleted user's certificate pass."""
+        self.require_user(identity)
+        self._require(identity.user in self._auth_store.users or self._cluster_version() < V0_4)
 
     def require_root(self, identity: Identity) -> None:
         """Raise `ClientError` unless the user has the role root now."""
@@ -285,12 +292,12 @@ def _any_user(permissions: PermissionChecks, identity: Identity, _body: bytes, _
 
 
 def _lease_revoke(permissions: PermissionChecks, identity: Identity, body: bytes, reader: Reader) -> None:
-    permissions.require_user(identity)
+    permissions.require_existing_user(identity)
     permissions.require_write_attached(identity, reader, rpc.LeaseRevokeRequest.FromString(body).ID)
 
 
 def _keep_alive(permissions: PermissionChecks, identity: Identity, body: bytes, reader: Reader) -> None:
-    permissions.require_user(identity)
+    permissions.require_existing_user(identity)
     permissions.require_write_attached(identity, reader, rpc.LeaseKeepAliveRequest.FromString(body).ID)
 
 
@@ -328,7 +335,7 @@ _COMMANDS: Final[dict[int, RequestCheck]] = {
         identity, rpc.DeleteRangeRequest.FromString(body)
     ),
     CommandKind.TXN: _txn,
-    CommandKind.LEASE_GRANT: _any_user,
+    CommandKind.LEASE_GRANT: lambda permissions, identity, _body, _reader: permissions.require_existing_user(identity),
     CommandKind.LEASE_REVOKE: _lease_revoke,
     CommandKind.ASSIGN_TOKEN: _anyone,
     CommandKind.ASSIGN_HASHED_TOKEN: _anyone,

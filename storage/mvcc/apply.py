@@ -102,7 +102,7 @@ class CommandHandlers:
         self.leases = LeaseStore(writer)
         self.v2 = V2Commands(writer)
         self.auth = AuthStore(engine, writer.unwritten)
-        self.permissions = PermissionChecks(self.auth)
+        self.permissions = PermissionChecks(self.auth, lambda: self.version)
         self.alarms = AlarmStore(engine)
         self.downgrade = DowngradeState(engine)
         self._check: HashCheck | None = None

@@ -11,10 +11,12 @@ from hypothesis import strategies as st
 
 from protocol.caller import Identity, encode_with_identity
 from protocol.commands import CommandKind, ReadKind
-from protocol.entries import GrantedLease
+from protocol.entries import EntryKind, GrantedLease
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import LeaseId
+from protocol.versions import V0_4
+from raft.configuration import Configuration
 from storage.auth.store import PermittedRanges
 from storage.mvcc.records import request_bounds
 from testing.simulator.storage.store_driver import Request
@@ -173,6 +175,17 @@ def test_every_attached_key_is_checked(world: AuthStoreDriver, attached: bytes, 
     world.identity = world.identity_of("root")
     world.must(rpc.LeaseGrantRequest(ID=7, TTL=60), *(rpc.PutRequest(key=key, lease=7) for key in attached.split()))
     assert world.code_as("two", rpc.PutRequest(key=b"m5", lease=7)) == code
+
+
+def test_name_that_is_no_user_changes_no_lease(world: AuthStoreDriver) -> None:
+    """A certificate outlives its user. Members of release 0.3 accept these, so the cluster version decides."""
+    assert world.code_as("deleted", rpc.LeaseGrantRequest(ID=7, TTL=60)) == OK
+    world.apply(EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode())
+    assert world.code_as("deleted", rpc.LeaseGrantRequest(ID=8, TTL=60)) == DENIED
+    assert world.code_as("deleted", rpc.LeaseRevokeRequest(ID=7)) == DENIED
+    world.identity = world.identity_of("deleted")
+    renewal = world.read(ReadKind.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=7), rpc.LeaseKeepAliveResponse)
+    assert (renewal.code, world.code_as("nothing", rpc.LeaseRevokeRequest(ID=7))) == (DENIED, OK)
 
 
 def test_txn_checks_keys_of_each_lease_once(world: AuthStoreDriver) -> None:
