@@ -127,5 +127,4 @@ class Authorization:
             raise ClientError(ErrorCode.USER_EMPTY)
         if required_access is RequiredAccess.ROOT and identity.user not in self.root_users:
             raise ClientError(ErrorCode.PERMISSION_DENIED)
-        # No store checks these again, and the copy stands still while this member's store is out of use.
-        return None if required_access is RequiredAccess.ROOT and not credentials.has_caught_up else identity
+        return identity

@@ -184,10 +184,13 @@ class Core:
             raise ClientError(ErrorCode.MALFORMED) from None
         if self._is_restricted and not credentials.is_node and not self._learner_serves(method.at_learner, route):
             raise ClientError(ErrorCode.NOT_SUPPORTED_FOR_LEARNER)
-        if route is None:
-            self._services[method](call)
-        else:
+        if route is not None:
             self.ask(call, route, call.body)
+        elif method.access is RequiredAccess.ROOT and not credentials.has_caught_up:
+            # No store checks these again. A member that is cut off or has no store can miss even `auth enable`.
+            self._route_after_barrier(call)
+        else:
+            self._services[method](call)
 
     def _learner_serves(self, rule: AtLearner, route: Route | None) -> bool:
         is_serializable = route is not None and route.queue is Queue.SERIALIZABLE

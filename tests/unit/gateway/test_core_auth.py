@@ -492,11 +492,11 @@ def test_streams_end_if_their_user_can_have_lost_a_right(
     assert (core.access.tokens.identity("root.4", 9, Millis(0)) is None) == (since == 8)
 
 
-def test_root_changes_members_only_after_the_copy_has_caught_up(core: Gateway) -> None:
-    """A member without a usable store never learns that this user was deleted."""
-    root = Credentials("root.4")
-    answers = [
-        core.access.authorize(RequiredAccess.ROOT, each, Index(5), Millis(0))
-        for each in (root, root._replace(has_caught_up=True))
-    ]
-    assert answers == [None, Identity("root", 7)]
+@pytest.mark.parametrize("was_enabled", [True, False])
+def test_members_change_only_after_the_copy_has_caught_up(core: Gateway, *, was_enabled: bool) -> None:
+    """A member without a usable store never learns that a user was deleted, or that authentication was enabled."""
+    changed(core, enabled=was_enabled)
+    who = Credentials("root.4") if was_enabled else NO_CREDENTIALS
+    call(core, 1, "MemberRemove", rpc.MemberRemoveRequest(ID=5).SerializeToString(), who, "Cluster")
+    (barrier,) = decode_batch(only_turn(core).data).commands
+    assert (decode_with_identity(barrier.body) if was_enabled else barrier).kind == ReadKind.BARRIER

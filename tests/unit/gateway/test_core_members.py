@@ -22,6 +22,7 @@ from core_parts import (
 from google.protobuf.message import Message
 
 from actors.gateway.actor import Gateway
+from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.table import STREAM_METHODS
 from actors.runtime.actor import Source
@@ -50,7 +51,7 @@ def submit(gateway: Gateway, call_id: int, name: str, request: Message, now: int
     """Submit a request of the Cluster service, or MoveLeader."""
     service = "Maintenance" if name == "MoveLeader" else "Cluster"
     body = request.SerializeToString()
-    gateway.submit(call_id, method(name, service), body, Millis(now), None)
+    gateway.submit(call_id, method(name, service), body, Millis(now), None, Credentials(has_caught_up=True))
 
 
 def to_raft(gateway: Gateway, now: int = 0) -> list[gateway_raft.ChangeMembers | gateway_raft.TransferLeadership]:
