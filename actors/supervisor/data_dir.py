@@ -38,10 +38,10 @@ from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.node import InitialCluster, InitialMember, Memory
-from protocol.timeline import NO_TIMELINE, TimelineId, timeline_text
+from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import OLDEST
-from raft.configuration import LoggedConfigurations, founding_configuration
+from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.kept_data import KEPT_DIR, STORIES_FILE, Unshared, mark_folder, move_aside, read_stories
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
@@ -423,19 +423,24 @@ class DataDirectory:
         The raft actor would refuse it too, but only after writes to the identity file and to the end of the log. Damage
         is left to the WAL actor.
         """
-        reader, segments = LogReader(), sorted((self.path / WAL_DIR).glob("*.wal"))
         try:
-            with suppress(OSError, Corruption):
-                for segment in segments:
-                    reader.take(segment.name, segment.read_bytes(), last=segment == segments[-1])
-                reader.finish()
-                if not reader.problems:
-                    first = founding_configuration(self.founding.initial_members)
-                    _, latest = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark()).entries[-1]
-                    latest.require_supported(self.member)
+            if latest := self._latest_configuration(self.path / WAL_DIR):
+                latest.require_supported(self.member)
         except UnsupportedVersion:
             self._unlock()  # or `close` would empty the lock file
             raise
+
+    def _latest_configuration(self, log: Path) -> Configuration | None:
+        """Return it without a change to the log; None if that is damaged. Raises `UnsupportedVersion`."""
+        reader, segments = LogReader(), sorted(log.glob("*.wal"))
+        with suppress(OSError, Corruption):
+            for segment in segments:
+                reader.take(segment.name, segment.read_bytes(), last=segment == segments[-1])
+            reader.finish()
+            if not reader.problems:
+                first = founding_configuration(self.founding.initial_members)
+                return LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark()).entries[-1][1]
+        return None
 
     def repair(self, repair: Repair) -> RepairStory:
         """Move the old data aside after the cluster has granted a repair, and store the new identity.
@@ -449,7 +454,7 @@ class DataDirectory:
         try:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
-            self._move_linked_log(repair.unshared(disk, int(time.time())))
+            self._move_linked_log(repair.unshared(disk, int(time.time())), joined.timeline)
             story = repair.set_aside(disk, int(time.time()), supersedes=self.memory.has_caught_up)
             if story.kept and (self.path / IDENTITY_FILE).exists():
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
@@ -463,11 +468,10 @@ class DataDirectory:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
         return story
 
-    def _move_linked_log(self, mark: Unshared | None) -> None:
+    def _move_linked_log(self, mark: Unshared | None, timeline: TimelineId) -> None:
         """Move a log outside of the data directory aside where it is, because that can be another file system."""
         link = self.path / WAL_DIR
-        # Only a lost directory has lost its link. Any other one can be a copy that has the flags of its original.
-        own = link if (self.path / IDENTITY_FILE).exists() else self._log_parent / WAL_DIR
+        own = self._log_parent / WAL_DIR if self._has_lost_link(timeline) else link
         for log in {link.resolve(), own.resolve()} - {self.path.resolve() / WAL_DIR}:
             disk, names = PosixDisk(log.parent), (log.name,)
             if mark is not None and log == link.resolve() and log.exists():
@@ -480,6 +484,14 @@ class DataDirectory:
         for name in (WAL_DIR, PARTIAL_DIR):
             if (self.path / name).is_symlink():
                 (self.path / name).unlink()
+
+    def _has_lost_link(self, timeline: TimelineId) -> bool:
+        """Return whether the log in `wal_dir` was that of this directory. A fork can have the flags of its original."""
+        if not (self.path / IDENTITY_FILE).exists():
+            with suppress(UnsupportedVersion):
+                if latest := self._latest_configuration(self._log_parent / WAL_DIR):
+                    return not latest.timelines or may_be_same(latest.timelines[-1].id, timeline)
+        return False
 
     def _create_log(self) -> None:
         """Create the log before the first incarnation, so that a missing log is a lost one from then on."""

@@ -15,21 +15,25 @@ from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
+from protocol.entries import LOG_START, Entry, EntryKind, HardState
 from protocol.errors import StartRefused
-from protocol.timeline import NO_TIMELINE
-from protocol.types import ClusterId, MemberId, StoreId
+from protocol.timeline import NO_TIMELINE, Origin, TimelineId
+from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
+from protocol.versions import V0_4
+from raft.configuration import Configuration
 from storage.engine.disk import Disk, PosixDisk
 from storage.kept_data import MARK_FILE, read_mark, unshared_folders
+from storage.wal.writer import Wal, WalOwner
 from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk
 from tools import unshared
 
 
-def granted(store: int, unshared_after: int | None) -> Repair:
+def granted(store: int, unshared_after: int | None, timeline: TimelineId = NO_TIMELINE) -> Repair:
     damaged = Damaged(Damage.REMOVED, "why", unshared_after)
     repair = Repair(damaged, (MemberId(1), StoreId(store)), new_store_id(), (), (), (ClusterId(1), NO_TIMELINE))
-    repair.joined = JoinedCluster(config().founding(), config().founding().member_id("n1"))
+    repair.joined = JoinedCluster(config().founding(), config().founding().member_id("n1"), timeline)
     return repair
 
 
@@ -136,6 +140,26 @@ def test_copy_with_a_log_of_its_own_leaves_that_in_wal_dir_alone(tmp_path: Path)
     for _ in range(2):
         assert repair_with_wal_dir(tmp_path, None, has_caught_up=True)
     assert (originals.stat().st_ino, own.is_symlink(), [*(tmp_path / "ssd").rglob("damaged.*")]) == (before, False, [])
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_emptied_directory_moves_only_a_log_of_its_timeline(tmp_path: Path, *, is_own: bool) -> None:
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+    logged = Configuration((1,), version=V0_4).branched(Origin.FORK, LOG_START, Index(0), 1 << 40, 0)
+    with closing(Wal.open(PosixDisk(tmp_path / "data"), owner, 1 << 20)) as wal:
+        wal.append(
+            HardState(Term(1), NO_MEMBER, Index(0)),
+            (Entry(Term(1), Index(1), EntryKind.CONFIGURATION, logged.encode()),),
+        )
+    shutil.rmtree(tmp_path / "data")
+    repair = granted(0, None, logged.lineage[-1].id if is_own else TimelineId(1 << 50))
+    with closing(opened(tmp_path)) as directory:
+        directory._take_lock()
+        directory.repair(repair)
+    moved = [each.name for each in (tmp_path / "ssd").rglob("damaged.*")]
+    assert (moved, (tmp_path / "data" / "wal").is_symlink()) == (["damaged.1"] if is_own else [], is_own)
 
 
 def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:
