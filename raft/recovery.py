@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from protocol.entries import LogPosition
 from protocol.errors import ActdError
-from protocol.messages.peer import LogState
+from protocol.messages.peer import DamagedLogState, LogState
 from protocol.types import NO_MEMBER, MemberId
 from protocol.urls import parse_url
 from protocol.versions import NEWEST
@@ -48,8 +48,8 @@ def configuration_of(state: LogState) -> Configuration:
 
 
 def newest(states: Collection[LogState]) -> LogState:
-    """Return the state with the most up-to-date log (thesis, section 3.6.1)."""
-    return max(states, key=lambda state: (state.last, state.commit, -state.member))
+    """Return the state with the most up-to-date log (thesis, section 3.6.1); among equal ones, a whole store."""
+    return max(states, key=lambda each: (each.last, not isinstance(each, DamagedLogState), each.commit, -each.member))
 
 
 def moved_urls(record: MemberRecord, own_urls: tuple[str, ...]) -> tuple[str, ...]:
@@ -101,4 +101,11 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: boo
         raise RecoveryRefused("no member that answers has data; start one that has, or restore a backup")
     if best.member not in members:
         raise RecoveryRefused(f"{best.name} has the newest log, but was being removed; stop it, and try again")
+    whole = [each for each in states.values() if not isinstance(each, DamagedLogState) and each.last.index]
+    if isinstance(best, DamagedLogState) and whole:
+        raise RecoveryRefused(
+            f"{best.name} has the newest log, but a damaged store, which would replace the whole one of "
+            f"{newest(whole).name}. Stop {best.name}, and try again. The entries after {newest(whole).last.index} are "
+            "then only in its directory"
+        )
     return Restart(best.member, best.last, frozenset(members) - {best.member}, frozenset(states))

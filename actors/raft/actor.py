@@ -188,7 +188,7 @@ class RaftActor(ActorEffects):
         self.lost_disks = LostDisks()
         self.divergence = Divergence(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal)
-        self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs)
+        self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs, self.store_repair)
         self._trace = RaftTrace(identity)
         self._is_traced = False
         """Whether a client watches Raft at this member."""

@@ -8,6 +8,7 @@ Invariant: until the operator has confirmed a plan, no member uses another addre
 from actors.raft.effects import ActorEffects
 from actors.raft.peers import ANNOUNCED_URLS_MAX, PeerAddresses
 from actors.raft.repairs import Repairs
+from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, SendOperator, SendToUrl
@@ -27,11 +28,14 @@ RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
 class Recovery:
     """Handles the requests of the command at its own node, and at the members that it asks."""
 
-    def __init__(self, actor: ActorEffects, addresses: PeerAddresses, timelines: Timelines, repairs: Repairs) -> None:
+    def __init__(
+        self, actor: ActorEffects, addresses: PeerAddresses, timelines: Timelines, repairs: Repairs, store: StoreRepair
+    ) -> None:
         self._actor = actor
         self._addresses = addresses
         self._timelines = timelines
         self._repairs = repairs
+        self._store = store
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
@@ -107,7 +111,8 @@ class Recovery:
                 self._addresses.on_planned(core, message.peer_urls)
         elif core.leader == NO_MEMBER and core.log.last == message.last and core.member in core.configuration.members:
             self._continue_alone(core, sender, now)
-        state = peer.LogState(
+        is_damaged = self._store.damage is not None and core.version >= V0_4
+        state = (peer.DamagedLogState if is_damaged else peer.LogState)(
             number=message.number,
             member=core.member,
             name=self._actor.identity.name,

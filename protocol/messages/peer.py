@@ -319,6 +319,10 @@ class LogState(Message):
     configuration: bytes
 
 
+class DamagedLogState(LogState):
+    """The `LogState` of a member that has found damage in its store."""
+
+
 class ContinueAlone(Message):
     """Remove all other members, if there is still no leader and the log still ends at `last`; answer `LogState`."""
 
@@ -423,7 +427,7 @@ class ProbeSnapshotReply(Message):
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
-    | {"RequestLogState", "LogState", "ContinueAlone", "TimelineChosen", "UnverifiedHeartbeatReply"}
+    | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

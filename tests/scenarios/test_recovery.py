@@ -10,8 +10,9 @@ from scenario_world import World
 from verbs_clients import propose
 from verbs_cluster import join
 
+from protocol.damage import Damage, StoreDamage
 from protocol.entries import EntryKind
-from protocol.messages import gateway_raft, peer, recovery
+from protocol.messages import gateway_raft, peer, raft_applier, recovery
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.types import NO_STORE, MemberId, Term
 from raft.configuration import MemberRecord
@@ -209,6 +210,31 @@ def test_cluster_with_a_quorum_is_refused() -> None:
     world.node("n3").crash()
     with pytest.raises(RecoveryRefused, match="has a quorum and needs no recovery"):
         plan_at(world.node("n1"))
+
+
+@pytest.mark.parametrize("is_ahead", [False, True])
+@pytest.mark.parametrize(("damaged", "whole"), [("n1", "n2"), ("n2", "n1")])
+def test_damaged_store_does_not_replace_a_whole_one(damaged: str, whole: str, *, is_ahead: bool) -> None:
+    world = started(5)
+    if is_ahead:
+        world.node(whole).crash()
+        world.pass_time(ELECTION_MS)
+    write(world)
+    world.pass_time(ELECTION_MS)
+    for name in ("n3", "n4", "n5"):
+        world.node(name).crash()
+    if is_ahead:
+        world.links_cut = {frozenset((world.node(damaged).member, world.node(whole).member))}
+        world.node(whole).start()
+    world.pass_time(ELECTION_MS)
+    world.links_cut.clear()
+    damage = StoreDamage(Damage.STORE, "a flipped bit", is_usable=True, may_repair=True)
+    world.node(damaged).deliver(raft_applier.StoreDamageFound(damage=damage), "applier")
+    if is_ahead:
+        with pytest.raises(RecoveryRefused, match=f"{damaged} has the newest log, but a damaged store"):
+            plan_at(world.node(whole))
+    else:
+        assert plan_at(world.node(damaged)).survivor == world.node(whole).member
 
 
 def test_member_without_data_does_not_continue_alone() -> None:
