@@ -30,8 +30,8 @@ class WrongValue:
         self._rng = world.rng("wrong value")
         self._is_injected = False
         self._log_key = KV + KEY
-        self._is_right: dict[str, bool] = {}
-        """For each machine: whether its last open store had the right value."""
+        self._rows: dict[str, bytes] = {}
+        """For each machine: the row in its last open store; empty if that lacks it."""
         world.at(world.now_us + 1, self._look)
 
     def _look(self) -> None:
@@ -40,10 +40,9 @@ class WrongValue:
         for node in world.nodes:
             if (store := store_of(node)) is not None:
                 # Clients can delete the key, and then the value is only in the history, until that is compacted.
-                row = store.engine.rows.get(self._log_key) or _row(node)
-                self._is_right[node.name] = row is not None and RIGHT in row
+                self._rows[node.name] = store.engine.rows.get(self._log_key) or _row(node) or b""
             # A power cut can undo the fault after its hash was logged. Then a right store replaces a right one.
-            elif self._is_right.get(node.name) and _differs(node) and not all(self._is_right.values()):
+            elif _differs(node) and RIGHT in self._rows.get(node.name, b"") and WRONG in b"".join(self._rows.values()):
                 raise SimulationFailed(RULE, f"{node.name} has the right value, and gives up its store")
         leader = world.leader()
         if self._is_injected or not world.faults_active or leader is None or "gateway" not in leader.processes:
@@ -60,7 +59,7 @@ class WrongValue:
         version, wrong = trailer(row), row.replace(RIGHT, WRONG)
         self._log_key = log_key(version.main, version.sub)
         store.engine.write([(KV + KEY, wrong), (self._log_key, wrong)])
-        self._is_injected, self._is_right[node.name] = True, False
+        self._is_injected, self._rows[node.name] = True, wrong
         self._damage.damaged_members.add(node.member)
         self._world.counts["damage_wrong_value"] += 1
         self._world.note(node.name, "disk", "damage:wrong_value")
