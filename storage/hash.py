@@ -19,6 +19,7 @@ physically compacted since, or on which rows are stubs; successive checks cover 
 """
 
 from collections.abc import Generator
+from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -76,6 +77,7 @@ _COMMON_TABLES: Final = (
 """What Hash covers besides the history."""
 
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
+ROWS_AHEAD_MAX: Final = 2048
 _U64: Final = Struct(">Q")
 
 
@@ -237,58 +239,77 @@ def next_hash_check(
     )
 
 
-def hash_check_slices(engine: Engine, check: HashCheck) -> Generator[None, None, int]:
-    """Return the hash, or `INCONSISTENT_STORE`. No compaction can write while this runs."""
-    crc = 0
-    parts: list[bytes] = []
-    budget = SliceBudget(engine.timings)
-    for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
-        version = trailer(row)
-        superseded = 0
-        counts = version.main > check.compacted
-        if version.kind != TOMBSTONE:
-            superseded = _superseded_by(engine, row, version)
-            counts = counts or not 0 < superseded <= check.revision
-        record = with_value(engine, row) if counts else row
-        if counts:
-            parts.append(record)
-            is_live = version.kind != TOMBSTONE and not superseded
-            if (row != record and row != stub_of(record)) or (is_live and engine.get(KV + record_key(row)) != row):
-                return INCONSISTENT_STORE
-        if budget.is_spent_by(record, lookups=2):
-            crc = int(google_crc32c.extend(crc, b"".join(parts)))
-            parts.clear()
-            yield
-    return int(google_crc32c.extend(crc, b"".join(parts)))
-
-
-class KeyWalk:
-    """Adds to each hash check the next part of the table of current keys, or all of it to a complete one.
-
-    No hash covers a row there that the history does not have as live, such as a deleted key.
-    """
+class CheckWalk:
+    """Runs the successive hash checks of one store. No compaction can write while one runs."""
 
     def __init__(self) -> None:
-        self._next = KV
+        self.spans_ahead: tuple[int, ...] = ()
+        """After a check: how many revisions the next one needs to cover 1, 2, 4, ... rows. A compacted history is
+        sparse, and a restore skips a billion revisions."""
+        self._rows = 0
+        self._next_key = KV
 
-    def check_slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
-        """Return as `hash_check_slices` does."""
-        # As many keys as revisions, whose number the leader fits to the time that a check may take.
-        budget, keys_max = SliceBudget(engine.timings), max(1, check.last - check.first + 1)
-        for count, (key, row) in enumerate(engine.scan(KV if check.is_complete else self._next, KV_END)):
-            if count == keys_max and not check.is_complete:
-                self._next = key
-                break
+    def slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
+        """Return the hash, or `INCONSISTENT_STORE`."""
+        self.spans_ahead, self._rows = (), 0
+        crc = yield from self._hash(engine, check)
+        if not (yield from self._are_keys_logged(engine, check)):
+            return INCONSISTENT_STORE
+        if not check.is_complete:
+            yield from self._look_ahead(engine, check.last if check.last < check.revision else 0, check.revision)
+        return crc
+
+    def _hash(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
+        crc = 0
+        parts: list[bytes] = []
+        budget = SliceBudget(engine.timings)
+        for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
+            self._rows += 1
+            version = trailer(row)
+            superseded = 0
+            counts = version.main > check.compacted
+            if version.kind != TOMBSTONE:
+                superseded = _superseded_by(engine, row, version)
+                counts = counts or not 0 < superseded <= check.revision
+            record = with_value(engine, row) if counts else row
+            if counts:
+                parts.append(record)
+                is_live = version.kind != TOMBSTONE and not superseded
+                if (row != record and row != stub_of(record)) or (is_live and engine.get(KV + record_key(row)) != row):
+                    return INCONSISTENT_STORE
+            if budget.is_spent_by(record, lookups=2):
+                crc = int(google_crc32c.extend(crc, b"".join(parts)))
+                parts.clear()
+                yield
+        return int(google_crc32c.extend(crc, b"".join(parts)))
+
+    def _are_keys_logged(self, engine: Engine, check: HashCheck) -> Generator[None, None, bool]:
+        """Compare as many current keys as the check had rows: no hash covers a deleted key that is still among them."""
+        budget = SliceBudget(engine.timings)
+        for count, (key, row) in enumerate(engine.scan(KV if check.is_complete else self._next_key, KV_END)):
+            if count >= max(1, self._rows) and not check.is_complete:
+                self._next_key = key
+                return True
             version = trailer(row)
             is_logged = key == KV + record_key(row) and engine.get(log_key(version.main, version.sub)) == row
             # The scan is of its start, and the key can have changed since.
             if (not is_logged or _superseded_by(engine, row, version)) and engine.get(key) == row:
-                return INCONSISTENT_STORE
+                return False
             if budget.is_spent_by(row, lookups=2):
                 yield
-        else:
-            self._next = KV
-        return (yield from hash_check_slices(engine, check))
+        self._next_key = KV
+        return True
+
+    def _look_ahead(self, engine: Engine, checked: int, revision: int) -> Generator[None, None, None]:
+        budget, spans = SliceBudget(engine.timings), []
+        rows = islice(engine.scan(log_key(checked + 1, 0), log_key(revision + 1, 0)), ROWS_AHEAD_MAX)
+        count = 0
+        for count, (key, row) in enumerate(rows, 1):
+            if count.bit_count() == 1:
+                spans.append(parse_log_key(key)[0] - checked)
+            if budget.is_spent_by(row):
+                yield
+        self.spans_ahead = (*spans, revision - checked) if count < ROWS_AHEAD_MAX else tuple(spans)
 
 
 def _superseded_by(engine: Engine, record: bytes, version: Trailer) -> int:

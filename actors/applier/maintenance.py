@@ -36,7 +36,7 @@ from protocol.types import NO_MEMBER, MemberId, Term
 from protocol.versions import V0_4
 from storage.engine.disk import Disk
 from storage.engine.engine import DEFRAGMENT, Engine
-from storage.hash import HashCheck, KeyWalk
+from storage.hash import CheckWalk, HashCheck
 from storage.mvcc.records import TABLES
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import EXPORT_PREFIX, SCRUB_PREFIX, snapshot_path
@@ -188,7 +188,7 @@ class HashChecks:
     def __init__(self, member: MemberId, errors: InternalErrors) -> None:
         self._member = member
         self._errors = errors
-        self._keys = KeyWalk()
+        self._walk = CheckWalk()
         self._check: HashCheck | None = None
         self._slices: Generator[None, None, int] | None = None
 
@@ -207,7 +207,7 @@ class HashChecks:
         # A complete check can take longer than the interval of the others, so it would never end if they replaced it.
         if check is not None and not (self.busy and self._check is not None and self._check.is_complete):
             self.cancel()
-            self._check, self._slices = check, self._keys.check_slices(store.engine, check)
+            self._check, self._slices = check, self._walk.slices(store.engine, check)
         return [Send("gateway", MemberHashLogged(hash=each)) for each in member_hashes]
 
     def advance(self, store: MvccStore) -> list[Effect]:
@@ -219,7 +219,7 @@ class HashChecks:
         except StopIteration as stop:
             origin = store.origin if store.version >= V0_4 else NO_MEMBER
             found = MemberHash(self._check.number, self._member, stop.value, origin, self._check.is_complete)
-            computed = HashComputed(hash=found)
+            computed = HashComputed(hash=found, spans_ahead=self._walk.spans_ahead)
             self._slices = None
             return [Send("gateway", computed)]
         except Exception as error:  # noqa: BLE001 - this member takes no part in this check

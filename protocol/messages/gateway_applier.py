@@ -282,9 +282,10 @@ class ExportClosed(LocalMessage):
 
 
 class HashComputed(LocalMessage):
-    """From applier to gateway: this member's hash, to be proposed."""
+    """From applier to gateway: this member's hash, to be proposed; and `CheckWalk.spans_ahead`."""
 
     hash: MemberHash
+    spans_ahead: tuple[int, ...] = ()
 
 
 class MemberHashLogged(LocalMessage):

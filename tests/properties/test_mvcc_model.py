@@ -38,7 +38,7 @@ from protocol.types import Index, LeaseId, Term
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
-from storage.hash import HashCheck, KeyWalk
+from storage.hash import CheckWalk, HashCheck
 from storage.leases import leases_from
 from storage.mvcc.reads import ReadJob, advance_read
 from testing.simulator.checks.store_model import KvModel
@@ -259,7 +259,7 @@ class _MvccAgainstModel(RuleBasedStateMachine):
         compacted = self.lazy.store.compacted
         assert self.eager.hash_kv(compacted) == self.lazy.hash_kv(compacted)
         check = HashCheck(Index(1), 1, self.model.revision, self.model.revision, compacted)
-        eager, lazy = (returned(KeyWalk().check_slices(each.store.engine, check)) for each in (self.eager, self.lazy))
+        eager, lazy = (returned(CheckWalk().slices(each.store.engine, check)) for each in (self.eager, self.lazy))
         assert eager == lazy != INCONSISTENT_STORE
         if not self.lazy.store.compacting:
             assert self.eager.store.size_in_use == self.lazy.store.size_in_use

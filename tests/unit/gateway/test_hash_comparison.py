@@ -1,12 +1,14 @@
 """Hash checks of the members' stores, and how corrupt members are found."""
 
+from random import Random
+
 import pytest
 from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress, tell, turn
 from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
-from actors.gateway.services.maintenance.corruption import HashComparison
+from actors.gateway.services.maintenance.corruption import FIRST_REVISIONS, HashCheckSize, HashComparison
 from actors.store_verdict import judge_store
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import (
@@ -21,7 +23,11 @@ from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import NO_MEMBER, Index, MemberId
+from protocol.types import NO_MEMBER, Index, MemberId, Millis
+from storage.hash import LAST_HASH_CHECK_KEY, CheckWalk, next_hash_check
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.store_driver import StoreDriver
 
 A, B, C = (MemberId(number) for number in (1, 2, 3))
 MINUTE_MS = 60_000
@@ -143,3 +149,20 @@ def test_hash_check_entries_have_their_documented_bytes() -> None:
     assert encode_member_hash(MemberHash(Index(9), MemberId(3), -1)) == bytes.fromhex("94 01 09 03 ff")
     assert encode_hash_check(None) == bytes.fromhex("91 02")
     assert encode_member_hash(MemberHash(Index(9), C, 5, A, True)) == bytes.fromhex("96 02 09 03 05 01 c3")
+
+
+def test_checks_cross_a_sparse_history_by_its_rows() -> None:
+    """A restore skips a billion revisions, which would take two weeks."""
+    driver, size, walk = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store")), HashCheckSize(), CheckWalk()
+    engine = driver.store.engine
+    for skipped in (0, 10**9, 10**9):
+        driver.store.revision += skipped
+        driver.put(b"%d" % driver.store.revision, b"value")
+    revision, lasts = driver.store.revision, []
+    for _ in range(2):
+        check, cursor = next_hash_check(engine, Index(1), size.begin(Millis(0)), revision, -1)
+        engine.write([(LAST_HASH_CHECK_KEY, cursor)])
+        list(walk.slices(engine, check))
+        size.spans_ahead = walk.spans_ahead
+        lasts.append(check.last)
+    assert lasts == [FIRST_REVISIONS, revision]

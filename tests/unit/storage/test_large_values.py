@@ -17,7 +17,7 @@ from protocol.v2 import V2Read, encode_v2_read
 from protocol.versions import Version
 from raft.configuration import Configuration
 from storage.engine.engine import SLICE_BYTES
-from storage.hash import HashCheck, KeyWalk
+from storage.hash import CheckWalk, HashCheck
 from storage.mvcc.history import ranges_of, read_history
 from storage.mvcc.reads import ReadJob, begin_read
 from storage.mvcc.records import KV, KV_END, STUB_TAIL_BYTES, VALUE, VALUE_END, log_key
@@ -108,12 +108,10 @@ def read(driver: StoreDriver, kind: ReadKind, body: bytes) -> bytes:
     return response
 
 
-def checked(driver: StoreDriver, walk: KeyWalk | None = None, last: int = 0) -> int:
+def checked(driver: StoreDriver, walk: CheckWalk | None = None, last: int = 0) -> int:
     """Return the result of a hash check up to the revision `last`, or of the whole store."""
     revision = driver.store.revision
-    slices = (walk or KeyWalk()).check_slices(
-        driver.store.engine, HashCheck(Index(1), 1, last or revision, revision, -1)
-    )
+    slices = (walk or CheckWalk()).slices(driver.store.engine, HashCheck(Index(1), 1, last or revision, revision, -1))
     try:
         while True:
             next(slices)
@@ -214,7 +212,7 @@ def test_hash_check_finds_a_stub_that_differs_from_its_record(row_key: bytes) ->
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_successive_checks_find_a_deleted_key_among_the_current_ones(is_compacted: bool) -> None:
-    (driver, engine), walk = filled(10), KeyWalk()
+    (driver, engine), walk = filled(10), CheckWalk()
     driver.put(b"zz", b"deleted")
     row = engine.get(KV + b"zz")
     driver.delete(b"zz")

@@ -16,7 +16,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, Millis
 from protocol.v2 import V2Read, encode_v2_read
 from storage.engine.engine import SLICE_ROWS
-from storage.hash import hash_check_slices, next_hash_check
+from storage.hash import CheckWalk, next_hash_check
 from storage.mvcc.reads import ReadJob, begin_read
 from storage.mvcc.status import StatusFields
 from testing.simulator.storage.memory_engine import SimEngine
@@ -67,7 +67,7 @@ def compaction(driver: StoreDriver) -> Iterator[object]:
 def hash_check(driver: StoreDriver) -> Iterator[object]:
     store = driver.store
     check, _ = next_hash_check(store.engine, Index(1), 10 * KEYS, store.revision, store.compacted)
-    return hash_check_slices(store.engine, check)
+    return CheckWalk().slices(store.engine, check)
 
 
 def v2_wait(driver: StoreDriver) -> Iterator[object]:

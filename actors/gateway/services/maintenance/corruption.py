@@ -40,19 +40,21 @@ class HashCheckSize:
 
     A revision can have one small pair or thousands of large ones. With a fixed number, a check of large txns would not
     end before the next one replaces it. It would use a core all the time, and compaction, which waits for it, would
-    never run.
+    never run. Revisions without a row cost nothing, so a check also reaches at least as many rows, if it can.
     """
 
     def __init__(self) -> None:
         self._revisions = FIRST_REVISIONS
         self._began: Millis | None = None
+        self.spans_ahead: tuple[int, ...] = ()
 
     def begin(self, now: Millis) -> int:
         """Return the number of revisions for a check that starts now. It replaces a check that still runs."""
         if self._began is not None and now - self._began > WANTED_MS:
             self.ended(now)
         self._began = now
-        return self._revisions
+        spans, self.spans_ahead = self.spans_ahead, ()
+        return max([self._revisions, *spans[: self._revisions.bit_length()]])
 
     def forget(self) -> None:
         """Note that a complete check has taken the place of this one, whose time therefore says nothing."""
@@ -161,6 +163,7 @@ class HashChecks:
         if message.hash.is_complete:
             self._size.forget()
         self._size.ended(now)
+        self._size.spans_ahead = message.spans_ahead
         # No other check ends while a complete one runs, so then that has failed, and is repeated too.
         if self._copy_began is not None:
             took_ms, self._copy_began = now - self._copy_began if message.hash.is_complete else 0, None
