@@ -8,10 +8,12 @@ rocksdict holds the GIL in write, get and iteration, and releases it in flush, c
 """
 
 import errno
+import fcntl
 import os
 import re
 import resource
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from mmap import PAGESIZE, mmap
 from pathlib import Path
 from time import perf_counter, sleep
@@ -352,14 +354,23 @@ def _is_bad_sector(message: str) -> bool:
     ZFS and btrfs report every wrong checksum in this way too.
     """
     found = re.search(r"While pread offset (\d+) len (\d+): (.+\.sst): ", message)
-    if found is None or not _can_read_directly(Path(found[3]).with_name("CURRENT")):
+    if found is None or _read_error(Path(found[3]).with_name("CURRENT"), 0, 1):
         return False
+    return _read_error(Path(found[3]), int(found[1]), int(found[2])) == errno.EIO
+
+
+def _read_error(file: Path, offset: int, size: int) -> int | None:
+    """Return the number of the error with which the disk, and not the page cache, answers a read; None if none."""
+    before = offset % PAGESIZE
     try:
-        with Path(found[3]).open("rb", 0) as table:
-            os.pread(table.fileno(), int(found[2]), int(found[1]))
+        with file.open("rb", 0) as opened, mmap(-1, (before + size) // PAGESIZE * PAGESIZE + PAGESIZE) as pages:
+            with suppress(OSError, AttributeError):  # not every file system can do that
+                fcntl.fcntl(opened, fcntl.F_SETFL, os.O_DIRECT)
+            opened.seek(offset - before)
+            opened.readinto(pages)
     except OSError as error:
-        return error.errno == errno.EIO
-    return False
+        return error.errno
+    return None
 
 
 def _failure(what: str, error: Exception) -> Corruption | DiskFailed:

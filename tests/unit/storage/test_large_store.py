@@ -1,13 +1,11 @@
 """RocksDB's options for stores of many gigabytes."""
 
-import errno
 import os
 import random
 import re
 import resource
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
 
 import psutil
 import pytest
@@ -46,7 +44,6 @@ def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> N
     assert files <= opened
 
 
-@pytest.mark.sources
 @pytest.mark.parametrize(
     ("disk_answers", "fails_again", "expected"),
     [(True, True, StoreDamaged), (False, True, DiskFailed), (True, False, DiskFailed)],
@@ -54,13 +51,11 @@ def test_table_files_of_a_large_store_stay_open_after_reads(tmp_path: Path) -> N
 def test_bad_sector_is_a_damaged_block_and_an_outage_is_not(
     tmp_path: Path, disk_answers: bool, fails_again: bool, expected: type
 ) -> None:
-    (tmp_path / "000012.sst").touch()
+    for name, answers in (("CURRENT", disk_answers), ("000012.sst", not fails_again)):
+        (tmp_path / "whole").write_text("data")
+        (tmp_path / name).symlink_to("whole" if answers else "/proc/self/mem")  # whose first page gives EIO
     error = Exception(f"IO error: While pread offset 9 len 7: {tmp_path}/000012.sst: Input/output error")
-    with (
-        mock.patch("storage.engine.rocksdb._can_read_directly", return_value=disk_answers),
-        mock.patch("os.pread", side_effect=OSError(errno.EIO, "") if fails_again else None),
-    ):
-        assert type(_failure("read failed", error)) is expected
+    assert type(_failure("read failed", error)) is expected
 
 
 def test_direct_engine_reads_past_the_page_cache(tmp_path: Path) -> None:
