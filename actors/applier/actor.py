@@ -14,7 +14,7 @@ from contextlib import closing, suppress
 from traceback import format_exception
 from typing import Final
 
-from actors.applier.damage import OwnDamage
+from actors.applier.damage import DIFFERS_FILE, UNREADABLE_FILE, OwnDamage
 from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.lessor import LeaseRequests, Lessor
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
@@ -506,7 +506,7 @@ class ApplierActor:
             raise InvariantViolation(f"OpenStore from {self._source!r} while the store is open")
         self._spools.clear()
         self._opener.clean_up(message.mark.stage)
-        difference = self._damage.earlier_difference()
+        difference = self._damage.earlier(DIFFERS_FILE)
         if difference is not None:
             return self._start_without_store(Damage.DIFFERS, difference)
         try:
@@ -523,7 +523,11 @@ class ApplierActor:
         revision = Revision(store.revision)
         # Raft asks whether there were writes after some time, and doubtful ones can be from any time up to now.
         unix_ms = max(store.unix_ms, self._unix_ms()) if store.doubts % 2 else store.unix_ms
-        opened = StoreOpened(applied=store.applied, revision=revision, unix_ms=unix_ms, is_copy=store.is_copy)
+        unreadable = self._damage.earlier(UNREADABLE_FILE)
+        damage = None if unreadable is None else self._damage.note(Damage.STORE, unreadable, is_usable=True)
+        opened = StoreOpened(
+            applied=store.applied, revision=revision, unix_ms=unix_ms, is_copy=store.is_copy, damage=damage
+        )
         return [
             Send("raft", opened),
             self._reports.update_gateway(store, self._now),
@@ -597,7 +601,10 @@ class ApplierActor:
 
     def _on_unreadable(self, reason: str) -> list[Effect]:
         damage = self._damage.note(Damage.STORE, reason, is_usable=True)
-        return [] if damage is None else [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.on_damage()]
+        if damage is None:
+            return []
+        self._damage.remember(UNREADABLE_FILE, reason)
+        return [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.stop()]
 
     def _lose_store(self, cause: Damage, reason: str) -> list[Effect]:
         """Stop using the store. It may be in the middle of an entry, so nothing is read from it any more."""
@@ -608,7 +615,7 @@ class ApplierActor:
         self._hash_checks.cancel()
         self._leases.on_own_leadership_changed(OwnLeadershipChanged(term=Term(0), leads=False), store)
         effects, self._damage_effects = self._damage_effects, []
-        effects += [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.on_damage()]
+        effects += [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.stop()]
         return effects + self._reads.end(ErrorCode.LEADER_CHANGED, None) + self._handle_after_entry()
 
     def _on_store_job_failed(self, message: StoreJobFailed) -> list[Effect]:
@@ -625,7 +632,7 @@ class ApplierActor:
             return []  # the hash may be that of an earlier store
         if message.result == "differs":
             reason = f"the store differs from those of the other members in hash check {message.number}"
-            self._damage.remember_difference(reason)
+            self._damage.remember(DIFFERS_FILE, reason)
             return self._lose_store(Damage.DIFFERS, reason)
         if message.result == "verified":
             store.verified()

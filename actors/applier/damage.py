@@ -1,19 +1,22 @@
 """What the applier knows to be wrong with its store, and how that store is kept when a snapshot replaces it.
 
-Damage to files is found again after a restart, so only the word of other members is written down.
+What is known is written into the store's directory, unless the next start finds it by itself.
 Invariant: a damaged store stays where it is until its verified replacement is on the disk.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from protocol.damage import Damage, RepairStory, StoreDamage
+from protocol.errors import DiskFailed
 from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
 from storage.kept_data import Unshared, move_aside, note_story, read_stories
 from storage.snapshot_dirs import STORE_DIR
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
+UNREADABLE_FILE: Final = f"{STORE_DIR}/UNREADABLE"
 
 
 class OwnDamage:
@@ -34,15 +37,17 @@ class OwnDamage:
         self.known = StoreDamage(cause, reason, is_usable, may_repair=repairs < self._max_repairs)
         return self.known
 
-    def remember_difference(self, reason: str) -> None:
-        write_file(self._disk, DIFFERS_FILE, reason.encode())
+    def remember(self, file: str, reason: str) -> None:
+        """Write a reason into one of the two files, if the disk still takes that."""
+        with suppress(DiskFailed):
+            write_file(self._disk, file, reason.encode())
 
-    def earlier_difference(self) -> str | None:
-        """Return why the store was given up before this start; None if it was not."""
-        reason = read_file(self._disk, DIFFERS_FILE)
+    def earlier(self, file: str) -> str | None:
+        """Return what was remembered before this start; None if nothing."""
+        reason = read_file(self._disk, file)
         if reason is None:
             return None
-        return f"{reason.decode(errors='replace')} (to use it all the same, remove the file {DIFFERS_FILE})"
+        return f"{reason.decode(errors='replace')} (if the store is whole again, remove the file {file})"
 
     def set_aside(self, *, is_worth_keeping: bool, is_unshared: bool) -> RepairStory | None:
         """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""

@@ -69,12 +69,6 @@ class Scrub:
         slices.close()
         return self._checkpoints.delete(name)
 
-    def on_damage(self) -> list[Effect]:
-        """Stop, and let the next start read the store soon, because the applier then has forgotten the damage."""
-        if self._disk.exists(SCRUBBED_FILE):
-            self._disk.remove(SCRUBBED_FILE)
-        return self.stop()
-
     def advance(self, now: Millis) -> list[Effect]:
         """Begin a scrub, or read its next slice. Raises `Corruption` for a damaged block."""
         self._now = now

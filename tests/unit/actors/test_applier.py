@@ -668,6 +668,7 @@ def test_corrupt_block_fails_only_its_reads_and_is_reported_once_with_the_file(n
     assert "block checksum mismatch" in found.damage.reason
     assert table.name in found.damage.reason
     assert sent(node.apply(node.puts(b"new")), CommandsApplied)
+    assert table.name in sent(node.restart(), StoreOpened)[0].damage.reason, "or `actd recover` could choose it"
 
 
 def test_compaction_that_meets_a_corrupt_block_waits_and_entries_are_still_applied(node: Node) -> None:
