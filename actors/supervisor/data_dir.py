@@ -424,22 +424,23 @@ class DataDirectory:
         is left to the WAL actor.
         """
         try:
-            if latest := self._latest_configuration(self.path / WAL_DIR):
-                latest.require_supported(self.member)
+            if found := self._read_log(self.path / WAL_DIR):
+                found[1].require_supported(self.member)
         except UnsupportedVersion:
             self._unlock()  # or `close` would empty the lock file
             raise
 
-    def _latest_configuration(self, log: Path) -> Configuration | None:
-        """Return it without a change to the log; None if that is damaged. Raises `UnsupportedVersion`."""
+    def _read_log(self, log: Path) -> tuple[int, Configuration] | None:
+        """Return a log's member and latest configuration; None if it is damaged. Raises `UnsupportedVersion`."""
         reader, segments = LogReader(), sorted(log.glob("*.wal"))
         with suppress(OSError, Corruption):
             for segment in segments:
                 reader.take(segment.name, segment.read_bytes(), last=segment == segments[-1])
             reader.finish()
-            if not reader.problems:
+            if not reader.problems and reader.segments and (head := reader.segments[0].head):
                 first = founding_configuration(self.founding.initial_members)
-                return LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark()).entries[-1][1]
+                logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
+                return head.member, logged.entries[-1][1]
         return None
 
     def repair(self, repair: Repair) -> RepairStory:
@@ -454,7 +455,7 @@ class DataDirectory:
         try:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
-            self._move_linked_log(repair.unshared(disk, int(time.time())), joined.timeline)
+            self._move_linked_log(repair.unshared(disk, int(time.time())), joined)
             story = repair.set_aside(disk, int(time.time()), supersedes=self.memory.has_caught_up)
             if story.kept and (self.path / IDENTITY_FILE).exists():
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
@@ -468,10 +469,10 @@ class DataDirectory:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
         return story
 
-    def _move_linked_log(self, mark: Unshared | None, timeline: TimelineId) -> None:
+    def _move_linked_log(self, mark: Unshared | None, joined: JoinedCluster) -> None:
         """Move a log outside of the data directory aside where it is, because that can be another file system."""
         link = self.path / WAL_DIR
-        own = self._log_parent / WAL_DIR if self._has_lost_link(timeline) else link
+        own = self._log_parent / WAL_DIR if self._has_lost_link(joined) else link
         for log in {link.resolve(), own.resolve()} - {self.path.resolve() / WAL_DIR}:
             disk, names = PosixDisk(log.parent), (log.name,)
             if mark is not None and log == link.resolve() and log.exists():
@@ -485,12 +486,14 @@ class DataDirectory:
             if (self.path / name).is_symlink():
                 (self.path / name).unlink()
 
-    def _has_lost_link(self, timeline: TimelineId) -> bool:
-        """Return whether the log in `wal_dir` was that of this directory. A fork can have the flags of its original."""
+    def _has_lost_link(self, joined: JoinedCluster) -> bool:
+        """Return whether the log in `wal_dir` was that of this directory. A fork or a peer can have the same flag."""
         if not (self.path / IDENTITY_FILE).exists():
             with suppress(UnsupportedVersion):
-                if latest := self._latest_configuration(self._log_parent / WAL_DIR):
-                    return not latest.timelines or may_be_same(latest.timelines[-1].id, timeline)
+                if found := self._read_log(self._log_parent / WAL_DIR):
+                    owner, latest = found
+                    is_ours = not latest.timelines or may_be_same(latest.timelines[-1].id, joined.timeline)
+                    return is_ours and all(each.member != owner for each in joined.founding.initial_members)
         return False
 
     def _create_log(self) -> None:

@@ -17,6 +17,7 @@ from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState
 from protocol.errors import StartRefused
+from protocol.node import InitialCluster
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
@@ -30,10 +31,10 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 from tools import unshared
 
 
-def granted(store: int, unshared_after: int | None, timeline: TimelineId = NO_TIMELINE) -> Repair:
+def granted(store: int, unshared_after: int | None) -> Repair:
     damaged = Damaged(Damage.REMOVED, "why", unshared_after)
     repair = Repair(damaged, (MemberId(1), StoreId(store)), new_store_id(), (), (), (ClusterId(1), NO_TIMELINE))
-    repair.joined = JoinedCluster(config().founding(), config().founding().member_id("n1"), timeline)
+    repair.joined = JoinedCluster(config().founding(), config().founding().member_id("n1"))
     return repair
 
 
@@ -142,8 +143,8 @@ def test_copy_with_a_log_of_its_own_leaves_that_in_wal_dir_alone(tmp_path: Path)
     assert (originals.stat().st_ino, own.is_symlink(), [*(tmp_path / "ssd").rglob("damaged.*")]) == (before, False, [])
 
 
-@pytest.mark.parametrize("is_own", [True, False])
-def test_emptied_directory_moves_only_a_log_of_its_timeline(tmp_path: Path, *, is_own: bool) -> None:
+@pytest.mark.parametrize("whose", ["own", "a fork's", "another member's"])
+def test_emptied_directory_moves_only_its_own_log(tmp_path: Path, whose: str) -> None:
     with closing(opened(tmp_path)) as directory:
         directory.open()
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
@@ -154,7 +155,14 @@ def test_emptied_directory_moves_only_a_log_of_its_timeline(tmp_path: Path, *, i
             (Entry(Term(1), Index(1), EntryKind.CONFIGURATION, logged.encode()),),
         )
     shutil.rmtree(tmp_path / "data")
-    repair = granted(0, None, logged.lineage[-1].id if is_own else TimelineId(1 << 50))
+    repair, founding = granted(0, None), config().founding()
+    # The leader has replaced the member of this directory.
+    members = tuple(
+        each._replace(member=each.member + (whose != "another member's")) for each in founding.initial_members
+    )
+    timeline = TimelineId(1 << 50) if whose == "a fork's" else logged.lineage[-1].id
+    repair.joined = JoinedCluster(InitialCluster(founding.cluster, members), members[0].member, timeline)
+    is_own = whose == "own"
     with closing(opened(tmp_path)) as directory:
         directory._take_lock()
         directory.repair(repair)
