@@ -72,7 +72,13 @@ def print_doubts(known: Circumstances, states: States) -> None:
     names = {member: record.name or f"{member:x}" for member, record in members.items()}
     running = [each for each in known.listening if each in names and each not in states and each not in causes]
     replaced = [each for each, cause in causes.items() if each in names and cause == Damage.REMOVED]
+    emptied = [each for each, cause in causes.items() if each in names and cause == Damage.EMPTY]
     doubts = []
+    if emptied:
+        doubts.append(
+            f"The directories of {_listed(emptied, names)} are empty. If their volumes are only not mounted, mount "
+            "them and restart these members instead: that loses nothing."
+        )
     if known.is_copy:
         doubts.append("This directory is a copy. The original may have later writes, and may still run.")
     if known.is_replaced:
