@@ -92,7 +92,8 @@ class Keeper:
     def on_removed(self) -> None:
         """Give up the authorities' keys, because an operator has removed this member."""
         self._node.authorities_file.unlink()
-        self._log.warning("authorities_erased", remedy="if others can have read them, run `actd rotate` on a member")
+        remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
+        self._log.warning("authorities_erased", remedy=remedy)
 
     def _run(self) -> NoReturn:
         node = self._node
