@@ -464,7 +464,7 @@ class RaftActor(ActorEffects):
                 if core.configuration.version < OLDEST:  # before the entry is written
                     core.configuration.require_supported(core.member)
                 if known and isinstance(message, peer.ConfirmMembership):
-                    self.addresses.on_announced(core, source.member, message.peer_urls)
+                    self.addresses.on_announced(core, source.member, message)
             elif isinstance(message, peer.OfferSnapshot):
                 self.snapshots.on_offer(core, source.member, message)
             elif isinstance(message, peer.ProbeSnapshot):

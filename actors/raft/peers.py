@@ -46,6 +46,7 @@ from protocol.messages.membership import ChangeKind, MemberView
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, StoreId
 from protocol.urls import connect_urls, parse_peer_urls, parse_url
 from protocol.v2 import decode_v2_command
+from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration, MemberRecord
 from raft.core import Raft
@@ -136,8 +137,13 @@ class PeerAddresses:
         elif now >= self._describe_at:
             self._describe(core, now)
             self._seek_replaced(core)
+            if core.leader == NO_MEMBER and core.version >= V0_4:
+                self._announce(core)  # a member whose log is behind may know only an earlier address
         if now >= self.announce_at:
-            self._announce(core, now)
+            config = core.config
+            pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
+            self.announce_at = Millis(now + pause_ms)
+            self._announce(core)
         if self._announced or self._planned:
             self.update_peers(core)
 
@@ -172,20 +178,26 @@ class PeerAddresses:
 
     # --- members that are not where the table says --------------------------------------------------
 
-    def _announce(self, core: Raft, now: Millis) -> None:
-        config = core.config
-        pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
-        self.announce_at = Millis(now + pause_ms)
-        own_urls = self._actor.identity.peer_urls
-        for member, record in sorted(core.configuration.members.items()):
+    def _announce(self, core: Raft) -> None:
+        members = core.configuration.members
+        if core.member not in members:
+            return
+        own, urls = members[core.member], self._actor.identity.peer_urls
+        is_moving = moved_urls(own, urls) != own.peer_urls
+        urls = tuple(dict.fromkeys((*moved_urls(own, urls), *urls)))
+        for member, record in sorted(members.items()):
+            message = peer.ConfirmMembership(term=core.term, peer_urls=urls, store=record.store)
+            if core.version >= V0_4:
+                message = peer.Announcement(**message.__dict__, last=core.log.last, is_moving=is_moving)
             if member != core.member:
-                announcement = peer.ConfirmMembership(term=core.term, peer_urls=own_urls, store=record.store)
-                self._actor.send_peer(member, announcement)
+                self._actor.send_peer(member, message)
 
-    def on_announced(self, core: Raft, sender: MemberId, peer_urls: tuple[str, ...]) -> None:
+    def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
         """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
-        self._note_announced(core, sender, peer_urls)
-        self.update_peers(core)
+        is_current = isinstance(message, peer.Announcement) and (message.is_moving or message.last >= core.log.last)
+        if is_current or core.version < V0_4:
+            self._note_announced(core, sender, message.peer_urls)
+            self.update_peers(core)
 
     def on_planned(self, core: Raft, peer_urls: Iterable[tuple[MemberId, tuple[str, ...]]]) -> None:
         """Use the addresses of a confirmed plan, in which members can have those of each other.

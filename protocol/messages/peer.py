@@ -198,13 +198,24 @@ class ConfirmMembership(PeerMessage):
     """Ask another member whether the sender still belongs to the cluster. Has no effect on consensus.
 
     A member sends it at its start, and when it has no leader and cannot campaign or has campaigned without success: it
-    may have missed the notice of its removal. It also sends it while it is not where the member table says.
-    `peer_urls` are the sender's, and the receiver tries them too.
+    may have missed the notice of its removal. `peer_urls` are the sender's. At cluster version 0.3 it also serves as
+    `Announcement`.
     `store` is the receiver's data directory, if the sender's log has it. It shows that the sender was a member.
     """
 
     peer_urls: tuple[str, ...] = ()
     store: StoreId = NO_STORE
+
+
+class Announcement(ConfirmMembership):
+    """Where a member is that has no leader, or is not where the member table says. The receiver tries these URLs too.
+
+    The machine that a member has left has its directory too. So it counts only if the sender's log, which ends at
+    `last`, is not behind the receiver's, or if the sender has seen its address change while it ran (`is_moving`).
+    """
+
+    last: LogPosition
+    is_moving: bool
 
 
 class PeerRefused(Message):
@@ -427,7 +438,8 @@ class ProbeSnapshotReply(Message):
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
-    | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen", "UnverifiedHeartbeatReply"}
+    | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
+    | {"Announcement", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

@@ -80,6 +80,28 @@ def test_peer_url_of_a_follower_is_updated_before_or_after_it_moves(members: Mem
     assert f"{member}, started, s{at}, {url(second)}," in members.etcdctl(at, "member", "list")
 
 
+@pytest.mark.parametrize("knows_of_update", [False, True])
+def test_machine_that_a_member_has_left_makes_no_quorum(members: Members, knows_of_update: bool) -> None:
+    """It has the member's directory. With it, a follower would lose what the leader and the moved member have."""
+    at, member = members.follower()
+    old, others = members.nodes[at], [each for each in range(3) if each != at]
+    if not knows_of_update:
+        old.close()
+    members.etcdctl(others[0], "member", "update", member, f"--peer-urls={url(members.unused[0])}")
+    for each in range(3) if knows_of_update else others:
+        members.etcdctl(each, "put", "has", "the update")
+    for node in members.nodes:
+        node.close()
+    follower = members.nodes[others[0]]
+    for node in (old, follower):
+        node.arguments = [each.replace("=3000", "=500") for each in node.arguments]
+        node.start()
+    wait_until(lambda: "raft_started" in old.log, START_S, "the old machine runs")
+    before = follower.log.count("election_started")
+    wait_until(lambda: follower.log.count("election_started") > before + 6, START_S, "the follower finds no leader")
+    assert "leader_elected" not in follower.log + old.log
+
+
 def test_members_that_advertise_other_names_of_their_addresses_go_on(members: Members) -> None:
     for node in members.nodes:
         node.close()

@@ -4,6 +4,7 @@ import random
 import types
 import typing
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -213,8 +214,9 @@ def test_announced_url_is_tried_after_the_tables_until_it_expires() -> None:
     driver = as_leader()
     core = raft_of(driver)
     urls = ("http://localhost:2380", "http://n2:2380", "http://moved:2380")
-    driver.turn(peer.ConfirmMembership(term=core.term, peer_urls=("http://evil:1",)), sender=N3, store=StoreId(5))
-    driver.turn(peer.ConfirmMembership(term=core.term, peer_urls=urls), sender=N3)
+    announcement = partial(peer.Announcement, term=core.term, last=LOG_START, is_moving=True)
+    driver.turn(announcement(peer_urls=("http://evil:1",)), sender=N3, store=StoreId(5))
+    driver.turn(announcement(peer_urls=urls), sender=N3)
     assert driver.actor.addresses.addresses(core)[N3] == ("http://n3:2380", "http://moved:2380")
     driver.wait(Millis(driver.now + ANNOUNCED_ELECTION_TIMEOUTS * driver.config.election_timeout_ms))
     assert driver.actor.addresses.addresses(core)[N3] == ("http://n3:2380",)
