@@ -64,7 +64,8 @@ class About(BaseModel):
     """Empty at cluster version 0.3."""
     keep_ms: Count
     shortened_at: Count = 0
-    """The index at which its setting became shorter than `keep_ms`, which still holds for the moments up to there."""
+    shortened_to_ms: Count = 0
+    """The index since which its setting is this shorter one. `keep_ms` still holds for the moments up to there."""
     voters: tuple[int, ...] = Field((), fail_fast=True)
     """Any of them can be the next to write."""
     branches: tuple[int, ...] = Field((), fail_fast=True)
@@ -419,7 +420,9 @@ class Catalog:
         """Return the generation in which the past of a running cluster has `target`. Raises as `choose`."""
         own = self.of_timeline(timeline)
         if not own and all(each.about and each.about.lineage for each in self.with_data()):
-            raise ArchiveError("the backup has no generation of this cluster's timeline; see `actd backup list`")
+            raise ArchiveError(
+                "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"
+            )
         if len(own) == 1 and own[0].copies and target.distance_from(start_of(own[0].copies[0])) >= 0:
             return own[0]
         return self.choose(target)

@@ -7,7 +7,7 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
 - The base is the newest complete copy that is older than `keep_ms`. It is never one that another plan thins out.
 - A piece is deleted if no remaining copy has it, and a copy that was taken after its upload is old too. A copy in
   progress shares only pieces of the newest copy and later ones, so it is safe unless it takes longer than `keep_ms` or
-  a day.
+  a day. A manifest that could not be read may have any piece that is not later than itself.
 - Another cluster can have the same id and URL. So a plan thins out only its own generation. It deletes another one
   only if it descends from that, after that one's own `keep_ms`, and unless that one has run beside it.
 - A file is old only if both the times of the log and those of the bucket say so.
@@ -68,10 +68,12 @@ def with_keep(about: About, history: History, keep_ms: int) -> About:
     It can be a slip of the pen, or the setting of a clone, which has the same timeline.
     """
     noted = history.about or about
-    shortened_at = noted.shortened_at or history.end.index
+    shortened_at = noted.shortened_at if noted.shortened_to_ms == keep_ms else history.end.index
     if keep_ms < noted.keep_ms and any(span.first.index <= shortened_at for span in history.spans):
-        return about.model_copy(update={"keep_ms": noted.keep_ms, "shortened_at": shortened_at})
-    return about.model_copy(update={"keep_ms": keep_ms, "shortened_at": 0})
+        return about.model_copy(
+            update={"keep_ms": noted.keep_ms, "shortened_at": shortened_at, "shortened_to_ms": keep_ms}
+        )
+    return about.model_copy(update={"keep_ms": keep_ms, "shortened_at": 0, "shortened_to_ms": 0})
 
 
 def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> list[File]:
@@ -116,11 +118,13 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     old = [copy.point.index for copy in history.copies if age_ms[copy] >= min(keep_ms, DAY_MS)]
     kept = {copy for copy in history.manifests if copy.point.index >= base} - thinned
     shared = {name for copy in kept for name in history.pieces_of(copy)}
+    unread = [file.point.index for file in history.files if isinstance(file, Copy) and file not in history.manifests]
+    unread_to = max([index for index in unread if base <= index <= history.end.index], default=-1)
     redundant = {*history.redundant, *history.notes("about")[:-1]}
 
     def is_needless(file: File) -> bool:
         if isinstance(file, Piece):
-            return file.copy_index < max(old, default=0) and file.name.rpartition("/")[2] not in shared
+            return unread_to < file.copy_index < max(old, default=0) and file.name.rpartition("/")[2] not in shared
         if isinstance(file, Copy):
             return file.point.index < base or file in thinned
         return file in redundant or (isinstance(file, LogFile) and file.last.index <= base)

@@ -89,16 +89,26 @@ def test_a_descendant_with_a_shorter_keep_still_deletes_its_parent_in_the_end() 
     assert list(child.archive.catalog().histories) == [child.generation]
 
 
-def test_a_shorter_keep_takes_no_moment_that_was_written_under_the_longer_one() -> None:
+@pytest.mark.parametrize(("settings", "hours"), [([1] * 7, 6), ([4] * 3 + [1] * 7, 9)])
+def test_a_shorter_keep_takes_no_moment_that_was_written_under_a_longer_one(settings: list[int], hours: int) -> None:
     world, keeps = World(), []
     world.describe(5 * HOUR_MS)
-    for _ in range(7):
+    for setting in settings:
         history = world.history()
-        about = plans.with_keep(About(keep_ms=HOUR_MS), history, HOUR_MS)
+        about = plans.with_keep(About(keep_ms=setting * HOUR_MS), history, setting * HOUR_MS)
         world.archive.write_about(history, about)
         run_for(world, 1, about.keep_ms)
         keeps.append(about.keep_ms // HOUR_MS)
-    assert keeps == [5, 5, 5, 5, 5, 5, 1]
+    assert keeps == [5] * hours + [1]
+
+
+def test_a_manifest_that_cannot_be_read_for_a_while_loses_no_piece() -> None:
+    world = World()
+    first, revision = world.history().copies[0], world.point.revision
+    run_for(world, 30, 30 * DAY_MS)
+    world.archive.damage(first.name, "is missing")
+    world.tidy(30 * DAY_MS)
+    assert world.restore(revision=revision).revision == revision
 
 
 def test_the_end_is_refused_if_a_voter_has_not_seen_the_files() -> None:
