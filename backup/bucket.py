@@ -115,6 +115,10 @@ def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: boo
             answer.set_result(request())
         except Exception as error:  # noqa: BLE001 - the caller gets it
             answer.set_exception(error)
+        except BaseException:  # noqa: BLE001 - obstore's panic, whose text can have a secret
+            answer.set_exception(
+                ValueError("its variables are unusable; look for a line break, or a URL without https://")
+            )
         answers.put(answer)
 
     late_s = LATE_S + size / SLOW_BYTES_PER_S
@@ -146,7 +150,17 @@ class ObjectStore:
                 for each in page:
                     files[each["path"]] = Stored(each["size"], int(each["last_modified"].timestamp() * 1000))
                 page = within_deadline(partial(next, pages, None), PAGE_BYTES, can_repeat=False)
+            if not files:
+                self._check_absence()
             return files
+
+    def _check_absence(self) -> None:
+        """Fail unless a file that does not exist is reported so: obstore takes any web page for an empty listing."""
+        from obstore.exceptions import PermissionDeniedError  # a policy for one prefix gives this
+
+        with suppress(FileNotFoundError, PermissionDeniedError):
+            within_deadline(partial(self._store.head, "absent"), 0)
+            raise ValueError("the endpoint answers like a web page, and not like an object store")
 
     def _first_page(self, prefix: str) -> tuple[Iterator[Any], Any]:
         pages = iter(self._store.list(prefix or None, chunk_size=PAGE_FILES))

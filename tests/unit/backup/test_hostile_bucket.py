@@ -6,6 +6,7 @@ import itertools
 import threading
 import zipfile
 from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import msgpack
 import pytest
@@ -132,3 +133,30 @@ def test_a_late_request_is_sent_again_and_ends_at_its_deadline(
     with contextlib.nullcontext() if answered else pytest.raises(TimeoutError, match="no answer within"):
         assert (bucket.within_deadline(request, 0),) == answered
     ended.set()
+
+
+class MaintenancePage(BaseHTTPRequestHandler):
+    """What an ingress answers while its backend is away."""
+
+    def do_GET(self) -> None:
+        page = b"<html><body>Back soon</body></html>"
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(page)))
+        self.end_headers()
+        self.wfile.write(page * (self.command == "GET"))
+
+    do_HEAD = do_GET  # noqa: N815
+
+
+@pytest.mark.parametrize(("key_id", "reason"), [("id", "s3://bucket: "), ("id\n", "look for a line break")])
+def test_a_web_page_is_no_empty_bucket_and_a_bad_variable_no_silence(
+    monkeypatch: pytest.MonkeyPatch, key_id: str, reason: str
+) -> None:
+    with ThreadingHTTPServer(("127.0.0.1", 0), MaintenancePage) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        settings = {"ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}", "ALLOW_HTTP": "true", "TIMEOUT": "60s"}
+        for name, value in (settings | {"ACCESS_KEY_ID": key_id, "SECRET_ACCESS_KEY": "secret"}).items():
+            monkeypatch.setenv(f"AWS_{name}", value)
+        with pytest.raises(bucket.BucketFailed, match=reason):
+            bucket.open_bucket("s3://bucket").list("")
+        server.shutdown()
