@@ -129,7 +129,7 @@ class StampWriter:
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
         jump = self._leap(JUMP_KEY)
-        if JUMP_MS < step_ms <= ZONES_MS and self.unix_ms - jump.to_ms < SETTING_MS:
+        if step_ms > JUMP_MS and self.unix_ms - jump.to_ms < SETTING_MS:
             self._take_back(jump.from_ms, compacted)  # the step can be what sets a clock that has started behind
         else:
             self.doubts += 1

@@ -115,13 +115,14 @@ def test_a_clock_that_has_been_ahead_for_longer_than_its_error_is_doubted_from_i
     assert 50 < exact[2] < 60
 
 
-def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind() -> None:
+@pytest.mark.parametrize("hours", [5, 48])
+def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind(hours: int) -> None:
     story = Story()
     story.write(2)
-    story.true_ms += 14 * HOUR_MS
+    story.true_ms += (hours + 9) * HOUR_MS
     story.world.unix_ms = None
     story.world.apply(EntryKind.NOOP, b"")
-    story.write(2, -5 * HOUR_MS)
+    story.write(2, -hours * HOUR_MS)
     story.write(1, is_doubtful=True)
     story.write(3)
     assert story.answers(story.made_ms[5] - HOUR_MS) == ((4, 7), (4, 7))
