@@ -71,6 +71,8 @@ class Pace(NamedTuple):
     log_ms: int = 1000
     tidy_ms: int = 60_000
     """Between two listings."""
+    upload_ms: int = 10_000
+    """After the interval and this time, the other members expect to find a write."""
     retry_ms_max: int = 300_000
     """The pause after a failed copy or verification doubles up to this."""
     copy_ms: int = DAY_MS
@@ -103,6 +105,7 @@ class BackupActor:
         self._checkpoint = str(arguments["name"])
         self._member = member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
+        self._revision_to_see = int(str(arguments.get("revision", 0)))
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start)
         self._rivals = 0
         """Other generations for which a restore would ask."""
@@ -224,17 +227,26 @@ class BackupActor:
     # --- a member that does not lead ---------------------------------------------------------------
 
     def _check(self) -> Task[None]:
-        """Show that this member reaches the leader's files, and can write there."""
-        pause_ms = self._pace.log_ms
-        while self._stop_at is None and not (yield from self._attempt("check", _call(self._see))):
-            yield pause_ms
+        """Show that this member reaches the leader's files, and no older copy of them; and that it can write there."""
+        pause_ms, late_at = self._pace.log_ms, self._now + self._config.interval_ms + self._pace.upload_ms
+        while self._stop_at is None:
+            if (yield from self._attempt("check", _call(partial(self._see, is_late=self._now >= late_at)))):
+                return
+            yield pause_ms if self._failures else max(pause_ms, self._config.interval_ms)
             pause_ms = min(2 * pause_ms, self._pace.tidy_ms)
 
-    def _see(self) -> bool:
-        if not self._history(self._list()).files:
+    def _see(self, *, is_late: bool) -> bool:
+        history = self._history(self._list())
+        if not history.files:
             raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
+        is_current = history.end.revision >= self._revision_to_see
+        if is_late and not is_current:
+            raise ArchiveError(
+                f"the files at this member's URL lack revision {self._revision_to_see}. Unless the leader is late too, "
+                "it writes to another place"
+            )
         self._archive.write_note(self._generation, "seen", self._member)
-        return True
+        return is_current
 
     # --- the log ---------------------------------------------------------------------------------
 

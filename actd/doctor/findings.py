@@ -632,7 +632,7 @@ def _backup_place(reading: Reading, url: str) -> Iterator[Finding]:
     listing = (f"actd backup list {url}",)
     if blind := [each for each in reading.answering if each.value("actd_backup_failing", task="check")]:
         evidence = "As leader it would write elsewhere, or not at all. Its log has the reason, as backup_failed."
-        remedy = "Give it the credentials. A directory must be on a file system that all members share."
+        remedy = "Give it the same endpoint and credentials. All members must share a directory."
         yield Finding("backup_unseen", "bad", f"The backup is not seen by {_names(blind)}", evidence, remedy)
     leader = reading.leader or reading.answering[0]
     vanished = leader.value("actd_backup_vanished_timestamp_seconds")

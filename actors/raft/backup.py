@@ -34,6 +34,8 @@ from raft.log import Log as RaftLog
 
 POINT_DISTANCE_BYTES: Final = 4 << 20
 """Entries between two points that are remembered. A file of the backup ends at a point."""
+POINT_DISTANCE_BYTES_MAX: Final = 100 << 20
+"""A restart forgets the points. More than this would not fit into a file, so it becomes a gap."""
 READ_BYTES_MAX: Final = 8 << 20
 RESTART_MS: Final = 1000
 RESTART_MS_MAX: Final = 60_000
@@ -83,13 +85,16 @@ class BackupFeed:
             core.backup_needs_after = core.log.mark.index
             if self._name:
                 self._actor.emit(Send(BACKUP, StopActor()))
-        if self._name:
-            return
         generation = core.configuration.generation
+        if self._name:
+            if self._is_check and self._checked not in (0, generation):  # it could wait for ever for an ended one
+                self._checked = 0
+                self._actor.emit(Send(BACKUP, StopActor()))
+            return
         if term is None:
             if generation and (generation != self._checked or now >= self._check_at):
                 self._checked = generation
-                self._spawn(now, {"check": generation})
+                self._spawn(now, {"check": generation, "revision": self.points[-1][2]})
         elif term == self.points[-1][1] and now >= self._spawn_at:
             self._spawn(now, {})
 
@@ -99,7 +104,7 @@ class BackupFeed:
         self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, **arguments}))
 
     def on_started(self, core: Raft) -> None:
-        if (core.leading is None) != self._is_check:  # there was no link yet when the role changed
+        if (core.leading is None) != self._is_check or (self._is_check and not self._checked):  # it had no link yet
             self._actor.emit(Send(BACKUP, StopActor()))
 
     def on_ended(self, failure: str, now: Millis) -> None:
@@ -132,11 +137,14 @@ class BackupFeed:
         after, log = Index(message.after[0]), core.log
         unix_ms, is_sure = core.wall_clock(now) or (None, False)
         found: dict[str, object] = {}
+        end = next((point for point in self.points if point[0] > after), None)
         if after < log.mark.index or message.after[1] == 0:
             found = {"is_cut": True, "end": self.points[-1]}
         elif _contradicts(log, message.after):
             found = {"is_foreign": True}
-        elif end := next((point for point in self.points if point[0] > after), None):
+        elif end and log.bytes_between(after, Index(end[0])) > POINT_DISTANCE_BYTES_MAX:
+            found = {"is_cut": True, "end": self.points[-1]}
+        elif end:
             entries = log.slice(Index(after + 1), end[0] - after, READ_BYTES_MAX)
             found = {"entries": entries, "end": end if entries[-1].index == end[0] else None}
         core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after

@@ -23,7 +23,7 @@ from testing.simulator.storage.recorder import GENERATION, Recorder
 class Leader:
     """An actor whose archive has a copy and a log, and a raft that commits nothing more."""
 
-    def __init__(self, generation: int) -> None:
+    def __init__(self, generation: int, **arguments: int) -> None:
         disk, archive = SimDisk(random.Random(1)), Archive(MemoryBucket())
         open_engine = partial(SimEngine, disk)
         self.store = store = Recorder(archive, disk, open_engine)
@@ -34,7 +34,7 @@ class Leader:
         self._read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
         config, pace = BackupConfig(url="s3://scripted", verify_every="1h"), Pace(first_verification_ms=5000)
         self._actor = BackupActor(
-            GENERATION.cluster, MemberId(1), config, archive, disk, open_engine, {"name": "backup-1"}, pace
+            GENERATION.cluster, MemberId(1), config, archive, disk, open_engine, {"name": "backup-1", **arguments}, pace
         )
         self._now = Millis(0)
         self._mailbox: list[Message] = []
@@ -82,3 +82,19 @@ def test_files_of_a_later_leader_beyond_a_gap_are_no_damage(term: int, *, is_dam
     store.seconds(1)
     events = [each.event for each in leader.run(5000) if isinstance(each, Log)]
     assert ("backup_verification_failed" in events) == is_damage
+
+
+def test_follower_reports_a_bucket_that_stays_behind_its_store() -> None:
+    """It has a mirror of the files, and the leader still writes to the old server."""
+    follower = Leader(GENERATION.began_ms, check=GENERATION.began_ms, revision=4)
+
+    def events(duration_ms: int) -> list[str]:
+        return [
+            each.event if isinstance(each, Log) else "end"
+            for each in follower.run(duration_ms)
+            if isinstance(each, Log | Halt)
+        ]
+
+    assert (follower.store.point.revision, events(10_000), events(30_000)) == (3, [], ["backup_failed"])
+    follower.store.seconds(1)
+    assert events(60_000) == ["backup_recovered", "end"]
