@@ -94,7 +94,7 @@ class Archive:
             files = self._of_relatives(files, cluster)
         self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
         listing = Listing(self._contents, self.damaged, {name: each.unix_ms for name, each in stored.items()})
-        has_newer = any(re.match(r"v([2-9]|\d\d+)/[0-9a-f]{16}/", name) for name in stored)
+        has_newer = any(names.is_of_later_format(name, each.size) for name, each in stored.items())
         while True:
             catalog = Catalog(files, listing, has_newer=has_newer)
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive]):
@@ -250,6 +250,7 @@ class Archive:
         yield
 
     def _put_encoded(self, stem: str, data: bytes) -> str:
+        assert len(data) <= FILE_BYTES_MAX, f"no restore would read {stem}"
         data = zstd.compress(data, ZSTD_LEVEL)
         if self._recipients:
             return self._put(stem, pyrage.encrypt(data, self._recipients), names.ENCRYPTED)

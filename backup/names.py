@@ -124,6 +124,11 @@ def is_intact(name: str, data: bytes) -> bool:
     return sealed(stem, data, tail[8:]) == name
 
 
+def is_of_later_format(name: str, size: int) -> bool:
+    """Return whether a later release has written a file. Its formats keep the folders of clusters, and the seal."""
+    return size > 0 and re.fullmatch(rf"v([2-9]|\d\d+)/[0-9a-f]{{16}}/.*-{size}-[0-9a-f]{{8}}\..*", name) is not None
+
+
 def parse(name: str) -> tuple[Generation, File] | None:
     """Return what a name says, or None if it is not that of an archive's file."""
     found = _NAME.fullmatch(name)

@@ -383,6 +383,8 @@ def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
         assert "secret" not in str(refused.value)
     world = World()
     world.bucket[f"v2/{1:016x}/x"] = b""
+    world.archive.catalog().choose(Target())
+    world.bucket[f"v2/{1:016x}/x-2-00000000.json"] = b"{}"
     with pytest.raises(ArchiveError, match="newer release"):
         world.archive.catalog().choose(Target())
     assert world.archive.catalog().choose(Target(), START_MS).end == world.point
