@@ -58,7 +58,7 @@ def read_range(
         ActdError: the backup cannot be read, or does not have this moment.
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
-    catalog = archive.catalog(cluster)
+    catalog = archive.catalog(None if generation else cluster)
     history = (
         catalog.choose_for(timeline, target) if timeline and not generation else catalog.choose(target, generation)
     )

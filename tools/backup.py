@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -35,9 +36,11 @@ REVISION_MARGIN: Final = 1_000_000_000
 """For the revisions that clients have seen and the backup lacks. Kubernetes advises this number for etcd."""
 
 COPY_POLL_S: Final = 2
+END: Final = "end"
+"""The default of --to. It is not empty, because so is the unset variable of a script."""
 
 Url = Annotated[str, typer.Argument(envvar="ACTD_BACKUP_URL", help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
-To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "10 minutes ago"; default: the end')]
+To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "10 minutes ago"')]
 Identities = Annotated[list[Path] | None, typer.Option(help="file with the private key of an encrypted backup")]
 Chosen = Annotated[int | None, typer.Option(help="one of `actd backup list`, if the choice is not clear")]
 
@@ -52,7 +55,7 @@ class Source:
     ) -> None:
         try:
             entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
-            self._target = Target(index=int(entry[1])) if entry else Target.of(parse_moment(to) if to else None)
+            self._target = Target(index=int(entry[1])) if entry else Target.of(None if to == END else parse_moment(to))
         except ValueError as error:
             raise ConfigError(f"--to: {error}") from None
         self._archive = open_archive(url, identities or ())
@@ -151,6 +154,10 @@ class Source:
         history = self._archive.catalog(generation.cluster).histories.get(generation, history)
         for name, reason in history.damaged.items():
             raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
+        if history.about and history.has_lost_moments(history.about, may_have_aged=True):
+            raise ArchiveError("log files that the cluster has written are gone; `actd backup list` shows the gap")
+        for before, after in pairwise(history.spans):
+            typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end
 
 
@@ -236,7 +243,7 @@ def verify(
 
     Exit status: 0 verified, 2 damaged or failed.
     """
-    source = Source(url, "", identity, generation)
+    source = Source(url, END, identity, generation)
     with tempfile.TemporaryDirectory(prefix="actd-backup-", dir=directory) as work:
         end = source.verify(Path(work), every_copy=every_copy)
     typer.echo(f"verified: the hashes are those of the cluster, and the log leads to {point_text(end)}")

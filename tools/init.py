@@ -23,7 +23,7 @@ from raft.configuration import founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.snapshot_file import StoreBuilder
 from tools.actd import resolve
-from tools.backup import Chosen, Identities, Source, To
+from tools.backup import END, Chosen, Identities, Source, To
 from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import Authorities
@@ -82,7 +82,7 @@ def main(
     backup_url: Annotated[str, typer.Option(help="place of the continuous backup, also for the nodes that join")] = "",
     backup_recipients: Annotated[str, typer.Option(help="public keys of age for it, separated by commas")] = "",
     restore: Annotated[str, typer.Option(help="URL of a continuous backup to begin with")] = "",
-    to: To = "",
+    to: To = END,
     identity: Identities = None,
     generation: Chosen = None,
 ) -> None:
@@ -90,7 +90,7 @@ def main(
     node = console.open_directory(node_dir)
     own, lifetime_s = console.own_member(node, host, port), console.seconds("--lifetime", lifetime, LIFETIME_S_MIN)
     founding = node.path / FOUNDING_FILE
-    if not restore and (to or identity or generation):
+    if not restore and (to != END or identity or generation):
         raise ConfigError("--to, --identity and --generation need --restore URL")
     if restore and node.config.exists() and not founding.exists():
         raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")

@@ -51,7 +51,7 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file, history_in
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
-from tools.backup import Chosen, Identities, Source, To
+from tools.backup import END, Chosen, Identities, Source, To
 from tools.command import Command
 
 FIRST_POSITION: Final = (Term(1), Index(1))
@@ -255,7 +255,7 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
     claim = await_claim(open_archive(backup.url, ()), founding.cluster, len(founding.initial_members), pause)
     with renewing(claim.renew):
         identities = [Path(backup.identity_file)] if backup.identity_file else []
-        source = Source(backup.url, "", identities, None, founding.cluster)
+        source = Source(backup.url, END, identities, None, founding.cluster)
         source.print_plan()
         restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), claim=claim)
     log.warning("restored_from_backup", summary=summary(restored))
@@ -379,7 +379,7 @@ def restore_moment(source: Source, place: NewNode | Path, bump: int | None, *, d
 def main(
     source: Annotated[str, typer.Argument(help="URL of a backup, or a file of `etcdctl snapshot save`")],
     cluster_file: Annotated[Path | None, typer.Argument(help="cluster file of the new cluster")] = None,
-    to: To = "",
+    to: To = END,
     identity: Identities = None,
     generation: Chosen = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="with a URL: only show the plan")] = False,
@@ -412,7 +412,7 @@ def main(
         "initial-advertise-peer-urls": initial_advertise_peer_urls,
     }
     is_url = "://" in source
-    if not is_url and (to or identity or generation or dry_run or snapshot or Path(source).is_dir()):
+    if not is_url and (to != END or identity or generation or dry_run or snapshot or Path(source).is_dir()):
         raise ConfigError(f"{source}: is no URL of a continuous backup, such as file://{Path(source).absolute()}")
     if snapshot:
         if cluster_file or data_dir or node or any(flags.values()):

@@ -18,8 +18,10 @@ from actd import ActdError, Client
 from actors.supervisor.data_dir import RESTORING_DIR
 from backup.archive import Archive
 from backup.bucket import open_bucket
+from backup.catalog import ArchiveError
 from backup.reading import read_range
 from protocol.entries import Entry, EntryKind
+from tools.backup import END, Source
 
 pytestmark = pytest.mark.processes
 
@@ -210,6 +212,24 @@ def test_damage_that_the_command_has_found_is_an_alarm_and_no_part_of_the_next_c
     backed.await_metric("actd_backup_vanished_timestamp_seconds")
     wait_until(lambda: not any("damaged" in path.parts for path in backed.files()), 60, "the copy is made")
     assert read_range(url, [], cluster, revision, b"key", None)[0] == revision
+
+
+def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Backed) -> None:
+    backed.start()
+    revision = [backed.put_and_await() for _ in range(3)][1]
+    backed.node.stop()
+    archive = Archive(open_bucket(backed.bucket.as_uri()))
+    (generation,) = archive.catalog().histories
+    archive.write_note(generation, "wanted", 1)
+    backed.start()
+    wait_until(
+        lambda: (about := archive.catalog().histories[generation].about) and about.copied > revision, 60, "a copy"
+    )
+    backed.node.stop()
+    for file in backed.bucket.rglob(f"log/*-r{revision}-*"):
+        file.unlink()
+    with pytest.raises(ArchiveError, match="are gone"):
+        Source(backed.bucket.as_uri(), END, None, None).verify(backed.bucket.parent, every_copy=False)
 
 
 def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: Backed) -> None:

@@ -257,6 +257,7 @@ def test_mistakes_get_one_line(saved: Backup, tmp_path: Path) -> None:
         ((*saved.arguments, file, "--to=now"), "writes may be missing"),
         ((saved.url, file, f"--identity={__file__}"), "has no private key"),
         ((*saved.arguments, file, "--to=noon"), "--to: "),
+        ((*saved.arguments, file, "--to="), "--to: '' is neither"),
         ((*saved.arguments, file, "--to=2"), "earliest moment that can be restored is revision 3"),
         ((*saved.arguments, file, "--generation=5"), "no generation 5"),
         ((*saved.arguments, file, "--name=a"), "either --snapshot or"),
@@ -271,6 +272,7 @@ def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -
     source = (saved.url, [saved.key], GENERATION.cluster)
     revision, pairs = read_range(*source, BEFORE_THE_DELETION, b"/k/5", None)
     assert (revision, [pair.key for pair in pairs]) == (7, [b"/k/5", b"/k/6", b"/leased"])
+    assert read_range(saved.url, [saved.key], 5, 7, b"/k/5", None, GENERATION.began_ms)[1] == pairs, "of another id"
     with pytest.raises(ArchiveError, match="ends before that"):
         read_range(*source, BEFORE_THE_DELETION.replace(year=2100), b"", None)
 
