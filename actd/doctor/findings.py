@@ -156,6 +156,9 @@ def _absent(reading: Reading) -> Iterator[Finding]:
         if replaced := [each for each in lost if waiting.get(each.id, {}).get("cause") == "removed"]:
             evidence += f" {_names(replaced)} run on directories that a repair has replaced by newer ones."
             remedy, first_steps = "Start all members on their latest directories, which can be below a mount point.", ()
+        elif emptied := [each for each in lost if waiting.get(each.id, {}).get("cause") == "empty"]:
+            evidence += f" {_names(emptied)} run on empty directories."
+            remedy = "Check that their volumes are mounted. Only if that data is gone for good, run this on a survivor:"
         yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, first_steps)
     held = {labels["member"] for labels in reading.info("actd_repair_held_info")}
     for each in absent:
