@@ -200,18 +200,23 @@ class Reach(IntEnum):
     """A node of actd. It may still be reading its log. If it stays silent, the start is refused."""
 
 
+def listening_ms(election_timeout_ms: int) -> int:
+    """Return the time within which running members call: they may need an election, and then call once in a timeout."""
+    return LISTEN_MS + 3 * max(0, election_timeout_ms - 1000)
+
+
 class Inquiry:
     """The question of one node and the answers so far. No IO."""
 
     def __init__(
-        self, founding: InitialCluster, member: MemberId, *, listens: bool = False, has_met: str = "", backup: str = ""
+        self, founding: InitialCluster, member: MemberId, *, listens_ms: int = 0, has_met: str = "", backup: str = ""
     ) -> None:
         """Create the question of the initial member `member`.
 
         Args:
             founding: the initial cluster.
             member: this node.
-            listens: whether other machines can reach the node, so that it waits for their calls.
+            listens_ms: `listening_ms`, if other machines can reach the node, so that it waits for their calls.
             has_met: why the node must not start, if it has met its cluster before. All members must answer then,
                 because the one with the data may be down now.
             backup: why the node must not found its cluster, if the backup has that. It can still be a late member.
@@ -220,7 +225,7 @@ class Inquiry:
         self.request = codec.encode(peer.JoinRequest(peer_urls=own.peer_urls, founds=founding.cluster))
         self.unanswered = [each for each in founding.initial_members if each is not own]
         self._cluster, self._own, self._peer_urls = founding.cluster, own, own.peer_urls
-        self._listens_ms = LISTEN_MS if listens else 0
+        self._listens_ms = listens_ms
         self._has_met, self._backup = has_met, backup
 
     def receive(self, packet: bytes) -> None:

@@ -22,7 +22,15 @@ import structlog
 from setproctitle import setproctitle
 
 from actors.runtime.actor import ActorMetrics
-from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, OnlyInBackup, ask_members, inquire
+from actors.runtime.bootstrap import (
+    ClusterStarted,
+    Inquiry,
+    JoinedCluster,
+    OnlyInBackup,
+    ask_members,
+    inquire,
+    listening_ms,
+)
 from actors.runtime.main import Role
 from actors.runtime.tuning import raise_open_files_limit
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found, reason_not_to_serve
@@ -279,7 +287,7 @@ class Supervisor:
                 inquiry = Inquiry(
                     directory.founding,
                     directory.member,
-                    listens=listens or is_repeated,
+                    listens_ms=listening_ms(self._config.raft.election_timeout_ms) * (listens or is_repeated),
                     has_met=has_met * note.exists(),
                     backup=in_backup,
                 )

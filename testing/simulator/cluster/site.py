@@ -7,7 +7,7 @@ found a second cluster.
 from typing import Final, Protocol
 
 from actors.links.zmtp import pack_packet
-from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, Reach, parse_join_reply
+from actors.runtime.bootstrap import ClusterStarted, Inquiry, JoinedCluster, Reach, listening_ms, parse_join_reply
 from actors.supervisor.repair import Repair
 from protocol.codec import encode
 from protocol.damage import Damage, Damaged, Departure
@@ -142,7 +142,8 @@ class _Questions(RepairingNode):
         if damaged is None and site.has_met and len(site.flags.initial_members) == 1:
             damaged = Damaged(Damage.EMPTY, site.has_met)
         self.repair = self._begin(damaged) if damaged is not None else None
-        self._inquiry = Inquiry(site.flags, site.flags.member_id(node.name), listens=True, has_met=site.has_met)
+        member, listens_ms = site.flags.member_id(node.name), listening_ms(world.config.raft.election_timeout_ms)
+        self._inquiry = Inquiry(site.flags, member, listens_ms=listens_ms, has_met=site.has_met)
 
     def ask(self) -> None:
         node, world, site = self._node, self._world, self._site

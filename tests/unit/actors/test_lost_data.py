@@ -8,7 +8,7 @@ from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.links.zmtp import pack_packet
-from actors.runtime.bootstrap import ClusterStarted, Inquiry, Reach
+from actors.runtime.bootstrap import ClusterStarted, Inquiry, Reach, listening_ms
 from actors.runtime.effects import Halt, Log, SendPeer
 from protocol import codec
 from protocol.damage import Damaged
@@ -161,3 +161,10 @@ def test_node_without_data_does_not_found_a_cluster_beside_a_damaged_member() ->
     request = peer.RepairRequest(peer_urls=("http://n1:2380",), member=N1, damage="log", store=StoreId(5), ticket=b"")
     with pytest.raises(Damaged, match="the member at http://n1:2380 has run before"):
         Inquiry(THREE, N2).receive(pack_packet(ANONYMOUS_HEADER, [codec.encode(request)]))
+
+
+@pytest.mark.parametrize("election_timeout_ms", [1000, 10_000])
+def test_lost_leader_listens_until_the_others_have_noticed_and_called(election_timeout_ms: int) -> None:
+    inquiry = Inquiry(THREE, N2, listens_ms=listening_ms(election_timeout_ms))
+    inquiry.unanswered = []  # as with the flags of a grown cluster's first member
+    assert [inquiry.allows_start(timeouts * election_timeout_ms, {}) for timeouts in (3, 4)] == [False, True]
