@@ -58,6 +58,8 @@ class Memory(NamedTuple):
     """The directory was copied, and has had no leader since."""
     has_caught_up: bool = False
     """The member has had the cluster's data. Until then its directory is no substitute for what a repair has kept."""
+    has_moved: bool = False
+    """The node has other peer URLs than when it last had a leader. That is all that shows of the clone of a disk."""
 
 
 class NodeIdentity(NamedTuple):

@@ -2,8 +2,8 @@
 
 `PeerAddresses` has the URLs in the log, and those that other members have sent. A member whose log is behind does not
 know new members or new addresses, so leaders and candidates send them. A member moves either before or after
-`member update`, and in between it is not where the member table says. So it announces where it is, and the others try
-those URLs after the table's.
+`member update`, and in between it is not where the member table says. After an update it announces where it still is,
+until it stops, and the others try those URLs after the table's.
 
 On a port without TLS anyone can put any member id into a packet. But outsiders do not know the id of a member's data
 directory: 62 random bits, which only the log and packets between members contain. Hence the rules:
@@ -95,6 +95,8 @@ class PeerAddresses:
         """When this member next sends `ClusterDescription` to silent members, unless it follows a leader."""
         self.announce_at = FAR_FUTURE
         """When this member next tells the others where it is."""
+        self._was_in_place = False
+        """At some time since its start, this node was where the member table says."""
         self._described: Addresses = {}
         """Addresses that other members have sent, for members whose address is not in this log."""
         self._announced: dict[MemberId, dict[str, Millis]] = {}
@@ -126,6 +128,7 @@ class PeerAddresses:
         own = members.get(core.member)
         is_elsewhere = own is not None and not set(self._actor.identity.peer_urls).issubset(own.peer_urls)
         self.announce_at = core.now if is_elsewhere else FAR_FUTURE
+        self._was_in_place |= own is not None and moved_urls(own, self._actor.identity.peer_urls) == own.peer_urls
         self.update_peers(core)
 
     def wake(self, core: Raft, now: Millis) -> None:
@@ -183,8 +186,10 @@ class PeerAddresses:
         if core.member not in members:
             return
         own, urls = members[core.member], self._actor.identity.peer_urls
-        is_moving = moved_urls(own, urls) != own.peer_urls
-        urls = tuple(dict.fromkeys((*moved_urls(own, urls), *urls)))
+        is_elsewhere = moved_urls(own, urls) != own.peer_urls
+        is_moving = is_elsewhere and (self._was_in_place or bool(self._planned))
+        if not is_moving:  # a node that has started elsewhere can be what its member has left behind
+            urls = own.peer_urls if is_elsewhere else tuple(dict.fromkeys((*own.peer_urls, *urls)))
         for member, record in sorted(members.items()):
             message = peer.ConfirmMembership(term=core.term, peer_urls=urls, store=record.store)
             if core.version >= V0_4:

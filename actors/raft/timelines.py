@@ -122,8 +122,9 @@ class Timelines:
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         if core.configuration.lineage[-1].is_named and len(core.configuration.all_voters()) > 1:
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
-        # It can be a clone, or what a member has left behind. But nobody could update the address of an only voter.
-        may_be_copy = self.memory.is_copy or len(core.configuration.all_voters()) > 1
+        # Nobody could update the address of an only voter.
+        may_be_clone = self.memory.has_moved and len(core.configuration.all_voters()) > 1
+        may_be_copy = self.memory.is_copy or may_be_clone
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
         if self._actor.is_mute:
             self._echo = self._random_bits(63) | 1
@@ -156,7 +157,7 @@ class Timelines:
         if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
         memory = self.memory._replace(timeline=own, has_caught_up=self.memory.has_caught_up or has_joined)
-        self._remember(memory._replace(is_copy=False) if self._has_had_leader else memory)
+        self._remember(memory._replace(is_copy=False, has_moved=False) if self._has_had_leader else memory)
         self._update_gate(core)
 
     def branch(self, core: Raft, configuration: Configuration) -> Configuration:

@@ -305,6 +305,8 @@ class DataDirectory:
         self._loss: Damaged | None = None
         self._place: list[int] = []
         """The inodes that the directory had when it was made, or last had a leader. A copy has others."""
+        self._led_urls: list[str] = []
+        """Likewise the node's peer URLs."""
         self._was_replaced = False
         """A repair or a fork has given the node its identity, so the configuration has another one."""
         self._is_version_checked = False
@@ -552,7 +554,8 @@ class DataDirectory:
             self._origin_urls = list(map(str, known.get("origin_urls", ())))
             met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = self._place not in ([], self._inodes())
-            last_path, facts = Path(known.get("path", self.path)), (is_copy, bool(known.get("has_caught_up")))
+            self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
+            facts = (is_copy, bool(known.get("has_caught_up")), self._led_urls not in ([], self._own_urls))
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
@@ -632,6 +635,8 @@ class DataDirectory:
         # A directory that has never run is no original yet: a takeover builds it elsewhere.
         if not memory.is_copy and self._incarnation:
             self._place = self._inodes()
+        if not memory.has_moved and self._incarnation:
+            self._led_urls = self._own_urls
         remembered = (memory.met, memory.kept, filter(None, [memory.withdrawn_for]))
         text = json.dumps(
             {
@@ -648,6 +653,7 @@ class DataDirectory:
                 "voters": [f"{voter:x}" for voter in self.voters],
                 "place": self._place,
                 "path": str(self.path.resolve()),
+                "peer_urls": self._led_urls,
                 "is_fork": self.is_fork,
                 "origin_urls": self._origin_urls,
                 "has_caught_up": memory.has_caught_up,
