@@ -61,7 +61,8 @@ class DoubtfulTime(RequestRefused):
     """The cluster's clocks had jumped or did not agree, so the time can mean each revision from `first` to `last`."""
 
     def __init__(self, first: int, last: int) -> None:
-        super().__init__(f"the cluster's time was doubtful then; give one of the revisions from {first} to {last}")
+        reason = "the cluster's time was doubtful then, or a restore or recovery has left a gap"
+        super().__init__(f"{reason}; give one of the revisions from {first} to {last}")
         self.first, self.last = first, last
 
 

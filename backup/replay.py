@@ -25,7 +25,7 @@ from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
 from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
-from storage.mvcc.stamps import ASKER_SKEW_MS, last_doubt
+from storage.mvcc.stamps import ASKER_SKEW_MS, has_open_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 
@@ -225,6 +225,11 @@ class _Stop:
         if self.to.now_ms and unix_ms > self.to.now_ms + ASKER_SKEW_MS:
             raise ArchiveError(
                 f"the entries after revision {self._sure_revision} have times that have not come yet; give a revision"
+            )
+        if has_open_gap(store.engine):
+            raise ArchiveError(
+                "writes may be missing for that time, because the cluster was restored or recovered; "
+                "`actd backup list` shows whether an earlier --generation has it"
             )
         if not is_sure:
             doubt = last_doubt(store.engine) if store.doubts % 2 else None

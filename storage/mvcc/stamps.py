@@ -109,7 +109,7 @@ class StampWriter:
             return
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
         if back_ms <= 0 and is_sure:
-            if not self.doubts % 2 or unix_ms >= self._floor_ms():
+            if not self.doubts % 2 or unix_ms >= _floor_ms(self._unwritten.engine):
                 self._go_on(unix_ms)
         elif STEP_MS_MAX < back_ms <= ZONES_MS:
             self._take_back(unix_ms, compacted)
@@ -126,6 +126,9 @@ class StampWriter:
         if not self.doubts % 2 and self.unix_ms:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(revision + 1, self.unix_ms, _GAP)
+        elif self.doubts % 2 and not _floor_ms(self._unwritten.engine):
+            doubt = self._open_doubt()
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(doubt.first, doubt.after_ms, _GAP)
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
         jump = self._leap(JUMP_KEY)
@@ -156,10 +159,6 @@ class StampWriter:
         assert doubt is not None, "the state counts an open doubt"
         return doubt
 
-    def _floor_ms(self) -> int:
-        """Return the highest time that the open doubt has taken back. No earlier one is sure."""
-        return int(_DOUBT.unpack(self._unwritten.engine.get(_doubt_key(OPEN)) or bytes(_DOUBT.size))[2])
-
     def _leap(self, key: bytes) -> Leap:
         first, from_ms, to_ms = _DOUBT.unpack(self._unwritten.engine.get(key) or bytes(_DOUBT.size))
         return Leap(first, from_ms, to_ms)
@@ -173,7 +172,7 @@ class StampWriter:
         earlier = doubt_of(engine, last) if last >= oldest else None
         first = max(last + 1, 2) if earlier is None else earlier.first
         after_ms = (_earliest_ms(engine, last) if last >= oldest else 0) or after_ms
-        row = _DOUBT.pack(first, after_ms, max(self.unix_ms, self._floor_ms()))
+        row = _DOUBT.pack(first, after_ms, max(self.unix_ms, _floor_ms(self._unwritten.engine)))
         self._drop_doubts(first)
         self._unwritten.changes[_doubt_key(OPEN)] = row
         self.doubts += 1 + self.doubts % 2  # a time falls only where this rises
@@ -185,7 +184,7 @@ class StampWriter:
 
     def _end_doubt(self, doubt: Doubt, unix_ms: int) -> None:
         self._drop_doubts(doubt.first)
-        if doubt.first <= self._written or self._floor_ms() == _GAP:
+        if doubt.first <= self._written or _floor_ms(self._unwritten.engine) == _GAP:
             first, after_ms = doubt.first, doubt.after_ms
             earlier = _doubt_from(self._unwritten.engine, self._written)
             if earlier is not None and earlier.last == self._written < first:  # it has the same key
@@ -238,6 +237,16 @@ def _doubt_from(engine: Engine, revision: int) -> Doubt | None:
     return None
 
 
+def _floor_ms(engine: Engine) -> int:
+    """Return the highest time that the open doubt has taken back. No earlier one is sure."""
+    return int(_DOUBT.unpack(engine.get(_doubt_key(OPEN)) or bytes(_DOUBT.size))[2])
+
+
+def has_open_gap(engine: Engine) -> bool:
+    """Return whether no sure time has followed a restore or a recovery yet."""
+    return _floor_ms(engine) == _GAP
+
+
 def doubt_of(engine: Engine, revision: int) -> Doubt | None:
     """Return the stretch in which a revision is, if its time is doubtful."""
     doubt = _doubt_from(engine, revision)
@@ -287,8 +296,10 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
         raise ClientError(ErrorCode.COMPACTED)
     first = doubt.first - 1 if doubt is not None and unix_ms < doubt.until_ms else low
     gap = _doubt_from(engine, low)
-    if gap is not None and gap.last == low < gap.first and gap.after_ms < unix_ms < gap.until_ms:
-        return low, gap.first
+    if gap is not None and gap.first == low + 1 and gap.after_ms < unix_ms < gap.until_ms:
+        is_gap = has_open_gap(engine) if gap.last == OPEN else gap.last == low
+        if is_gap:
+            return low, gap.first
     if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:
         return first, state.revision
     return first, low

@@ -130,16 +130,25 @@ def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind(hours: i
 
 
 @pytest.mark.parametrize("origin", [Origin.RECOVERY, Origin.RESTORE])
-def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin) -> None:
+@pytest.mark.parametrize("was_doubtful", [False, True])
+def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin, was_doubtful: bool) -> None:
     story = Story()
     story.write(2)
     world = story.world
+    if was_doubtful:
+        world.is_doubtful = True
+        world.grant(1)
+        world.log()
+        world.is_doubtful = False
     if origin is Origin.RESTORE:
         assert Point.of(begin_new_cluster(world.restore(), world.store.term + 1, None)).is_doubtful
         world.store.begin_gap(world.store.revision)
     else:
         world.unix_ms = None
         world.apply(EntryKind.CONFIGURATION, Configuration((1,)).branched(origin, LOG_START, 0, 1, 1).encode())
+    world.unix_ms = None
+    world.apply(EntryKind.NOOP, b"")
+    assert revisions_at(world.store.engine, world.store.state(), story.made_ms[4] + 500) == (4, 5), "before a write too"
     world.unix_ms = story.true_ms = story.true_ms + 60_000
     world.apply(EntryKind.NOOP, b"")
     story.write(1)
