@@ -159,7 +159,7 @@ class ObjectStore:
         from obstore.exceptions import PermissionDeniedError  # a policy for one prefix gives this
 
         with suppress(FileNotFoundError, PermissionDeniedError):
-            within_deadline(partial(self._store.head, "absent"), 0)
+            within_deadline(partial(self._store.get, "absent"), 0)
             raise ValueError("the endpoint answers like a web page, and not like an object store")
 
     def _first_page(self, prefix: str) -> tuple[Iterator[Any], Any]:

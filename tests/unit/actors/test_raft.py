@@ -15,6 +15,7 @@ from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark, Lo
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
+from protocol.messages.raft_backup import LogRead, PointApplied, ReadLog
 from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.configuration import founding_configuration
@@ -776,3 +777,17 @@ def test_unknown_message_of_another_member_is_dropped_and_counted() -> None:
     driver.turn(lifecycle.StopActor(), sender=N2)
     assert driver.actor.metrics.counters["actd_peer_faults_total"] == 1
     assert driver.actor.deadline is not None, "it has not halted"
+
+
+@pytest.mark.parametrize(("bytes_max", "is_cut"), [(1 << 20, False), (1000, True)])
+def test_entries_without_a_point_between_them_are_one_file_of_the_backup_or_a_gap(
+    driver: RaftDriver, monkeypatch: pytest.MonkeyPatch, bytes_max: int, *, is_cut: bool
+) -> None:
+    monkeypatch.setattr("actors.raft.backup.POINT_DISTANCE_BYTES_MAX", bytes_max)
+    driver.lead()
+    core = driver.actor.core
+    assert core is not None
+    driver.turn(gateway_raft.ProposeBatch(batch_number=1, data=bytes(2000), after=None))
+    driver.turn(PointApplied(point=(core.log.last.index, core.term, 2, 0, 0)), ReadLog(after=(1, core.term, 1, 0, 0)))
+    (read,) = driver.sent(LogRead)
+    assert (read.is_cut, bool(read.entries)) == (is_cut, not is_cut)

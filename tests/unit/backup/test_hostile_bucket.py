@@ -143,9 +143,7 @@ class MaintenancePage(BaseHTTPRequestHandler):
         self.send_response(200)
         self.send_header("Content-Length", str(len(page)))
         self.end_headers()
-        self.wfile.write(page * (self.command == "GET"))
-
-    do_HEAD = do_GET  # noqa: N815
+        self.wfile.write(page)
 
 
 @pytest.mark.parametrize(("key_id", "reason"), [("id", "s3://bucket: "), ("id\n", "look for a line break")])
