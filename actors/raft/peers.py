@@ -101,6 +101,8 @@ class PeerAddresses:
         """Addresses that other members have sent, for members whose address is not in this log."""
         self._announced: dict[MemberId, dict[str, Millis]] = {}
         """Further URLs of members, each with the end of its use."""
+        self._confirmed: Addresses = {}
+        """What each member has announced last, under this configuration."""
         self._planned: Addresses = {}
         """The URLs in a confirmed plan of `actd recover`. Until `_planned_until` they count instead of the table's."""
         self._planned_until = Millis(0)
@@ -122,7 +124,7 @@ class PeerAddresses:
             elif before.peer_urls != members[member].peer_urls and before.store != NO_STORE:
                 # It must get the entry with its new URLs before it can know that it has to announce the old ones.
                 self._note_announced(core, member, before.peer_urls)
-        self._known = core.configuration
+        self._known, self._confirmed = core.configuration, {}
         self._described = {member: urls for member, urls in self._described.items() if member not in members}
         self._announced = {member: urls for member, urls in self._announced.items() if member in members}
         own = members.get(core.member)
@@ -140,13 +142,12 @@ class PeerAddresses:
         elif now >= self._describe_at:
             self._describe(core, now)
             self._seek_replaced(core)
-            if core.leader == NO_MEMBER and core.version >= V0_4:
-                self._announce(core)  # a member whose log is behind may know only an earlier address
         if now >= self.announce_at:
             config = core.config
             pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
             self.announce_at = Millis(now + pause_ms)
-            self._announce(core)
+            for member in sorted(core.configuration.members):
+                self._announce(core, member)
         if self._announced or self._planned:
             self.update_peers(core)
 
@@ -181,26 +182,25 @@ class PeerAddresses:
 
     # --- members that are not where the table says --------------------------------------------------
 
-    def _announce(self, core: Raft) -> None:
+    def _announce(self, core: Raft, to: MemberId) -> None:
         members = core.configuration.members
-        if core.member not in members:
+        if core.member not in members or to == core.member:
             return
         own, urls = members[core.member], self._actor.identity.peer_urls
         is_elsewhere = moved_urls(own, urls) != own.peer_urls
         is_moving = is_elsewhere and (self._was_in_place or bool(self._planned))
         if not is_moving:  # a node that has started elsewhere can be what its member has left behind
             urls = own.peer_urls if is_elsewhere else tuple(dict.fromkeys((*own.peer_urls, *urls)))
-        for member, record in sorted(members.items()):
-            message = peer.ConfirmMembership(term=core.term, peer_urls=urls, store=record.store)
-            if core.version >= V0_4:
-                message = peer.Announcement(**message.__dict__, last=core.log.last, is_moving=is_moving)
-            if member != core.member:
-                self._actor.send_peer(member, message)
+        message = peer.ConfirmMembership(term=core.term, peer_urls=urls, store=members[to].store)
+        if core.version >= V0_4:
+            message = peer.Announcement(**message.__dict__, last=core.log.last, is_moving=is_moving)
+        self._actor.send_peer(to, message)
 
     def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
         """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
         is_current = isinstance(message, peer.Announcement) and (message.is_moving or message.last >= core.log.last)
         if is_current or core.version < V0_4:
+            self._confirmed[sender] = message.peer_urls[:ANNOUNCED_URLS_MAX]
             self._note_announced(core, sender, message.peer_urls)
             self.update_peers(core)
 
@@ -244,6 +244,8 @@ class PeerAddresses:
         for member, record in sorted(core.configuration.members.items()):
             progress = core.leading.progress.get(member) if core.leading is not None else None
             if member != core.member and (progress is None or not progress.replied_since(since)):
+                if core.version >= V0_4:
+                    self._announce(core, member)
                 described = peer.ClusterDescription(members=views, refusal="", store=record.store)
                 self._actor.send_peer(member, described)
 
@@ -268,10 +270,20 @@ class PeerAddresses:
             self._actor.send_peer(old, peer.ClusterDescription(members=committed.views(), refusal="", store=store))
 
     def on_described(self, core: Raft, sender: MemberId, described: peer.ClusterDescription) -> None:
-        """Use the leader's member addresses until the log has newer ones."""
+        """Use the leader's addresses of new members, and its own, until the log has newer ones.
+
+        The machine that the leader has left sends these too, so its own must also have been announced.
+        """
         if sender == core.leader and core.leading is None:
-            self._described = {}
-            self._add_peer_urls(core, described.members)
+            self._described, announced = {}, set(self._confirmed.get(sender, ()))
+            views = [
+                view
+                for view in described.members
+                if view.member not in core.configuration.members
+                or (view.member == sender and not announced.isdisjoint(view.peer_urls))
+                or core.version < V0_4
+            ]
+            self._add_peer_urls(core, views)
 
     def on_introduced(self, core: Raft, members: Iterable[MemberView]) -> None:
         """Use the addresses of members that are not in this log."""

@@ -208,7 +208,7 @@ class ConfirmMembership(PeerMessage):
 
 
 class Announcement(ConfirmMembership):
-    """Where a member is that has no leader, or is not where the member table says. The receiver tries these URLs too.
+    """Where the sender is, for members that do not answer or while it moves. The receiver tries these URLs too.
 
     The machine that a member has left has its directory too. So it counts only if the sender's log, which ends at
     `last`, is not behind the receiver's, or if the sender has seen its address change while it ran (`is_moving`).

@@ -222,6 +222,24 @@ def test_announced_url_is_tried_after_the_tables_until_it_expires() -> None:
     assert driver.actor.addresses.addresses(core)[N3] == ("http://n3:2380",)
 
 
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_no_message_from_an_older_log_changes_where_a_member_is_dialled(*, is_behind: bool) -> None:
+    """The machine that the leader has left has its directory, and campaigns."""
+    driver = bound_driver()
+    core = raft_of(driver)
+    driver.follow(core.term)
+    urls, last = ("http://other:2380",), LOG_START if is_behind else core.log.last
+    views = tuple(view._replace(peer_urls=urls) for view in core.configuration.views())
+    before = driver.actor.addresses.addresses(core)
+    driver.turn(
+        peer.ConfirmMembership(term=core.term, peer_urls=urls, store=STORES[N1]),
+        peer.Announcement(term=core.term, peer_urls=urls, store=STORES[N1], last=last, is_moving=False),
+        peer.ClusterDescription(members=views, refusal="", store=STORES[N1]),
+        sender=N2,
+    )
+    assert driver.actor.addresses.addresses(core) == (before if is_behind else before | {N2: urls})
+
+
 @pytest.mark.parametrize(("role", "is_used"), [(as_leader, False), (as_candidate, True)])
 def test_plan_swaps_addresses_only_without_a_leader(role: Callable[[], RaftDriver], is_used: bool) -> None:
     driver = role()
