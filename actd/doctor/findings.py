@@ -403,7 +403,7 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "etcdctl alarm disarm")
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
     disputes = [each.labels("actd_store_dispute_info") for each in reading.answering]
-    if "CORRUPT" in reading.alarms and any(disputes):
+    if any(disputes):
         yield _dispute(reading, max(disputes, key=len))
     elif "CORRUPT" in reading.alarms:
         evidence = "The alarm CORRUPT is active, usually because of a faulty disk."
@@ -419,6 +419,13 @@ def _dispute(reading: Reading, hashes: list[dict[str, str]]) -> Finding:
         name, source = (names.get(each[label], each[label]) for label in ("member", "origin"))
         sides.setdefault(each["hash"], []).append(name if name == source else f"{name} (a copy of {source})")
     evidence = " against ".join(sorted(" and ".join(sorted(side)) for side in sides.values()))
+    if "CORRUPT" not in reading.alarms:
+        evidence += ". They answer differently, and no further witness has decided who is right."
+        remedy = (
+            "Start the members that are down, and repair none by hand meanwhile. If one of these is lost, compare the "
+            "keys with a backup; a restart of all members then ends this finding."
+        )
+        return Finding("stores_differ", "bad", "The stores of members differ", evidence, remedy)
     evidence += ". A copy is no second witness, so it is unknown who is right. No write is served."
     remedy = (
         "Compare the keys of both sides with a backup, or with what you know. Let a member of the right side lead, "

@@ -244,6 +244,7 @@ def test_dispute_says_who_agrees_with_whom() -> None:
     reading = Reading(NOW, (member(1), member(2), member(3, ";".join(lines))))
     (finding,) = diagnose(reading, reading, lambda _name: None)
     assert "n1 and n2 (a copy of n1) against n3." in finding.evidence
+    assert kinds(member(1), member(2), member(3, ";".join(lines[2:]))) == ["stores_differ"]
 
 
 @pytest.mark.parametrize(

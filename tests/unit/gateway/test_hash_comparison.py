@@ -3,12 +3,17 @@
 from random import Random
 
 import pytest
-from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress, tell, turn
+from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress, tell, turn, view
 from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
-from actors.gateway.services.maintenance.corruption import FIRST_REVISIONS, HashCheckSize, HashComparison
+from actors.gateway.services.maintenance.corruption import (
+    DISPUTE_METRIC,
+    FIRST_REVISIONS,
+    HashCheckSize,
+    HashComparison,
+)
 from actors.store_verdict import judge_store
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import (
@@ -166,3 +171,16 @@ def test_checks_cross_a_sparse_history_by_its_rows() -> None:
         size.spans_ahead = walk.spans_ahead
         lasts.append(check.last)
     assert lasts == [FIRST_REVISIONS, revision]
+
+
+def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
+    gateway, third = make_core(), MemberId(99)
+    lead(gateway, 1)
+    progress(gateway, 5)
+    gateway.members = (*MEMBERS, view(third, "down"))
+    shown = []
+    for number, hashes in ((4, {ME: 1, OTHER: 2}), (5, {ME: 3, OTHER: 3}), (6, {ME: 1, OTHER: 2, third: 1})):
+        for member, crc in hashes.items():
+            log(gateway, number, member, crc)
+        shown.append(sum(key.startswith(DISPUTE_METRIC) for key in gateway.metrics.gauges))
+    assert (shown, turn(gateway)) == ([2, 2, 0], [])

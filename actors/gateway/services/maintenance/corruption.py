@@ -108,6 +108,11 @@ class HashComparison:
         side = next((side for side in self.sides() if self.found.get(member) in side), [])
         return _witnesses(side) > 1 or (self.is_unopposed(member) and all(voter in self.found for voter in voters))
 
+    def is_undecided(self) -> bool:
+        """Return whether hashes differ, and no side has more witnesses than each other one."""
+        counts = sorted(map(_witnesses, self.sides()))
+        return len(counts) > 1 and counts[-1] == counts[-2]
+
     def is_unopposed(self, member: MemberId) -> bool:
         sides = self.sides()
         return len(sides) == 1 and self.found.get(member) in sides[0]
@@ -137,6 +142,7 @@ class HashChecks:
         """When this member has asked for the complete check whose hash it has not computed yet."""
         self._copy_pause_ms = 0
         self._complete_hash = b""
+        self._disputing: set[MemberId] = set()
         self._hash_timer = Timer(core.scheduler, self._propose_complete_hash)
         core.handlers.add(HashComputed, self._on_computed)
         core.handlers.add(MemberHashLogged, self._on_logged)
@@ -219,6 +225,7 @@ class HashChecks:
             return
         comparison.found[logged.member] = logged
         own = core.identity.member
+        self._note_difference(comparison, is_complete=logged.is_complete)
         # A member that was added and has never started has no name, and no store.
         voters = [view.member for view in core.members if not view.is_learner and view.name]
         evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
@@ -228,6 +235,19 @@ class HashChecks:
             self._act(comparison, verdict)
         elif logged.is_complete and self._copied_at is not None and comparison.verifies(own, voters):
             self._tell_applier(comparison, "verified")
+
+    def _note_difference(self, comparison: HashComparison, *, is_complete: bool) -> None:
+        """Show a difference that no silent member has decided yet. Checks of other parts of the store do not end it."""
+        sides = comparison.sides()
+        if comparison.is_undecided():
+            if self._core.watermark.is_caught_up:
+                self._show_dispute(sides)
+        elif (
+            self._disputing
+            and not comparison.is_settled
+            and (len(sides) > 1 or (is_complete and self._disputing <= comparison.found.keys()))
+        ):
+            self._show_dispute([])
 
     def _act(self, comparison: HashComparison, verdict: StoreVerdict) -> None:
         core = self._core
@@ -246,6 +266,7 @@ class HashChecks:
         self._core.scheduler.send("applier", StoreCompared(number=comparison.number, result=result))
 
     def _show_dispute(self, sides: list[list[MemberHash]]) -> None:
+        self._disputing = {each.member for side in sides for each in side}
         gauges = self._core.metrics.gauges
         for key in [key for key in gauges if key.startswith(DISPUTE_METRIC)]:
             del gauges[key]
