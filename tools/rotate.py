@@ -39,8 +39,14 @@ def printable(text: str) -> str:
 
 
 def address_of(member: Member) -> str:
-    """Return where a member gets the keys, as the list shows it and `--to` takes it: HOST, or HOST:PEER_PORT."""
-    peer = parse_url(member.peer_urls[0])
+    """Return a member as the list shows it and `--to` takes it: HOST, or HOST:PEER_PORT.
+
+    All URLs are shown if it has several or a plain one: the members send their data there, and no rotation ends that.
+    """
+    first, *others = member.peer_urls
+    if others or not first.startswith("https://"):
+        return printable("+".join(member.peer_urls))
+    peer = parse_url(first)
     return printable(peer.host if peer.port == CLIENT_PORT + 1 else peer.host_port)
 
 
