@@ -61,6 +61,7 @@ class Undo:
         overwrite: also undo the keys that have changed meanwhile.
         leased: also bring back the keys whose lease has ended. They get none.
         backup: is read if the history is compacted.
+        only_backup: the past is always that of `backup`.
         revision: the revision that the plan takes as the present; 0 until the plan has chosen the current one.
         on_progress: gets the number of keys that were compared, or written.
     """
@@ -70,6 +71,7 @@ class Undo:
     overwrite: bool = False
     leased: bool = False
     backup: Backup | None = None
+    only_backup: bool = field(default=False, kw_only=True)
     revision: int = 0
     on_progress: Callable[[int], object] = lambda _keys: None
     counts: Counter[Action] = field(default_factory=Counter, init=False)
@@ -104,7 +106,7 @@ class Undo:
         """
         await self._choose_present()
         compared = 0
-        async for key, old, now in _joined(self._pairs_at(moment), self._pairs_at(self.revision)):
+        async for key, old, now in _joined(self._pairs_at(moment), self._stored_at(self.revision)):
             if now is None or old is None:
                 has_changed = now is not None and (now.version > 1 or now.lease != 0)
             else:
@@ -141,26 +143,36 @@ class Undo:
     async def _choose_present(self) -> None:
         self.revision = self.revision or (await self.client.range(self._range[0])).revision
 
-    async def _pairs_at(self, moment: Moment) -> _Pairs:
+    async def _is_in_history(self, moment: Moment) -> bool:
+        if self.backup is not None and self.only_backup:
+            return False
         try:
-            await self.client.get(self._range[0], revision=moment)
+            await self.client.get(self._range[0], revision=moment)  # a watch would wait for a future revision
         except Compacted:
             if self.backup is None:
                 raise
+            return False
+        return True
+
+    async def _pairs_at(self, moment: Moment) -> _Pairs:
+        if await self._is_in_history(moment):
+            async for pair in self._stored_at(moment):
+                yield pair
+        elif self.backup is not None:
             for pair in await self.backup(moment, *self._range):
                 yield pair
-        else:
-            async with await self.client.range_stream(*self._range, revision=moment) as pairs:
-                async for pair in pairs:
-                    yield pair
+
+    async def _stored_at(self, moment: Moment) -> _Pairs:
+        async with await self.client.range_stream(*self._range, revision=moment) as pairs:
+            async for pair in pairs:
+                yield pair
 
     async def _changes_of(self, revision: int) -> list[_Versions]:
-        try:
-            await self.client.get(self._range[0], revision=revision)  # a watch would wait for a future revision
-            return await self._watch(revision)
-        except Compacted:
-            both = _joined(self._pairs_at(revision - 1), self._pairs_at(revision))
-            return [(key, old, made) async for key, old, made in both if old != made]
+        if await self._is_in_history(revision):
+            with contextlib.suppress(Compacted):
+                return await self._watch(revision)
+        both = _joined(self._pairs_at(revision - 1), self._pairs_at(revision))
+        return [(key, old, made) async for key, old, made in both if old != made]
 
     async def _watch(self, revision: int) -> list[_Versions]:
         changes: list[_Versions] = []

@@ -86,10 +86,10 @@ def undo(
     overwrite: Annotated[bool, typer.Option("--overwrite", help="also keys that have changed meanwhile")] = False,
     leased: Annotated[bool, typer.Option("--leased", help="also keys whose lease has ended; they get none")] = False,
     backup: Annotated[
-        str, typer.Option(metavar="URL", help="if the history is compacted; default: the cluster's")
+        str, typer.Option(metavar="URL", help="take the old values from there; else the cluster's, if compacted")
     ] = "",
     identity: Annotated[list[Path] | None, typer.Option(exists=True, help="the age key of that backup")] = None,
-    generation: Annotated[int | None, typer.Option(help="of that backup, if the choice is not clear")] = None,
+    generation: Annotated[int | None, typer.Option(help="take them from this one of `actd backup list`")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="only show the plan, with all its keys")] = False,
     yes: Yes = False,
 ) -> None:
@@ -104,11 +104,14 @@ def undo(
     async def read_backup(moment: Moment, start: bytes, end: bytes) -> Iterable[KeyValue]:
         return await _read_backup(client, backup, identity or [], generation, moment, start, end)
 
+    only_backup = bool(backup or generation)  # it can be of another history, which has the same revisions and times
     # Not one `asyncio.run`, within which Ctrl-C would not end the question.
     with asyncio.Runner() as runner:
         client = connection.async_client()
         try:
-            with Undo(client, os.fsencode(prefix or ""), overwrite, leased, read_backup) as plan:
+            with Undo(
+                client, os.fsencode(prefix or ""), overwrite, leased, read_backup, only_backup=only_backup
+            ) as plan:
                 runner.run(make_plan(plan))
                 _print_plan(plan, None if dry_run else PLAN_LINES)
                 if plan.writes and not dry_run:
@@ -141,7 +144,7 @@ async def _read_backup(
         reading = importlib.import_module("backup.reading")
     except ImportError as error:
         raise Failure("to read a backup, install the package actd-server", Exit.USAGE) from error
-    note(f"the history is compacted: reading the backup at {url}")
+    note(f"reading the backup at {url}")
     try:
         _, pairs = reading.read_range(
             url, identities, client.cluster_id, moment, start, None if end == FROM_KEY else end, generation, timeline

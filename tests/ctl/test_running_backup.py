@@ -232,6 +232,18 @@ def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Bac
         Source(backed.bucket.as_uri(), END, None, None).verify(backed.bucket.parent, every_copy=False)
 
 
+def test_undo_takes_a_named_backup_although_the_history_has_that_revision(backed: Backed, tmp_path: Path) -> None:
+    backed.start()
+    revision = backed.put_and_await()
+    backed.node.stop()
+    (lost,) = Archive(open_bucket(backed.bucket.as_uri())).catalog().histories
+    backed.start(f"--data-dir={tmp_path / 'new'}", f"--backup-url={backed.bucket.as_uri()}2")
+    assert backed.client.put("key", "of the new cluster").revision == revision
+    command = ("undo", "key", "--to", revision, "--endpoints", backed.url, "--yes", "--backup", backed.bucket.as_uri())
+    ctl(*command, "--generation", lost.began_ms)
+    assert [pair.value for pair in backed.client.range("key").pairs] == [b"value"]
+
+
 def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: Backed) -> None:
     backed.start("--backup-verify-every=1s")
     backed.put_and_await()
