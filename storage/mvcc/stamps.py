@@ -131,9 +131,12 @@ class StampWriter:
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(doubt.first, doubt.after_ms, _GAP)
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
-        jump = self._leap(JUMP_KEY)
-        if step_ms > JUMP_MS and self.unix_ms - jump.to_ms < SETTING_MS:
-            self._take_back(jump.from_ms, compacted)  # the step can be what sets a clock that has started behind
+        jump, start_ms = self._leap(JUMP_KEY), int.from_bytes(self._unwritten.engine.get(TERM_START_KEY) or b"", "big")
+        starts = [
+            from_ms for from_ms, at_ms in (jump[1:], (start_ms, start_ms)) if 0 <= self.unix_ms - at_ms < SETTING_MS
+        ]
+        if step_ms > JUMP_MS and any(starts):
+            self._take_back(min(starts), compacted)  # the step can be what sets a clock that has started behind
         else:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
@@ -147,6 +150,8 @@ class StampWriter:
             self._end_doubt(doubt, unix_ms)
         if step_ms > JUMP_MS and self.unix_ms and (has_doubted or self._is_first_of_term()):
             self._unwritten.changes[JUMP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
+        if not self.unix_ms:
+            self._unwritten.changes[TERM_START_KEY] = max(unix_ms - 1, 0).to_bytes(8, "big")
         if step_ms > ZONES_MS and self.unix_ms:
             self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
         self.unix_ms = unix_ms

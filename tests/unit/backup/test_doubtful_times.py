@@ -115,11 +115,11 @@ def test_a_clock_that_has_been_ahead_for_longer_than_its_error_is_doubted_from_i
     assert 50 < exact[2] < 60
 
 
-@pytest.mark.parametrize("hours", [5, 48])
-def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind(hours: int) -> None:
+@pytest.mark.parametrize(("hours", "more"), [(5, 9), (48, 9), (12, 0)])
+def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind(hours: int, more: int) -> None:
     story = Story()
     story.write(2)
-    story.true_ms += (hours + 9) * HOUR_MS
+    story.true_ms += (hours + more) * HOUR_MS
     story.world.unix_ms = None
     story.world.apply(EntryKind.NOOP, b"")
     story.write(2, -hours * HOUR_MS)
