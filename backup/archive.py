@@ -20,7 +20,7 @@ import pyrage
 from pydantic import ValidationError
 
 from backup import names, plans
-from backup.bucket import Bucket, Stored
+from backup.bucket import Bucket, BucketFailed, Stored
 from backup.catalog import About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
 from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Point
 from protocol.entries import Entry
@@ -271,11 +271,19 @@ class Archive:
         try:
             data = self._bucket.get(name)
         except FileNotFoundError:
+            self._check_delivery(name, None)
             raise self.damage(name, "is missing") from None
         if not names.is_intact(name, data):
+            self._check_delivery(name, len(data))
             raise self.damage(name, "does not match the checksum in its name: it was cut, altered or renamed")
         self._intact.add(name)
         return data
+
+    def _check_delivery(self, name: str, size: int | None) -> None:
+        """Raise `BucketFailed` if the listing contradicts an answer, which can come from a proxy alone."""
+        listed = self._bucket.list(name.rpartition("/")[0]).get(name)
+        if listed is not None and listed.size != size and listed.size <= FILE_BYTES_MAX:
+            raise BucketFailed(f"{name}: is listed, but the bucket has not delivered it; try again")
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""

@@ -22,6 +22,8 @@ from storage.engine.disk import PosixDisk
 
 Result = TypeVar("Result")
 
+CLOUDS: Final = ("AWS_", "GOOGLE_", "AZURE_")
+"""How the names of their variables begin."""
 RETRIES_MAX: Final = 3
 LATE_S: Final = 1.5
 SLOW_BYTES_PER_S: Final = 250_000
@@ -90,13 +92,20 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
         yield
     except passes:
         raise
-    except Exception as error:  # obstore's errors have no common base, and a dump after their first paragraph
+    except Exception as error:  # noqa: BLE001 - obstore's have no common base, and a dump after their first paragraph
         reason = " ".join(str(error).partition("\n\n")[0].split())
         reason = _SECRETS.sub("", reason)[:REASON_CHARACTERS_MAX]
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
         if "empty path segment" in reason:
             reason += "; no listing works until that object is deleted"
-        raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from error
+        raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from None
+
+
+def _quoted_variables(text: str) -> list[str]:
+    """Return the cloud's variables of which a text has a part. A key can be given where a file or a URL belongs."""
+    variables = {name: value for name, value in os.environ.items() if name.startswith(CLOUDS)}
+    parts = {name: re.findall(r"[A-Za-z0-9]{6,}", value) for name, value in variables.items()}
+    return sorted(name for name in variables if any(part in text for part in parts[name]))
 
 
 def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: bool = True) -> Result:
@@ -138,10 +147,15 @@ class ObjectStore:
         self._url = url
         with _failing(url):
             # obstore's own limit is 30 s for any size. Its `client_options` would replace those of the environment.
-            for cloud in ("AWS", "GOOGLE", "AZURE"):
-                os.environ.setdefault(f"{cloud}_TIMEOUT", f"{ABANDONED_S}s")
+            for cloud in CLOUDS:
+                os.environ.setdefault(f"{cloud}TIMEOUT", f"{ABANDONED_S}s")
             retries = {"max_retries": RETRIES_MAX}
-            self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
+            try:
+                self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
+            except Exception as error:
+                if quoted := _quoted_variables(str(error).partition("\n\nDebug source")[0]):
+                    raise ValueError(f"the value of {' or '.join(quoted)} is unusable") from None
+                raise
 
     def list(self, prefix: str) -> dict[str, Stored]:
         with _failing(self._url):
@@ -150,17 +164,7 @@ class ObjectStore:
                 for each in page:
                     files[each["path"]] = Stored(each["size"], int(each["last_modified"].timestamp() * 1000))
                 page = within_deadline(partial(next, pages, None), PAGE_BYTES, can_repeat=False)
-            if not files:
-                self._check_absence()
             return files
-
-    def _check_absence(self) -> None:
-        """Fail unless a file that does not exist is reported so: obstore takes any web page for an empty listing."""
-        from obstore.exceptions import PermissionDeniedError  # a policy for one prefix gives this
-
-        with suppress(FileNotFoundError, PermissionDeniedError):
-            within_deadline(partial(self._store.get, "absent"), 0)
-            raise ValueError("the endpoint answers like a web page, and not like an object store")
 
     def _first_page(self, prefix: str) -> tuple[Iterator[Any], Any]:
         pages = iter(self._store.list(prefix or None, chunk_size=PAGE_FILES))

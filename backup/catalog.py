@@ -304,12 +304,15 @@ class History:
         return ""
 
     def _is_needed_after(self, file: File | None, index: int) -> bool:
-        """Whether a damaged file claims the entry after `index`, and no later upload shows that the claim is false."""
-        if not isinstance(file, LogFile) or not file.first <= index + 1 <= file.last.index:
+        """Whether a damaged file claims what follows `index`, and no later upload shows that the claim is false."""
+        if not isinstance(file, LogFile | Copy):
             return False
         written_ms, is_end = self._damaged_ms.get(file.name), index == self.end.index
         later = [log for log in self.logs if written_ms is not None and self.stored_ms[log.name] > written_ms]
-        return not (is_end and any(log.last.index >= file.first for log in later))
+        if isinstance(file, Copy):  # it can be all that follows a gap
+            return is_end and file.point.revision > self.end.revision and not later
+        is_refuted = is_end and any(log.last.index >= file.first for log in later)
+        return file.first <= index + 1 <= file.last.index and not is_refuted
 
 
 def _has_all(later: Lineage, end: Point) -> bool:

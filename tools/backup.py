@@ -154,8 +154,9 @@ class Source:
         history = self._archive.catalog(generation.cluster).histories.get(generation, history)
         for name, reason in history.damaged.items():
             raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
-        if history.about and history.has_lost_moments(history.about, may_have_aged=True):
-            raise ArchiveError("log files that the cluster has written are gone; `actd backup list` shows the gap")
+        about, kept_ms = history.about, history.end.unix_ms - history.spans[0].first.unix_ms if history.spans else 0
+        if about and history.has_lost_moments(about, may_have_aged=kept_ms >= about.keep_ms):
+            raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end

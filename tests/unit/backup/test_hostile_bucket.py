@@ -3,20 +3,27 @@
 import contextlib
 import io
 import itertools
+import json
 import threading
+import traceback
 import zipfile
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest import mock
 
 import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from structlog.testing import capture_logs
 from test_archive import KEY, World, hash_of
 
+from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
-from backup.archive import JSON_BYTES_MAX, zstd
+from backup.archive import JSON_BYTES_MAX, Archive, zstd
 from backup.catalog import ArchiveError, Target, point_text
+from config.backup import BackupConfig
+from protocol.types import ClusterId
 from testing.simulator.storage.recorder import GENERATION
 
 FOLDER = GENERATION.folder
@@ -142,11 +149,15 @@ class MaintenancePage(BaseHTTPRequestHandler):
         page = b"<html><body>Back soon</body></html>"
         self.send_response(200)
         self.send_header("Content-Length", str(len(page)))
+        self.send_header("ETag", "1")
         self.end_headers()
         self.wfile.write(page)
 
+    def do_PUT(self) -> None:
+        self.do_GET()
 
-@pytest.mark.parametrize(("key_id", "reason"), [("id", "s3://bucket: "), ("id\n", "look for a line break")])
+
+@pytest.mark.parametrize(("key_id", "reason"), [("id", "may be a web page"), ("id\n", "look for a line break")])
 def test_a_web_page_is_no_empty_bucket_and_a_bad_variable_no_silence(
     monkeypatch: pytest.MonkeyPatch, key_id: str, reason: str
 ) -> None:
@@ -155,6 +166,35 @@ def test_a_web_page_is_no_empty_bucket_and_a_bad_variable_no_silence(
         settings = {"ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}", "ALLOW_HTTP": "true", "TIMEOUT": "60s"}
         for name, value in (settings | {"ACCESS_KEY_ID": key_id, "SECRET_ACCESS_KEY": "secret"}).items():
             monkeypatch.setenv(f"AWS_{name}", value)
-        with pytest.raises(bucket.BucketFailed, match=reason):
-            bucket.open_bucket("s3://bucket").list("")
+        with capture_logs() as logs:
+            found = reason_not_to_found(BackupConfig(url="s3://bucket", restore_at_start=True), ClusterId(1))
+        assert found == NOT_CHECKED
+        assert reason in logs[0]["reason"]
         server.shutdown()
+
+
+@pytest.mark.parametrize("variable", ["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT_KEY"])
+def test_a_key_in_the_wrong_place_is_in_no_error(monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
+    monkeypatch.setenv(variable, json.dumps(json.dumps({"private_key": "MIIEvQ" + "SECRET"})))
+    with pytest.raises(bucket.BucketFailed, match=variable) as raised:
+        bucket.open_bucket("gs://bucket")
+    assert "MIIEvQ" not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("answer", [FileNotFoundError(), [b"<html>"]])
+def test_a_listed_file_that_is_not_delivered_is_an_outage_and_no_damage(answer: object) -> None:
+    world = World()
+    with mock.patch.object(world.bucket, "get", side_effect=answer), pytest.raises(bucket.BucketFailed, match="listed"):
+        Archive(world.bucket).catalog()
+
+
+def test_the_end_is_refused_if_the_copy_after_a_gap_is_damaged() -> None:
+    world = World()
+    world.unix_ms += 1000
+    world.put(b"not", b"archived")
+    world.archived += 1
+    world.copy()
+    name = world.history().copies[-1].name
+    world.bucket[name] = world.bucket[name][::-1]
+    with pytest.raises(ArchiveError, match="does not match the checksum"):
+        world.restore()
