@@ -41,7 +41,7 @@ def printable(text: str) -> str:
 def address_of(member: Member) -> str:
     """Return a member as the list shows it and `--to` takes it: HOST, or HOST:PEER_PORT.
 
-    All URLs are shown if it has several or a plain one: the members send their data there, and no rotation ends that.
+    All URLs are shown if it has several or a plain one, or it could pass for another member.
     """
     first, *others = member.peer_urls
     if others or not first.startswith("https://"):

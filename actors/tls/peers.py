@@ -47,6 +47,7 @@ from actors.tls.contexts import (
     make_client_context,
     make_context,
 )
+from actors.tls.expiry import renews_itself
 from actors.tls.trust import TRUST_CHECK_S, TrustedConnections
 from config.tls import PeerTlsConfig
 from protocol.errors import ConfigError
@@ -409,6 +410,8 @@ class PeerTls:
     ) -> None:
         self.source_ip = source_ip
         self._config = config
+        self._needs_tls = renews_itself(config.cert_file)
+        """Or a thief's member would go on getting the log after a rotation. Other clusters can be changing to TLS."""
         self._metrics = metrics
         self._data_dir = data_dir
         self._client_context: Reloaded[ssl.SSLContext] | None = None
@@ -438,6 +441,10 @@ class PeerTls:
     def secure(self, connection: socket.socket, address: str) -> Connection:
         """Do the part of `connect` that follows the TCP connection: the handshake, if `address` is `tls://`."""
         if not address.startswith("tls://"):
+            if self._needs_tls:
+                connection.close()
+                self._report("out", address, ConfigError("a cluster of `actd init` has no member at an http:// URL"))
+                raise ConnectionAbortedError(address)
             return connection
         host = address.removeprefix("tls://").rpartition(":")[0].strip("[]").rstrip(".")
         try:

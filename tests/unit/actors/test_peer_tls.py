@@ -396,6 +396,12 @@ def test_connection_leaves_from_the_source_address() -> None:
     assert host == "127.0.0.5"
 
 
+def test_node_of_actd_init_sends_nothing_in_plain_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actors.tls.peers.renews_itself", lambda _file: True)
+    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(ConnectionAbortedError):
+        PeerTls(PeerTlsConfig(), Path(), ActorMetrics()).connect(f"tcp://127.0.0.1:{server.getsockname()[1]}")
+
+
 # --- certificates that Go accepts ------------------------------------------------------------------
 
 
