@@ -14,6 +14,7 @@ from typing import Annotated
 
 import typer
 
+from actors.applier.damage import DIFFERS_FILE
 from actors.supervisor.data_dir import stopped_member
 from config.cluster import StorageConfig
 from protocol.errors import Corruption, StartRefused
@@ -65,6 +66,10 @@ def copy_store(directory: Path, stage: str, work: Path) -> None:
     """Copy the store of `directory` into `work`, or the snapshot `stage` if that has not replaced it yet."""
     is_staged = stage and (directory / stage_path(stage)).exists()
     source = directory / (stage_path(stage) if is_staged else STORE_DIR)
+    if not is_staged and (directory / DIFFERS_FILE).exists():
+        raise Corruption(
+            f"{directory}: its store differs from those of other members; take another, or remove {DIFFERS_FILE}"
+        )
     shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
 
 

@@ -612,6 +612,7 @@ class ApplierActor:
         damage = self._damage.note(cause, reason, is_usable=False)
         if store is None or damage is None:
             return []
+        self._damage.remember(DIFFERS_FILE if cause is Damage.DIFFERS else UNREADABLE_FILE, reason)
         self._hash_checks.cancel()
         self._leases.on_own_leadership_changed(OwnLeadershipChanged(term=Term(0), leads=False), store)
         effects, self._damage_effects = self._damage_effects, []
@@ -632,7 +633,6 @@ class ApplierActor:
             return []  # the hash may be that of an earlier store
         if message.result == "differs":
             reason = f"the store differs from those of the other members in hash check {message.number}"
-            self._damage.remember(DIFFERS_FILE, reason)
             return self._lose_store(Damage.DIFFERS, reason)
         if message.result == "verified":
             store.verified()

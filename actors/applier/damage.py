@@ -1,6 +1,6 @@
 """What the applier knows to be wrong with its store, and how that store is kept when a snapshot replaces it.
 
-What is known is written into the store's directory, unless the next start finds it by itself.
+What is found while it runs is written into the store's directory, so that the next start knows it.
 Invariant: a damaged store stays where it is until its verified replacement is on the disk.
 """
 

@@ -6,6 +6,7 @@ Invariant: the file with the time of the last scrub is in the store's directory,
 from collections.abc import Callable, Generator
 from typing import Final
 
+from actors.applier.damage import UNREADABLE_FILE
 from actors.applier.maintenance import Checkpoints
 from actors.runtime.effects import Effect, Log
 from protocol.errors import DiskFailed
@@ -52,7 +53,7 @@ class Scrub:
         write_file(self._disk, SCRUBBED_FILE, b"%d" % self._unix_ms())
 
     def store_opened(self, now: Millis) -> None:
-        noted = read_file(self._disk, SCRUBBED_FILE) or b""
+        noted = b"" if self._disk.exists(UNREADABLE_FILE) else read_file(self._disk, SCRUBBED_FILE) or b""
         finished, unix_ms = int(noted) if noted.isdigit() and len(noted) < 20 else 0, self._unix_ms()
         self.finished_unix_ms = finished if finished <= unix_ms else 0  # the clock was wrong then, or is now
         self._plan(now, self.finished_unix_ms + self._interval_ms - unix_ms if self.finished_unix_ms else 0)
@@ -82,6 +83,8 @@ class Scrub:
                 return []
             self.finished_unix_ms = self._unix_ms()
             write_file(self._disk, SCRUBBED_FILE, b"%d" % self.finished_unix_ms)
+            if self._disk.exists(UNREADABLE_FILE):  # one read was wrong; the next start uses the store as a whole one
+                self._disk.remove(UNREADABLE_FILE)
             log, wait_ms = Log("info", "scrub_finished", {}), self._interval_ms
         except DiskFailed as error:
             log, wait_ms = Log("error", "scrub_failed", {"reason": str(error)}), 0

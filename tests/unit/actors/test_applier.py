@@ -19,7 +19,7 @@ from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
 from config.node import NodeConfig
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
 from protocol.entries import Entry, EntryKind, LogMark
-from protocol.errors import ErrorCode
+from protocol.errors import Corruption, ErrorCode
 from protocol.message import Message
 from protocol.messages.gateway_applier import (
     AuthChanged,
@@ -69,6 +69,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import STATE_KEY, unpack_state
+from tools.snapshot import copy_store
 
 MEMBER = MemberId(0xA1)
 OTHER = MemberId(0xB2)
@@ -693,6 +694,7 @@ def test_write_that_meets_a_corrupt_block_closes_the_store_until_a_snapshot_repl
     assert node.apply(node.puts(b"dropped")) == []
     assert sent(node.read(ReadKind.RANGE, range_of(b"0000")), ReadsServed)[0].results[0][0] == ErrorCode.UNHEALTHY
     assert (node.root / "store" / "CURRENT").exists()
+    assert (node.root / "store" / "UNREADABLE").exists(), "for the next start"
     (node.root / "stage").mkdir()
     RocksEngine(node.root, "stage/s", StorageConfig()).close()
     [installed] = sent(node.turn(InstallSnapshot(stage="s", index=Index(0), term=Term(0))), SnapshotInstalled)
@@ -709,6 +711,8 @@ def test_store_that_differs_stays_closed_after_a_restart_and_one_that_is_too_old
     node.actor = node._make()
     assert node.turn(StoreCompared(number=Index(1), result="verified")) == [], "it was meant for the previous applier"
     assert sent(node.open(), StoreOpened)[0].damage.cause == "differs"
+    with pytest.raises(Corruption, match="differs"):
+        copy_store(node.root, "", node.root / "saved")
     (node.root / "store" / "DIFFERS").unlink()
     assert sent(node.restart(), StoreOpened)[0].damage is None
     assert sent(node.restart(LogMark(Index(2), Term(2), b"", "")), StoreOpened)[0].damage.cause == "store"
@@ -731,6 +735,7 @@ def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of
 
     node.open()
     node.apply(*(node.puts(b"%04d" % number) for number in range(300)))
+    (tmp_path / "store" / "UNREADABLE").write_text("one wrong read")
     assert not sent(scrub(), StoreDamageFound)
     finished = node.now
     node.now = Millis(node.now + day_ms // 2)
