@@ -25,7 +25,7 @@ from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
 from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
-from storage.mvcc.stamps import ASKER_SKEW_MS, has_open_gap, last_doubt
+from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, is_in_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 
@@ -226,7 +226,7 @@ class _Stop:
             raise ArchiveError(
                 f"the entries after revision {self._sure_revision} have times that have not come yet; give a revision"
             )
-        if has_open_gap(store.engine):
+        if is_in_gap(store.engine, store.revision, wanted_ms):
             raise ArchiveError(
                 "writes may be missing for that time, because the cluster was restored or recovered; "
                 "`actd backup list` shows whether an earlier --generation has it"
@@ -246,13 +246,15 @@ def _has_later_base(history: History, store: MvccStore, to: Target) -> bool:
         return False
 
 
-def begin_new_cluster(store: MvccStore, term: int, revision: int | None) -> StoreState:
+def begin_new_cluster(store: MvccStore, term: int, revision: int | None, now_ms: int) -> StoreState:
     """Make a restored store that of a new cluster, at an entry of its own in `term`. Only its engine stays usable.
 
-    With a `revision`, it continues there, and all before it counts as compacted.
+    With a `revision`, it continues there, and all before it counts as compacted. `now_ms` is the time of day.
     """
     if store.version >= V0_4:
         store.begin_gap(revision or store.revision)
+    else:
+        store.engine.write([closed_gap(revision or store.revision, store.unix_ms, now_ms)])
     store.save_counts()
     state = store.state()._replace(applied=Index(store.applied + 1), term=Term(term))
     if revision is not None:

@@ -131,7 +131,9 @@ class Source:
             self.has_authentication = store.auth.enabled
             highest = max(end.revision for end in self._ends)
             revision = None if bump == 0 else highest + (bump or REVISION_MARGIN)
-            state = begin_new_cluster(store, max(end.term for end in self._ends) + 1, revision)
+            state = begin_new_cluster(
+                store, max(end.term for end in self._ends) + 1, revision, time.time_ns() // 1_000_000
+            )
             users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)

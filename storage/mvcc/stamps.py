@@ -46,6 +46,7 @@ _GAP: Final = 1
 _NOOP: Final = int(EntryKind.NOOP)
 JUMP_MS: Final = 10_000
 """A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
+JUMPS_MAX: Final = 64
 SETTING_MS: Final = 600_000
 """A machine sets its clock within this time after its start."""
 ZONES_MS: Final = 26 * 3_600_000
@@ -113,7 +114,7 @@ class StampWriter:
                 self._go_on(unix_ms)
         elif STEP_MS_MAX < back_ms <= ZONES_MS:
             self._take_back(unix_ms, compacted)
-        elif back_ms > ZONES_MS and is_sure and (leap := self._leap(LEAP_KEY)).from_ms <= unix_ms < leap.to_ms:
+        elif back_ms > ZONES_MS and is_sure and (leap := self._leap()).from_ms <= unix_ms < leap.to_ms:
             self._unwritten.changes[LEAP_KEY] = None
             self.doubts |= 1
             self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
@@ -131,10 +132,9 @@ class StampWriter:
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(doubt.first, doubt.after_ms, _GAP)
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
-        jump, start_ms = self._leap(JUMP_KEY), int.from_bytes(self._unwritten.engine.get(TERM_START_KEY) or b"", "big")
-        starts = [
-            from_ms for from_ms, at_ms in (jump[1:], (start_ms, start_ms)) if 0 <= self.unix_ms - at_ms < SETTING_MS
-        ]
+        start_ms = int.from_bytes(self._unwritten.engine.get(TERM_START_KEY) or b"", "big")
+        steps = [*self._jumps(), Leap(0, start_ms, start_ms)]
+        starts = [each.from_ms for each in steps if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
         if step_ms > JUMP_MS and any(starts):
             self._take_back(min(starts), compacted)  # the step can be what sets a clock that has started behind
         else:
@@ -149,7 +149,11 @@ class StampWriter:
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
         if step_ms > JUMP_MS and self.unix_ms and (has_doubted or self._is_first_of_term()):
-            self._unwritten.changes[JUMP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
+            jumps = [each for each in self._jumps() if self.unix_ms - each.to_ms < ZONES_MS]
+            if len(jumps) >= JUMPS_MAX:  # as one, two explain more
+                jumps[:2] = [Leap(jumps[0].first, jumps[0].from_ms, max(jumps[0].to_ms, jumps[1].to_ms))]
+            jumps.append(Leap(first, self.unix_ms, unix_ms))
+            self._unwritten.changes[JUMP_KEY] = b"".join([_DOUBT.pack(*each) for each in jumps])
         if not self.unix_ms:
             self._unwritten.changes[TERM_START_KEY] = max(unix_ms - 1, 0).to_bytes(8, "big")
         if step_ms > ZONES_MS and self.unix_ms:
@@ -164,15 +168,20 @@ class StampWriter:
         assert doubt is not None, "the state counts an open doubt"
         return doubt
 
-    def _leap(self, key: bytes) -> Leap:
-        first, from_ms, to_ms = _DOUBT.unpack(self._unwritten.engine.get(key) or bytes(_DOUBT.size))
+    def _leap(self) -> Leap:
+        first, from_ms, to_ms = _DOUBT.unpack(self._unwritten.engine.get(LEAP_KEY) or bytes(_DOUBT.size))
         return Leap(first, from_ms, to_ms)
+
+    def _jumps(self) -> list[Leap]:
+        packed = self._unwritten.engine.get(JUMP_KEY) or b""
+        return [Leap(first, from_ms, to_ms) for first, from_ms, to_ms in _DOUBT.iter_unpack(packed)]
 
     def _take_back(self, unix_ms: int, compacted: int) -> None:
         """Doubt the revisions whose times are after `unix_ms`, and those since a recent jump that explains as much."""
-        engine, jump, oldest = self._unwritten.engine, self._leap(JUMP_KEY), max(compacted, 1)
-        is_explained = JUMP_MS < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms
-        after_ms = min(unix_ms, jump.from_ms) if is_explained and unix_ms - jump.to_ms < ZONES_MS else unix_ms
+        engine, oldest, after_ms = self._unwritten.engine, max(compacted, 1), unix_ms
+        for jump in self._jumps():
+            if JUMP_MS < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms and unix_ms - jump.to_ms < ZONES_MS:
+                after_ms = min(after_ms, jump.from_ms)
         last = _last_by(engine, after_ms, oldest - 1, self._written)
         earlier = doubt_of(engine, last) if last >= oldest else None
         first = max(last + 1, 2) if earlier is None else earlier.first
@@ -247,9 +256,17 @@ def _floor_ms(engine: Engine) -> int:
     return int(_DOUBT.unpack(engine.get(_doubt_key(OPEN)) or bytes(_DOUBT.size))[2])
 
 
-def has_open_gap(engine: Engine) -> bool:
-    """Return whether no sure time has followed a restore or a recovery yet."""
-    return _floor_ms(engine) == _GAP
+def is_in_gap(engine: Engine, revision: int, unix_ms: int) -> bool:
+    """Return whether a restore or a recovery can have lost writes that followed `revision` by this time."""
+    gap = _doubt_from(engine, revision)
+    if gap is None or gap.first != revision + 1 or not gap.after_ms < unix_ms < gap.until_ms:
+        return False
+    return _floor_ms(engine) == _GAP if gap.last == OPEN else gap.last == revision
+
+
+def closed_gap(revision: int, after_ms: int, until_ms: int) -> tuple[bytes, bytes]:
+    """Return the row of a gap for a store of cluster version 0.3, whose state cannot count an open one."""
+    return _doubt_key(revision), _DOUBT.pack(revision + 1, after_ms, until_ms)
 
 
 def doubt_of(engine: Engine, revision: int) -> Doubt | None:
@@ -300,11 +317,8 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     if low < oldest or not (is_certain or stamp_of(engine, low)):
         raise ClientError(ErrorCode.COMPACTED)
     first = doubt.first - 1 if doubt is not None and unix_ms < doubt.until_ms else low
-    gap = _doubt_from(engine, low)
-    if gap is not None and gap.first == low + 1 and gap.after_ms < unix_ms < gap.until_ms:
-        is_gap = has_open_gap(engine) if gap.last == OPEN else gap.last == low
-        if is_gap:
-            return low, gap.first
+    if is_in_gap(engine, low, unix_ms):
+        return low, low + 1
     if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:
         return first, state.revision
     return first, low

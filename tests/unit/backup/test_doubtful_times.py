@@ -11,6 +11,7 @@ from backup.names import Point
 from backup.replay import begin_new_cluster
 from protocol.entries import LOG_START, EntryKind
 from protocol.timeline import Origin
+from protocol.versions import V0_3
 from raft.configuration import Configuration
 from storage.mvcc.stamps import last_doubt, revisions_at
 from storage.mvcc.store import MvccStore
@@ -141,7 +142,7 @@ def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin
         world.log()
         world.is_doubtful = False
     if origin is Origin.RESTORE:
-        assert Point.of(begin_new_cluster(world.restore(), world.store.term + 1, None)).is_doubtful
+        assert Point.of(begin_new_cluster(world.restore(), world.store.term + 1, None, 0)).is_doubtful
         world.store.begin_gap(world.store.revision)
     else:
         world.unix_ms = None
@@ -157,11 +158,31 @@ def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin
     assert found == [(3, 3), (4, 5), (4, 4), (5, 5)]
 
 
+def test_a_restore_of_cluster_version_0_3_has_its_gap_too() -> None:
+    restored = World().restore()
+    restored.version = V0_3
+    state = begin_new_cluster(restored, restored.term + 1, 1000, restored.unix_ms + 5000)
+    found = [revisions_at(restored.engine, state, restored.unix_ms + later_ms) for later_ms in (4000, 6000)]
+    assert (state.doubts, found) == (0, [(1000, 1001), (1000, 1000)])
+
+
+def test_a_later_restart_does_not_hide_the_start_at_which_the_clock_became_wrong() -> None:
+    story = Story()
+    story.write(2)
+    for pause_ms in (0, 15_000):
+        story.true_ms += pause_ms
+        story.world.unix_ms = None
+        story.world.apply(EntryKind.NOOP, b"")
+        story.write(20, 30_000, per_file=10)
+    story.write(40, per_file=10)
+    assert story.check()[:1] == [2]
+
+
 def test_the_revisions_that_a_restore_skips_are_not_doubtful() -> None:
     story = Story()
     story.write(2)
     world, restored = story.world, story.world.restore()
-    begin_new_cluster(restored, restored.term + 1, 1000)
+    begin_new_cluster(restored, restored.term + 1, 1000, 0)
     world.store = MvccStore(restored.engine, CLUSTER, MEMBER)
     story.write(1)
     doubt = last_doubt(restored.engine)
