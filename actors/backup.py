@@ -232,7 +232,7 @@ class BackupActor:
         while self._stop_at is None:
             if (yield from self._attempt("check", _call(partial(self._see, is_late=self._now >= late_at)))):
                 return
-            yield pause_ms if self._failures else max(pause_ms, self._config.interval_ms)
+            yield max(pause_ms, 0 if self._failures else min(self._config.interval_ms, late_at - self._now))
             pause_ms = min(2 * pause_ms, self._pace.tidy_ms)
 
     def _see(self, *, is_late: bool) -> bool:

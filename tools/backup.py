@@ -153,7 +153,10 @@ class Source:
                 except BucketFailed:
                     raise ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`") from None
                 raise ArchiveError(f"{error}. The cluster is asked for a new copy") from None
-        history = self._archive.catalog(generation.cluster).histories.get(generation, history)
+        catalog = self._archive.catalog(generation.cluster)
+        history = catalog.histories.get(generation, history)
+        for earlier in catalog.ancestors(history) if every_copy else ():
+            typer.echo(f"warning: this has not read --generation {earlier.generation.began_ms}", err=True)
         for name, reason in history.damaged.items():
             raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
         about, kept_ms = history.about, history.end.unix_ms - history.spans[0].first.unix_ms if history.spans else 0

@@ -127,9 +127,10 @@ class StampWriter:
         if not self.doubts % 2 and self.unix_ms:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(revision + 1, self.unix_ms, _GAP)
-        elif self.doubts % 2 and not _floor_ms(self._unwritten.engine):
+        elif self.doubts % 2 and _floor_ms(self._unwritten.engine) <= _GAP:
             doubt = self._open_doubt()
-            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(doubt.first, doubt.after_ms, _GAP)
+            first = doubt.first if doubt.first <= self._written else revision + 1
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(first, doubt.after_ms, _GAP)
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
         start_ms = int.from_bytes(self._unwritten.engine.get(TERM_START_KEY) or b"", "big")

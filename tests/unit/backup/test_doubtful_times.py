@@ -182,8 +182,9 @@ def test_the_revisions_that_a_restore_skips_are_not_doubtful() -> None:
     story = Story()
     story.write(2)
     world, restored = story.world, story.world.restore()
-    begin_new_cluster(restored, restored.term + 1, 1000, 0)
-    world.store = MvccStore(restored.engine, CLUSTER, MEMBER)
+    for revision in (500, 1000):  # twice without a write
+        begin_new_cluster(restored, restored.term + 1, revision, 0)
+        world.store = restored = MvccStore(restored.engine, CLUSTER, MEMBER)
     story.write(1)
     doubt = last_doubt(restored.engine)
     assert doubt is not None
