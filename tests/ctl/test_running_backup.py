@@ -220,10 +220,11 @@ def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Bac
     backed.node.stop()
     archive = Archive(open_bucket(backed.bucket.as_uri()))
     (generation,) = archive.catalog().histories
+    written = archive.catalog().histories[generation].end.index
     archive.write_note(generation, "wanted", 1)
     backed.start()
     wait_until(
-        lambda: (about := archive.catalog().histories[generation].about) and about.copied > revision, 60, "a copy"
+        lambda: (about := archive.catalog().histories[generation].about) and about.copied > written, 60, "a copy"
     )
     backed.node.stop()
     for file in backed.bucket.rglob(f"log/*-r{revision}-*"):

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from unittest import mock
 from unittest.mock import patch
 
 import pytest
@@ -342,12 +341,6 @@ def test_members_that_were_all_off_beyond_the_end_of_their_certificates_return(m
     assert metrics.value("actd_tls_certificate_renewal_overdue") == 0
     ends = metrics["actd_tls_certificate_expiry_timestamp_seconds"]
     assert sorted(each.labels["renews"] for each in ends if each.value > time.time()) == ["false"] * 2 + ["true"] * 2
-
-
-def test_member_with_a_further_or_plain_url_does_not_pass_for_a_known_address() -> None:
-    own, plain = "https://10.0.0.1:2380", "http://10.0.0.1:2380"
-    shown = [rotate.address_of(mock.Mock(peer_urls=urls)) for urls in ((own,), (plain,), (own, "https://thief:2380"))]
-    assert shown == ["10.0.0.1", plain, f"{own}+https://thief:2380"]
 
 
 def test_removed_member_cannot_renew_and_returns_only_with_a_token(machines: Machines) -> None:

@@ -23,7 +23,7 @@ from storage.mvcc import range as mvcc_range
 from storage.mvcc import store as mvcc_store
 from storage.mvcc.compaction import PendingPhysicalCompaction
 from storage.mvcc.guarded_put import guarded_put
-from storage.mvcc.records import STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
+from storage.mvcc.records import KV, STATE_KEY, TOMBSTONE, log_key, old_key, parse_log_key, record_key, trailer
 from storage.mvcc.store import MvccStore
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.machine import Machine
@@ -184,6 +184,8 @@ def compacts_live_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
         for row_key, record in engine.scan(log_key(max(cursor, 0), 0), log_key(step.cursor, 0)):
             if trailer(record).kind != TOMBSTONE:
                 step.changes[row_key] = None
+                if engine.get(KV + record_key(record)) == record:  # or a hash check would only stop all writes
+                    step.changes[KV + record_key(record)] = None
         return step
 
     monkeypatch.setattr(mvcc_store, "compaction_slice", compaction_slice)

@@ -460,6 +460,7 @@ def test_audit_has_the_request_of_an_rpc_that_only_actd_has() -> None:
     node = Node()
     lines = audited(node)
     node.open(MARK_SPARE, Spare(member=0, is_spare=True))
+    node.turn()
     assert [lines[-1][name] for name in ("method", "request", "result")] == [
         "Cluster.MarkSpare", {"member": 0, "is_spare": True}, "MEMBER_NOT_FOUND"
     ]  # fmt: skip

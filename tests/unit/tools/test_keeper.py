@@ -178,8 +178,10 @@ MEMBERS = [
 
 def test_named_recipients_can_lack_only_learners(capsys: pytest.CaptureFixture[str]) -> None:
     assert rotate.choose_recipients(MEMBERS, "a, b:12380") == MEMBERS[:2]
-    assert capsys.readouterr().out.splitlines()[-1].split() == ["thief", "3", "learner", r"\x1b[2Ka"]
-    for named, reason in (("a,thief", "lacks the voter at b:12380"), ("a,b", "no member has the address 'b'")):
+    assert rotate.address_of(Member(id=4, name="", peer_urls=("http://a:2380",))) == "http://a:2380"
+    thief = "https://thief:2380+https://a:2380"
+    assert capsys.readouterr().out.splitlines()[-1].split() == [thief, "3", "learner", r"\x1b[2Ka"]
+    for named, reason in ((f"a,{thief}", "lacks the voter at b:12380"), ("a,b", "no member has the address 'b'")):
         with pytest.raises(ConfigError, match=reason):
             rotate.choose_recipients(MEMBERS, named)
 
