@@ -63,16 +63,16 @@ def judge_store(evidence: StoreEvidence) -> StoreVerdict:
         is_needed = evidence.has_source and not evidence.is_starting
         return StoreVerdict.KEEP if evidence.fault is StoreFault.UNREADABLE or is_needed else StoreVerdict.STOP
     is_inconsistent = evidence.fault is StoreFault.INCONSISTENT
-    if is_inconsistent or _outweigh(evidence.against, evidence.agreeing, evidence.witnesses):
+    if is_inconsistent or outweigh(evidence.against, evidence.agreeing, evidence.witnesses):
         if can_replace:
             return StoreVerdict.REPLACE
         is_final = evidence.has_source or evidence.has_all_hashes
         return StoreVerdict.QUARANTINE if is_final else StoreVerdict.KEEP
-    if _outweigh(evidence.agreeing, evidence.against, evidence.witnesses) or not evidence.has_all_hashes:
+    if outweigh(evidence.agreeing, evidence.against, evidence.witnesses) or not evidence.has_all_hashes:
         return StoreVerdict.KEEP
     return StoreVerdict.DISPUTE
 
 
-def _outweigh(these: int, others: int, witnesses: int) -> bool:
+def outweigh(these: int, others: int, witnesses: int) -> bool:
     """A store and its copy can be on both sides, so a majority of the witnesses is not enough."""
     return these > max(1, others, witnesses // 2)

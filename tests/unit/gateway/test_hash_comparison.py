@@ -184,3 +184,6 @@ def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
             log(gateway, number, member, crc)
         shown.append(sum(key.startswith(DISPUTE_METRIC) for key in gateway.metrics.gauges))
     assert (shown, turn(gateway)) == ([2, 2, 0], [])
+    two_to_one = HashComparison(Index(1))
+    two_to_one.found = {each: MemberHash(Index(1), each, int(each == A)) for each in (A, B, C)}
+    assert [two_to_one.is_undecided(voters) for voters in ([A, B, C], [A, B, third])] == [False, True]

@@ -16,7 +16,7 @@ from typing import Final, Literal
 from actors.gateway.core.router import Core
 from actors.gateway.core.scheduler import Timer
 from actors.runtime.effects import Log
-from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store
+from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store, outweigh
 from protocol.commands import CommandKind
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, StoreCompared, StoreProgressed
@@ -92,15 +92,14 @@ class HashComparison:
         if own is None or (not others and own.crc != INCONSISTENT_STORE):
             return None
         against = max(others, key=_witnesses, default=[])
-        silent = sum(voter not in self.found for voter in voters)
         return StoreEvidence(
             StoreFault.INCONSISTENT if own.crc == INCONSISTENT_STORE else StoreFault.DIFFERS,
             may_repair,
             has_source=any(each.member in voters for each in against),
             agreeing=sum(_witnesses(side) for side in sides if own in side),
             against=_witnesses(against),
-            witnesses=_witnesses([each for side in sides for each in side]) + silent,
-            has_all_hashes=not silent,
+            witnesses=self._all_witnesses(voters),
+            has_all_hashes=all(voter in self.found for voter in voters),
         )
 
     def verifies(self, member: MemberId, voters: Sequence[MemberId]) -> bool:
@@ -108,10 +107,14 @@ class HashComparison:
         side = next((side for side in self.sides() if self.found.get(member) in side), [])
         return _witnesses(side) > 1 or (self.is_unopposed(member) and all(voter in self.found for voter in voters))
 
-    def is_undecided(self) -> bool:
-        """Return whether hashes differ, and no side has more witnesses than each other one."""
+    def is_undecided(self, voters: Sequence[MemberId]) -> bool:
+        """Return whether hashes differ, and no side has enough witnesses to replace the others."""
         counts = sorted(map(_witnesses, self.sides()))
-        return len(counts) > 1 and counts[-1] == counts[-2]
+        return len(counts) > 1 and not outweigh(counts[-1], counts[-2], self._all_witnesses(voters))
+
+    def _all_witnesses(self, voters: Sequence[MemberId]) -> int:
+        silent = sum(voter not in self.found for voter in voters)
+        return _witnesses([each for side in self.sides() for each in side]) + silent
 
     def is_unopposed(self, member: MemberId) -> bool:
         sides = self.sides()
@@ -225,9 +228,9 @@ class HashChecks:
             return
         comparison.found[logged.member] = logged
         own = core.identity.member
-        self._note_difference(comparison, is_complete=logged.is_complete)
         # A member that was added and has never started has no name, and no store.
         voters = [view.member for view in core.members if not view.is_learner and view.name]
+        self._note_difference(comparison, voters, is_complete=logged.is_complete)
         evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
         verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence)
         if verdict is not StoreVerdict.KEEP and not comparison.is_settled:
@@ -236,10 +239,10 @@ class HashChecks:
         elif logged.is_complete and self._copied_at is not None and comparison.verifies(own, voters):
             self._tell_applier(comparison, "verified")
 
-    def _note_difference(self, comparison: HashComparison, *, is_complete: bool) -> None:
+    def _note_difference(self, comparison: HashComparison, voters: list[MemberId], *, is_complete: bool) -> None:
         """Show a difference that no silent member has decided yet. Checks of other parts of the store do not end it."""
         sides = comparison.sides()
-        if comparison.is_undecided():
+        if comparison.is_undecided(voters):
             if self._core.watermark.is_caught_up:
                 self._show_dispute(sides)
         elif (
