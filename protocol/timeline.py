@@ -59,7 +59,7 @@ class Timeline(NamedTuple):
 
     @property
     def is_named(self) -> bool:
-        return self.id % _HALF != 0
+        return is_named(self.id)
 
     def named(self, random_bits: int, unix_ms: int) -> "Timeline":
         """Return the timeline with the lower half of its id."""
@@ -87,6 +87,17 @@ def branched(parent: Lineage, origin: Origin, last: LogPosition, commit: Index, 
 def is_timeline(number: int) -> bool:
     """Return whether the number in a packet header is the id of a timeline."""
     return number >= _HALF
+
+
+def is_named(number: int) -> bool:
+    """Return whether it is the id of a timeline to which a leader has added its random half."""
+    return is_timeline(number) and number % _HALF != 0
+
+
+def is_forked_from(lineage: Lineage, other: Lineage) -> bool:
+    """Return whether a history has left `other` by `--fork`, and no restore has made an ordinary cluster of it."""
+    origins = [each.origin for each in lineage if each not in other and each.origin in (Origin.FORK, Origin.RESTORE)]
+    return origins[-1:] == [Origin.FORK]
 
 
 def may_be_same(one: int, other: int) -> bool:

@@ -51,7 +51,7 @@ from protocol.messages.gateway_raft import BatchCommitted
 from protocol.messages.lifecycle import ActorStalled
 from protocol.messages.raft_backup import BACKUP
 from protocol.node import NodeIdentity
-from protocol.timeline import timeline_ends
+from protocol.timeline import is_named, timeline_ends
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
 from protocol.versions import OLDEST
 from raft import invariants, membership
@@ -443,6 +443,8 @@ class RaftActor(ActorEffects):
         ):
             # Before the admission: the only member with the data may have been added later, and be unknown here.
             self.halt(halt_for_loss(core))
+        if type(message) is peer.PeerRefused and is_named(self.timelines.own) and not is_named(source.timeline):
+            return  # of a copy from before the upgrade, whose recovery begins no timeline
         if type(message) is peer.PeerRefused and message.may_return and message.store == self.identity.store:
             # Likewise. Only a member knows the id of this data directory, so one is enough.
             self.timelines.on_replaced(core, now)

@@ -275,15 +275,14 @@ class PeerAddresses:
         The machine that the leader has left sends these too, so its own must also have been announced.
         """
         if sender == core.leader and core.leading is None:
-            self._described, announced = {}, set(self._confirmed.get(sender, ()))
-            views = [
-                view
-                for view in described.members
-                if view.member not in core.configuration.members
-                or (view.member == sender and not announced.isdisjoint(view.peer_urls))
-                or core.version < V0_4
-            ]
-            self._add_peer_urls(core, views)
+            self._described = {}
+            self._add_peer_urls(core, [view for view in described.members if self._is_news(core, sender, view)])
+
+    def _is_news(self, core: Raft, leader: MemberId, view: MemberView) -> bool:
+        record = core.configuration.members.get(view.member)
+        if record is None or record.store == NO_STORE or core.version < V0_4:  # then no announcement counts
+            return True
+        return view.member == leader and not set(view.peer_urls).isdisjoint(self._confirmed.get(leader, ()))
 
     def on_introduced(self, core: Raft, members: Iterable[MemberView]) -> None:
         """Use the addresses of members that are not in this log."""

@@ -37,6 +37,7 @@ from protocol.timeline import (
     Relation,
     TimelineId,
     compare,
+    is_forked_from,
     may_be_same,
     timeline_text,
 )
@@ -290,7 +291,7 @@ class Timelines:
         comparison = Comparison(Relation.UNRELATED)
         if has_lineage:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
-        if any(each.origin == Origin.FORK for each in {*lineage}.symmetric_difference(report.lineage)):
+        if is_forked_from(lineage, report.lineage) or is_forked_from(report.lineage, lineage):
             return  # a fork is another cluster on purpose
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         is_proven = is_vouched or store_proof in report.proofs

@@ -177,6 +177,7 @@ def test_member_uses_the_leaders_addresses_until_its_log_has_newer_ones() -> Non
     driver.turn(peer.ClusterDescription(members=views, refusal=""), sender=seven, store=StoreId(0))
     (known,) = [effect for effect in driver.effects if isinstance(effect, UpdatePeers)]
     assert known.peers[seven] == ("http://m7:1",)
+    assert known.peers[N2] == ("http://m2:1",)
     assert dict(driver.sent(raft_wal.PeersChanged, "wal")[0].peers) == known.peers
     core = driver.actor.core
     assert core is not None

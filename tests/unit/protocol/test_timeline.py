@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.entries import LogPosition
+from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption
 from protocol.node import InitialMember
 from protocol.timeline import (
@@ -18,6 +18,7 @@ from protocol.timeline import (
     Relation,
     branched,
     compare,
+    is_forked_from,
     may_be_same,
     packed_lineage_in,
     timeline_ends,
@@ -102,3 +103,10 @@ def test_store_of_a_parent_ends_where_an_entry_begins_the_child() -> None:
         lineage = branched(lineage, origin, LogPosition(1, index), index, index << 32, 0)
     assert [end for _, end in timeline_ends(lineage, 20)] == [20, 9, 20]
     assert timeline_ends((), 20) == ()
+
+
+@pytest.mark.parametrize(("later", "is_fork"), [(Origin.RECOVERY, True), (Origin.RESTORE, False)])
+def test_fork_is_another_cluster_until_its_data_is_restored(later: Origin, *, is_fork: bool) -> None:
+    fork = branched(EMPTY_LINEAGE, Origin.FORK, LOG_START, 0, 2, 0)
+    child = branched(fork, later, LOG_START, 0, 4, 0)
+    assert (is_forked_from(child, EMPTY_LINEAGE), is_forked_from(child, fork)) == (is_fork, False)
