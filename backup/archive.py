@@ -283,7 +283,7 @@ class Archive:
         """Raise `BucketFailed` if the listing contradicts an answer, which can come from a proxy alone."""
         listed = self._bucket.list(name.rpartition("/")[0]).get(name)
         if listed is not None and listed.size != size and listed.size <= FILE_BYTES_MAX:
-            raise BucketFailed(f"{name}: is listed, but the bucket has not delivered it; try again")
+            raise BucketFailed(f"{name}: is listed, but the bucket does not deliver it; if that lasts, delete the file")
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""

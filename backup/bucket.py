@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
-from backup.names import FILE_BYTES_MAX
+from backup.names import FILE_BYTES_MAX, FORMAT_DIR
 from config.backup import url_problem
 from protocol.errors import ActdError, ConfigError, DiskFailed
 from storage.engine.disk import PosixDisk
@@ -80,10 +80,18 @@ def check_url(url: str) -> None:
         raise ConfigError(problem if "@" in url or "?" in url else f"{url}: {problem}")
 
 
-def open_bucket(url: str) -> Bucket:
-    """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork."""
+def open_bucket(url: str, *, probes: bool = False) -> Bucket:
+    """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork.
+
+    With `probes` it never lists the archive as empty, but writes a file and must find that: obstore takes any web page
+    for an empty listing.
+    """
     check_url(url)
-    return Directory(Path(unquote(url.removeprefix("file://")))) if url.startswith("file:") else ObjectStore(url)
+    return (
+        Directory(Path(unquote(url.removeprefix("file://"))))
+        if url.startswith("file:")
+        else ObjectStore(url, probes=probes)
+    )
 
 
 @contextmanager
@@ -141,10 +149,10 @@ def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: boo
 class ObjectStore:
     """A prefix in S3, Google Cloud Storage or Azure. Each request has a deadline that follows from its size."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, probes: bool = False) -> None:
         from obstore.store import from_url  # only here, because it starts threads
 
-        self._url = url
+        self._url, self._probes = url, probes
         with _failing(url):
             # obstore's own limit is 30 s for any size. Its `client_options` would replace those of the environment.
             for cloud in CLOUDS:
@@ -158,6 +166,14 @@ class ObjectStore:
                 raise
 
     def list(self, prefix: str) -> dict[str, Stored]:
+        files = self._list(prefix)
+        if not files and self._probes and prefix in ("", FORMAT_DIR):
+            self.put(f"{FORMAT_DIR}/probe", b"")
+            if not (files := self._list(prefix)):
+                raise BucketFailed(f"{self._url}: does not list what was written to it, so it may be a web page")
+        return files
+
+    def _list(self, prefix: str) -> dict[str, Stored]:
         with _failing(self._url):
             (pages, page), files = within_deadline(partial(self._first_page, prefix), PAGE_BYTES), {}
             while page:

@@ -49,12 +49,14 @@ def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator
 class Ages:
     """How old files are at the last write of a generation: the smaller of what the log and the bucket say."""
 
-    def __init__(self, own: History, now_ms: int) -> None:
+    def __init__(self, own: History, ancestors: list[History], now_ms: int) -> None:
         """`now_ms` is the members' time; 0 if that is doubtful, and then nothing is old."""
         self._stored_ms = max(own.stored_ms.values(), default=0)
         self._now_ms = 0 if own.end.is_doubtful else min(now_ms, own.end.unix_ms)
         # A directory can have the member's own clock. So a leap counts only after a day, in which it is noticed.
-        for before, after in pairwise(point for point in own.points if point.unix_ms):
+        for before, after in pairwise(
+            point for point in (*(each.end for each in ancestors), *own.points) if point.unix_ms
+        ):
             if after.unix_ms - before.unix_ms > DAY_MS > self._now_ms - after.unix_ms:
                 self._now_ms = min(self._now_ms, before.unix_ms)
 
@@ -84,7 +86,7 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
     history = catalog.histories.get(own)
     if history is None:
         return []
-    ages = Ages(history, now_ms)
+    ages = Ages(history, catalog.ancestors(history), now_ms)
     age_ms = {copy: ages.of(copy.taken_ms, history.stored_ms[copy.name]) for copy in history.copies}
     needless = _needless(history, age_ms, keep_ms)
     line = {each: each.about for each in (*catalog.ancestors(history), history) if each.about and history.copies}

@@ -78,6 +78,10 @@ class Replay:
                     self._advance(store, history, to, can_begin_again=True)
                     if to.unix_ms is not None and not store.unix_ms and store.revision != copy.point.revision:
                         raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
+                    if to.revision not in (None, store.revision):
+                        raise ArchiveError(
+                            f"revision {to.revision} is within one step of the v2 API; use --to {store.revision}"
+                        )
                     on_failure.pop_all()
                 return store
             except FileDamaged:  # another copy may do

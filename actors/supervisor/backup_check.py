@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 LIST_TIMEOUT_S: Final = 5.0
 RETRY_S: Final = 2.0
-PROBE: Final = "probe"
 NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 
 
@@ -71,13 +70,9 @@ def _open(config: BackupConfig) -> "Bucket":
         keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
         if keys.isdisjoint(config.recipients):
             raise ActdError(f"{config.identity_file}: has no key for the recipients, so it could restore nothing")
-    bucket = open_bucket(config.url)
+    bucket = open_bucket(config.url, probes=config.restore_at_start)
     if config.restore_at_start and isinstance(bucket, Directory) and not bucket.root.is_dir():
         raise ActdError(f"{bucket.root}: is no directory; mount its volume, or make it for the first start")
-    if config.restore_at_start and not isinstance(bucket, Directory) and not bucket.list(""):
-        bucket.put(PROBE, b"")
-        if not bucket.list(""):  # obstore takes any web page for an empty listing
-            raise ActdError(f"{config.url}: does not list what was written to it, so it may be a web page")
     return bucket
 
 

@@ -119,6 +119,8 @@ class StampWriter:
             self.doubts |= 1
             self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
             self.unix_ms = unix_ms
+        elif back_ms > ZONES_MS and is_sure and back_ms <= (leap := self._leap()).to_ms - leap.from_ms:
+            self._take_back(min(unix_ms, leap.from_ms), compacted)  # it may have been ahead for longer than its error
         elif not self.doubts % 2:
             self._begin_doubt(-back_ms, compacted)
 

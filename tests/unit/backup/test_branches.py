@@ -81,6 +81,19 @@ def test_nobody_else_deletes_a_generation(case: str) -> None:
     assert production.history().files == files
 
 
+def test_a_descendant_whose_clock_has_been_ahead_from_its_start_deletes_nothing() -> None:
+    production, child = twins()
+    production.describe(5 * HOUR_MS)
+    files, child.lineage = production.history().files, copy.copy(production.lineage)
+    production.bucket.unix_ms = lambda: child.unix_ms
+    child.unix_ms += 365 * DAY_MS
+    child.seconds(0)
+    child.put(b"before", b"the first copy")
+    child.branch(Origin.RESTORE, 5 * HOUR_MS)
+    run_for(child, 8, 5 * HOUR_MS)
+    assert production.history().files == files
+
+
 def test_a_descendant_with_a_shorter_keep_still_deletes_its_parent_in_the_end() -> None:
     _, child = production_and_child(Origin.RESTORE)
     run_for(child, 4)
@@ -238,7 +251,7 @@ def test_a_first_copy_without_a_time_is_no_leap() -> None:
     world.seconds(2)
     history = world.history()
     history.points.insert(0, NOWHERE)
-    assert plans.Ages(history, world.unix_ms).of(START_MS, START_MS) == 3000
+    assert plans.Ages(history, [], world.unix_ms).of(START_MS, START_MS) == 3000
 
 
 def test_generations_are_deleted_also_if_none_lives_as_long_as_its_keep_or_names_all_its_ancestors() -> None:

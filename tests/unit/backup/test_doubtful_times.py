@@ -166,6 +166,17 @@ def test_a_restore_of_cluster_version_0_3_has_its_gap_too() -> None:
     assert (state.doubts, found) == (0, [(1000, 1001), (1000, 1000)])
 
 
+def test_a_clock_that_has_been_days_ahead_for_longer_than_that_is_doubted_from_its_leap() -> None:
+    story = Story()
+    story.write(2)
+    for _ in range(6):
+        story.write(1, 48 * HOUR_MS)
+        story.true_ms += 12 * HOUR_MS
+    story.write(1, 48 * HOUR_MS)
+    story.write(2)
+    assert story.check()[:1] == [2]
+
+
 def test_a_later_restart_does_not_hide_the_start_at_which_the_clock_became_wrong() -> None:
     story = Story()
     story.write(2)
