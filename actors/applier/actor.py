@@ -75,7 +75,7 @@ from protocol.messages.raft_applier import (
 from protocol.messages.raft_backup import PointApplied
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
-from protocol.timeline import may_be_same, timeline_text, unpack_lineage
+from protocol.timeline import NO_TIMELINE, may_be_same, timeline_text, unpack_lineage
 from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
@@ -256,6 +256,7 @@ def auth_update(store: MvccStore) -> Effect:
         refuses_plain_tokens=store.version >= V0_4,
         restricted_since=restrictions.since,
         restricted_users=restrictions.users,
+        timeline=next((each.id for each in unpack_lineage(store.engine.get(LINEAGE_KEY))[-1:]), NO_TIMELINE),
     )
     return Send("gateway", changed)
 
@@ -602,7 +603,7 @@ class ApplierActor:
     def _on_unreadable(self, reason: str) -> list[Effect]:
         damage = self._damage.note(Damage.STORE, reason, is_usable=True)
         if damage is None:
-            return []
+            return self._scrub.stop()
         self._damage.remember(UNREADABLE_FILE, reason)
         return [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.stop()]
 

@@ -9,6 +9,7 @@ from typing import Literal
 
 from protocol.entries import MemberHash
 from protocol.message import LocalMessage
+from protocol.timeline import NO_TIMELINE, TimelineId
 from protocol.types import Incarnation, Index, MemberId, Revision
 
 Ticket = tuple[Incarnation, int, int]
@@ -108,6 +109,7 @@ class AuthChanged(LocalMessage):
     refuses_plain_tokens: bool = False
     restricted_since: int = 0
     restricted_users: tuple[str, ...] = ()
+    timeline: TimelineId = NO_TIMELINE
 
 
 class PasswordHashFinished(LocalMessage):

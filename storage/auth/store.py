@@ -26,7 +26,6 @@ from storage.key_ranges import KeyRange, merge_ranges
 from storage.mvcc.records import AUTH_KEY, ROLE, ROLE_END, USER, USER_END, request_bounds
 from storage.mvcc.write_batch import UnwrittenChanges
 
-LOST_REVISIONS_MAX: Final = 1_000_000
 _STATE: Final = Struct(">BBQ")
 _STATE_FORMAT: Final = 1
 _EVERYTHING: Final = Permission(permType=Permission.READWRITE, range_end=b"\x00")
@@ -392,12 +391,6 @@ class AuthStore:
         else:
             self.roles[name] = role
         self._unwritten.changes[ROLE + name.encode()] = None if role is None else role.SerializeToString()
-
-    def skip_revisions(self) -> None:
-        """Go on beyond the auth revisions that a restore or recovery can have lost, which signed tokens still name."""
-        if self.users:
-            self.revision += LOST_REVISIONS_MAX
-            self._save_state()
 
     def _increment_revision(self) -> None:
         self.revision += 1

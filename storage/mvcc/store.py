@@ -190,7 +190,6 @@ class MvccStore(CommandHandlers):
     def begin_gap(self, revision: int) -> None:
         """Record that writes after the last entry can be lost, because the store is restored to go on at `revision`."""
         self._stamps.begin_gap(revision)
-        self.auth.skip_revisions()
         self._commit(self.clock())
 
     def defragmented(self) -> None:
@@ -207,9 +206,9 @@ class MvccStore(CommandHandlers):
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
         if lineage := packed_lineage_in(entry.data):
             is_new = lineage != self.engine.get(LINEAGE_KEY)
+            self.auth.changed |= is_new  # signed tokens name it
             if is_new and unpack_lineage(lineage)[-1].origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
                 self._stamps.begin_gap(self.revision)
-                self.auth.skip_revisions()
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._own_origin())

@@ -745,6 +745,8 @@ def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of
     with next((tmp_path / "store").glob("*.sst")).open("r+b") as table:
         table.write(b"damage")
     assert sent(scrub(), StoreDamageFound)[0].damage.is_usable
+    node.restart()
+    assert "scrub_finished" not in [each.event for each in scrub() if isinstance(each, Log)], "it meets that again"
     node.stop()
 
 

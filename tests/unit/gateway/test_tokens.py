@@ -117,6 +117,13 @@ def test_signed_token_is_verified_with_the_public_key(tmp_path: Path, method: st
     assert keys.tokens(public=False).identity(token, 99, at(0)) == Identity("alice", 7)
 
 
+def test_signed_token_is_invalid_on_another_timeline(tmp_path: Path) -> None:
+    tokens, made = Keys(tmp_path, "ES256").tokens(), []
+    for tokens.timeline in (0, 5 << 32 | 1, 6 << 32 | 1):
+        made.append(tokens.sign("alice", 9))
+    assert [tokens.identity(each, 9, at(0)) is not None for each in made] == [True, False, True]
+
+
 def test_verified_token_expires(tmp_path: Path) -> None:
     """`exp` and `nbf` are checked at each use."""
     keys = Keys(tmp_path, "EdDSA")

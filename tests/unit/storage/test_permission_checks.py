@@ -11,11 +11,10 @@ from hypothesis import strategies as st
 
 from protocol.caller import Identity, encode_with_identity
 from protocol.commands import CommandKind, ReadKind
-from protocol.entries import LOG_START, EntryKind, GrantedLease
+from protocol.entries import EntryKind, GrantedLease
 from protocol.errors import ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.timeline import Origin
-from protocol.types import Index, LeaseId
+from protocol.types import LeaseId
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.auth.store import PermittedRanges
@@ -187,14 +186,6 @@ def test_name_that_is_no_user_changes_no_lease(world: AuthStoreDriver) -> None:
     world.identity = world.identity_of("deleted")
     renewal = world.read(ReadKind.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=7), rpc.LeaseKeepAliveResponse)
     assert (renewal.code, world.code_as("nothing", rpc.LeaseRevokeRequest(ID=7))) == (DENIED, OK)
-
-
-def test_token_of_a_lost_auth_revision_is_old_after_a_recovery(world: AuthStoreDriver) -> None:
-    lost = Identity("both", world.store.auth.revision + 3)
-    recovered = Configuration((1,), version=V0_4).branched(Origin.RECOVERY, LOG_START, Index(0), 1, 1)
-    world.apply(EntryKind.CONFIGURATION, recovered.encode())
-    assert world.do_as(lost, rpc.PutRequest(key=b"m"))[0].code == ErrorCode.AUTH_OLD_REVISION
-    assert world.code_as("both", rpc.PutRequest(key=b"m")) == OK
 
 
 def test_txn_checks_keys_of_each_lease_once(world: AuthStoreDriver) -> None:

@@ -16,6 +16,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from config.auth import TokenOptions
 from protocol.caller import Identity
 from protocol.errors import ConfigError
+from protocol.timeline import may_be_same
 from protocol.types import Millis
 
 VERIFIED_TOKENS_MAX: Final = 10_000
@@ -38,10 +39,14 @@ class _Verified(NamedTuple):
     identity: Identity
     expires_at_s: float
     not_before_s: float
+    timeline: int
 
 
 class SignedTokens:
-    """JSON web tokens, as etcd makes them: claims `username`, `revision` and `exp`."""
+    """JSON web tokens, as etcd makes them: claims `username`, `revision` and `exp`.
+
+    They also have `timeline`, because a recovery or restore takes the auth revision back, and a drill has the key.
+    """
 
     def __init__(self, options: TokenOptions, wall_s: Callable[[], float]) -> None:
         """Load the keys.
@@ -54,6 +59,7 @@ class SignedTokens:
             ConfigError: a key cannot be read, or does not fit the method or the other key.
         """
         self.ttl_s = options.ttl_s
+        self.timeline = 0
         self._method = options.sign_method
         self._wall_s = wall_s
         self._private, self._public = _load_keys(options)
@@ -66,6 +72,8 @@ class SignedTokens:
     def sign(self, user: str, auth_revision: int) -> str:
         """Return a new token; slow, and safe to call from any thread."""
         claims = {"username": user, "revision": auth_revision, "exp": int(self._wall_s() + self.ttl_s)}
+        if self.timeline:
+            claims["timeline"] = f"{self.timeline:x}"
         return jwt.encode(claims, self._private, algorithm=self._method)
 
     def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
@@ -79,7 +87,7 @@ class SignedTokens:
             while len(self._verified) >= VERIFIED_TOKENS_MAX:
                 del self._verified[next(iter(self._verified))]
             self._verified[token] = known
-        if not known.not_before_s <= wall_s < known.expires_at_s:
+        if not known.not_before_s <= wall_s < known.expires_at_s or not may_be_same(known.timeline, self.timeline):
             return None
         return known.identity
 
@@ -101,9 +109,10 @@ class SignedTokens:
             user.encode()
             identity = Identity(user, int(revision))
             not_before_s, expires_at_s = float(claims.get("nbf", 0)), float(claims.get("exp", "inf"))
+            timeline = int(claims.get("timeline", "0"), 16)
         except (jwt.PyJWTError, KeyError, ValueError, OverflowError, TypeError):
             return None
-        return _Verified(identity, expires_at_s, not_before_s) if 0 <= identity.revision < 1 << 63 else None
+        return _Verified(identity, expires_at_s, not_before_s, timeline) if 0 <= identity.revision < 1 << 63 else None
 
 
 def _load_keys(options: TokenOptions) -> tuple[Any, Any]:
