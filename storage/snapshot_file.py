@@ -226,9 +226,10 @@ def history_in(file: BoltFile) -> History:
 
 
 def cluster_version_in(file: BoltFile) -> ClusterVersion:
-    """Return the version of a cluster that starts from a snapshot: the saved one, or else the newest.
+    """Return the version of a cluster that starts from a snapshot: the saved one if it was held, else the newest.
 
-    A snapshot of a version before `OLDEST` has the same format, and gives `OLDEST`.
+    Without a timeline its members could not tell an empty cluster from their own. A held version before `OLDEST` has
+    the same format, and gives `OLDEST`.
 
     Raises:
         UnsupportedVersion: this build cannot read the snapshot.
@@ -236,7 +237,7 @@ def cluster_version_in(file: BoltFile) -> ClusterVersion:
     saved = file.value(b"cluster", _ACTD_VERSION)
     version = ClusterVersion(NEWEST, is_held=False) if saved is None else unpack_cluster_version(saved)
     require_readable(version.number, NEWEST)
-    return version._replace(number=max(version.number, OLDEST))
+    return version._replace(number=max(version.number, OLDEST) if version.is_held else NEWEST)
 
 
 class StoreBuilder:

@@ -12,7 +12,7 @@ from protocol.entries import GrantedLease, RemainingTtl
 from protocol.errors import Corruption, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Term
-from protocol.versions import OLDEST, ClusterVersion
+from protocol.versions import NEWEST, OLDEST, ClusterVersion
 from storage.bbolt import PAGE_BYTES, BoltFile, BoltWriter, bytes_needed, fnv_1a
 from storage.engine.engine import Engine
 from storage.leases import lease_record
@@ -252,6 +252,9 @@ def test_snapshot_of_an_unsupported_older_version_gives_the_oldest_and_keeps_the
     saved = pack_cluster_version(ClusterVersion(OLDEST - 1, is_held=True))
     file = BoltFile(memoryview(bytes(write({b"key": {}, b"cluster": {b"actdVersion": saved}}))))
     assert cluster_version_in(file) == (OLDEST, True)
+    not_held = pack_cluster_version(ClusterVersion(OLDEST, is_held=False))
+    file = BoltFile(memoryview(bytes(write({b"key": {}, b"cluster": {b"actdVersion": not_held}}))))
+    assert cluster_version_in(file) == (NEWEST, False), "or the restored cluster would have no timeline"
 
 
 def test_key_stays_if_its_lease_is_missing() -> None:
