@@ -47,6 +47,7 @@ from raft.configuration import Configuration
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.mvcc.stamps import last_doubt
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import snapshot_path
 
@@ -516,13 +517,15 @@ class BackupActor:
         try:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
-            point, hashed, files = yield partial(self._describe, path)
+            point, hashed, files, doubted_ms = yield partial(self._describe, path)
             self._last = max(self._last, point)
             # Whoever asks for a copy may know of damage, so that one shares no pieces.
             catalog = Catalog((), Listing()) if wanted else (yield self._list)
             taken_ms = max(self._unix_ms, point.unix_ms)
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
-            steps = self._archive.write_copy(*arguments, is_lasting=bool(wanted) or not is_sound)
+            steps = self._archive.write_copy(
+                *arguments, is_lasting=bool(wanted) or not is_sound, doubted_after_ms=doubted_ms
+            )
             yield from _step_by_step(steps, check_space)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
@@ -549,12 +552,13 @@ class BackupActor:
             or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
         )
 
-    def _describe(self, path: str) -> tuple[Point, int, list[str]]:
-        """Return the point, the hash and the files of a checkpoint. The hash alone would not read all its blocks."""
-        for _ in scrub_slices(self._open_engine, path):
+    def _describe(self, path: str) -> tuple[Point, int, list[str], int]:
+        """Return the point, the hash and the files of a checkpoint, and where its last doubt begins."""
+        for _ in scrub_slices(self._open_engine, path):  # the hash alone would not read all blocks
             pass
         with closing(self._open_engine(path)) as engine:
-            return Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine)), engine.files()
+            point, doubt = Point.of(unpack_state(engine.get(STATE_KEY))), last_doubt(engine)
+            return point, finish(store_hash_slices(engine)), engine.files(), doubt.after_ms if doubt else 0
 
     def _space_check(self) -> Callable[..., None]:
         """Return a function that fails if half of the space that is free now is gone."""

@@ -166,6 +166,7 @@ class Archive:
         now_ms: int,
         *,
         is_lasting: bool = False,
+        doubted_after_ms: int = 0,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
@@ -191,7 +192,13 @@ class Archive:
                         yield
                     stored.pieces.append(present[fingerprint])
             files.append(stored)
-        manifest = Manifest(hash=hashed, recipients=self.recipients, files=files, is_lasting=is_lasting)
+        manifest = Manifest(
+            hash=hashed,
+            recipients=self.recipients,
+            files=files,
+            is_lasting=is_lasting,
+            doubted_after_ms=doubted_after_ms,
+        )
         self._put(
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST
         )

@@ -53,6 +53,8 @@ class Manifest(BaseModel):
     files: list[StoreFile] = Field(fail_fast=True)
     is_lasting: bool = False
     """It was made because the earlier ones may not do, so it is not thinned out for them."""
+    doubted_after_ms: Count = 0
+    """Where the last doubt of the store begins. No name shows a time that was taken back during a gap."""
 
 
 class About(BaseModel):
@@ -185,6 +187,9 @@ class History:
             (self.redundant if self.logs and log.last.index <= self.logs[-1].last.index else self.logs).append(log)
         self.points = [_point_of(file) for file in moments if file.name not in self.damaged]
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(self.points)}
+        for copy, manifest in self.manifests.items():
+            if 0 < manifest.doubted_after_ms < self._first_ms.get(copy.point.doubts, 0):
+                self._first_ms[copy.point.doubts] = manifest.doubted_after_ms
         self.spans: list[Span] = []
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:

@@ -46,7 +46,7 @@ _GAP: Final = 1
 _NOOP: Final = int(EntryKind.NOOP)
 JUMP_MS: Final = 10_000
 """A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
-JUMPS_MAX: Final = 64
+STEPS_MAX: Final = 64
 SETTING_MS: Final = 600_000
 """A machine sets its clock within this time after its start."""
 ZONES_MS: Final = 26 * 3_600_000
@@ -114,15 +114,24 @@ class StampWriter:
                 self._go_on(unix_ms)
         elif STEP_MS_MAX < back_ms <= ZONES_MS:
             self._take_back(unix_ms, compacted)
-        elif back_ms > ZONES_MS and is_sure and (leap := self._leap()).from_ms <= unix_ms < leap.to_ms:
-            self._unwritten.changes[LEAP_KEY] = None
-            self.doubts |= 1
-            self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
-            self.unix_ms = unix_ms
-        elif back_ms > ZONES_MS and is_sure and back_ms <= (leap := self._leap()).to_ms - leap.from_ms:
-            self._take_back(min(unix_ms, leap.from_ms), compacted)  # it may have been ahead for longer than its error
-        elif not self.doubts % 2:
+        elif not (back_ms > ZONES_MS and is_sure and self._undo_leap(unix_ms, compacted)) and not self.doubts % 2:
             self._begin_doubt(-back_ms, compacted)
+
+    def _undo_leap(self, unix_ms: int, compacted: int) -> bool:
+        """Doubt all since a leap that explains why the time has gone back so far; return whether there is one."""
+        leaps = self._steps(LEAP_KEY)
+        for at, leap in enumerate(leaps):
+            if leap.from_ms <= unix_ms < leap.to_ms:
+                self._write_steps(LEAP_KEY, leaps[:at])
+                self.doubts |= 1
+                self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
+                self.unix_ms = unix_ms
+                return True
+        for leap in leaps:
+            if self.unix_ms - unix_ms <= leap.to_ms - leap.from_ms:  # it may have been ahead for longer than its error
+                self._take_back(min(unix_ms, leap.from_ms), compacted)
+                return True
+        return False
 
     def begin_gap(self, revision: int) -> None:
         """Let no time until the next sure one name a revision, because writes after `revision` can be lost."""
@@ -135,10 +144,8 @@ class StampWriter:
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(first, doubt.after_ms, _GAP)
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
-        start_ms = int.from_bytes(self._unwritten.engine.get(TERM_START_KEY) or b"", "big")
-        steps = [*self._jumps(), Leap(0, start_ms, start_ms)]
-        starts = [each.from_ms for each in steps if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
-        if step_ms > JUMP_MS and any(starts):
+        starts = [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
+        if step_ms > JUMP_MS and starts:
             self._take_back(min(starts), compacted)  # the step can be what sets a clock that has started behind
         else:
             self.doubts += 1
@@ -151,16 +158,12 @@ class StampWriter:
             doubt = self._open_doubt()
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
-        if step_ms > JUMP_MS and self.unix_ms and (has_doubted or self._is_first_of_term()):
-            jumps = [each for each in self._jumps() if self.unix_ms - each.to_ms < ZONES_MS]
-            if len(jumps) >= JUMPS_MAX:  # as one, two explain more
-                jumps[:2] = [Leap(jumps[0].first, jumps[0].from_ms, max(jumps[0].to_ms, jumps[1].to_ms))]
-            jumps.append(Leap(first, self.unix_ms, unix_ms))
-            self._unwritten.changes[JUMP_KEY] = b"".join([_DOUBT.pack(*each) for each in jumps])
-        if not self.unix_ms:
-            self._unwritten.changes[TERM_START_KEY] = max(unix_ms - 1, 0).to_bytes(8, "big")
-        if step_ms > ZONES_MS and self.unix_ms:
-            self._unwritten.changes[LEAP_KEY] = _DOUBT.pack(first, self.unix_ms, unix_ms)
+        step = Leap(first, self.unix_ms or max(unix_ms - 1, 0), unix_ms)
+        if not self.unix_ms or (step_ms > JUMP_MS and has_doubted) or (step_ms and self._is_first_of_term()):
+            recent = [each for each in self._steps(JUMP_KEY) if self.unix_ms - each.to_ms < ZONES_MS]
+            self._write_steps(JUMP_KEY, [*recent, step])
+        if step.to_ms - step.from_ms > ZONES_MS:
+            self._write_steps(LEAP_KEY, [*self._steps(LEAP_KEY), step])
         self.unix_ms = unix_ms
 
     def _is_first_of_term(self) -> bool:
@@ -171,18 +174,19 @@ class StampWriter:
         assert doubt is not None, "the state counts an open doubt"
         return doubt
 
-    def _leap(self) -> Leap:
-        first, from_ms, to_ms = _DOUBT.unpack(self._unwritten.engine.get(LEAP_KEY) or bytes(_DOUBT.size))
-        return Leap(first, from_ms, to_ms)
-
-    def _jumps(self) -> list[Leap]:
-        packed = self._unwritten.engine.get(JUMP_KEY) or b""
+    def _steps(self, key: bytes) -> list[Leap]:
+        packed = self._unwritten.engine.get(key) or b""
         return [Leap(first, from_ms, to_ms) for first, from_ms, to_ms in _DOUBT.iter_unpack(packed)]
+
+    def _write_steps(self, key: bytes, steps: list[Leap]) -> None:
+        if len(steps) > STEPS_MAX:  # as one, two explain more
+            steps[:2] = [Leap(steps[0].first, steps[0].from_ms, max(steps[0].to_ms, steps[1].to_ms))]
+        self._unwritten.changes[key] = b"".join([_DOUBT.pack(*each) for each in steps]) or None
 
     def _take_back(self, unix_ms: int, compacted: int) -> None:
         """Doubt the revisions whose times are after `unix_ms`, and those since a recent jump that explains as much."""
         engine, oldest, after_ms = self._unwritten.engine, max(compacted, 1), unix_ms
-        for jump in self._jumps():
+        for jump in self._steps(JUMP_KEY):
             if JUMP_MS < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms and unix_ms - jump.to_ms < ZONES_MS:
                 after_ms = min(after_ms, jump.from_ms)
         last = _last_by(engine, after_ms, oldest - 1, self._written)

@@ -13,6 +13,7 @@ from protocol.timeline import Origin, branched
 from protocol.types import Index
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
+from storage.mvcc.stamps import last_doubt
 from testing.simulator.storage.store_driver import CLUSTER, StoreDriver
 
 START_MS = 1_780_000_000_000
@@ -56,7 +57,11 @@ class Recorder(StoreDriver):
         with closing(self._open_at("checkpoint")) as engine:
             files = engine.files()
         arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.now_ms)
-        return len(list(self.archive.write_copy(self.archive.catalog(), *arguments, is_lasting=is_lasting)))
+        doubt = last_doubt(self.store.engine)
+        steps = self.archive.write_copy(
+            self.archive.catalog(), *arguments, is_lasting=is_lasting, doubted_after_ms=doubt.after_ms if doubt else 0
+        )
+        return len(list(steps))
 
     def branch(self, origin: Origin, keep_ms: int, **more: object) -> None:
         """Begin the generation of a new timeline here. A founding has no parent."""

@@ -2,6 +2,7 @@
 
 import random
 import re
+from unittest import mock
 
 import pytest
 from test_archive import HOUR_MS, World
@@ -175,6 +176,36 @@ def test_a_clock_that_has_been_days_ahead_for_longer_than_that_is_doubted_from_i
     story.write(1, 48 * HOUR_MS)
     story.write(2)
     assert story.check()[:1] == [2]
+
+
+@pytest.mark.parametrize(("error_ms", "off_ms"), [(120 * HOUR_MS, 48 * HOUR_MS), (-12 * HOUR_MS, 3000)])
+def test_a_second_start_or_leap_does_not_hide_the_first(error_ms: int, off_ms: int) -> None:
+    story = Story()
+    story.write(2)
+    for pause_ms in (max(0, -error_ms), off_ms):
+        story.true_ms += pause_ms
+        story.world.unix_ms = None
+        story.world.apply(EntryKind.NOOP, b"")
+        story.write(2, error_ms)
+    story.write(1, is_doubtful=error_ms < 0)
+    story.write(3)
+    assert story.answers(story.made_ms[4] + HOUR_MS * (error_ms < 0) + 500)[0][0] == 4
+    assert not set(story.check()) & {5, 6}
+
+
+def test_a_time_that_was_taken_back_during_a_gap_answers_nothing() -> None:
+    story = Story()
+    story.write(2)
+    world = story.world
+    world.unix_ms = None
+    world.apply(EntryKind.NOOP, b"")
+    story.write(40, 30_000, per_file=10)
+    with mock.patch.object(world, "log"):
+        story.write(40)
+    world.archived = world.point.index
+    world.copy()
+    story.write(2)
+    assert not set(story.check()) & set(range(5, 45))
 
 
 def test_a_later_restart_does_not_hide_the_start_at_which_the_clock_became_wrong() -> None:
