@@ -11,6 +11,7 @@ from typing import Final
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, entry_kind_name
 from protocol.errors import Corruption, DiskFailed, InvariantViolation, StoreDamaged
+from protocol.types import Index
 from storage.engine.engine import Engine
 from storage.mvcc.records import META
 
@@ -30,6 +31,11 @@ def skip_row(entry: Entry) -> tuple[bytes, bytes]:
 def rows_to_skip(engine: Engine) -> set[bytes]:
     """Return the keys of the rows for all entries to skip."""
     return set(engine.scan_keys(SKIP_PREFIX, SKIP_END))
+
+
+def last_to_skip(engine: Engine) -> Index:
+    """Return the index of the last entry to skip; 0 if there is none."""
+    return Index(max([int.from_bytes(key[-16:-8], "big") for key in rows_to_skip(engine)], default=0))
 
 
 def origin_of(entry: Entry) -> Origin | None:

@@ -85,6 +85,7 @@ from storage.mvcc.records import LINEAGE_KEY
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
+from storage.skipped_entries import last_to_skip
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
@@ -527,7 +528,12 @@ class ApplierActor:
         unreadable = self._damage.earlier(UNREADABLE_FILE)
         damage = None if unreadable is None else self._damage.note(Damage.STORE, unreadable, is_usable=True)
         opened = StoreOpened(
-            applied=store.applied, revision=revision, unix_ms=unix_ms, is_copy=store.is_copy, damage=damage
+            applied=store.applied,
+            revision=revision,
+            unix_ms=unix_ms,
+            is_copy=store.is_copy,
+            damage=damage,
+            last_to_skip=last_to_skip(store.engine),
         )
         return [
             Send("raft", opened),

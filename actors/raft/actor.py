@@ -405,7 +405,7 @@ class RaftActor(ActorEffects):
         core.replication.observe_round_trip = self._observe_round_trip
         core.elections.avoids_leadership = self.health.avoids_leadership
         core.is_unverified = opened.is_copy
-        self.core = core
+        self.core, self.backup.skipped = core, opened.last_to_skip
         if opened.damage is not None:
             self.store_repair.on_damage(opened.damage, core, is_starting=True)
         self.removal.on_start(core, now)

@@ -50,6 +50,8 @@ class BackupFeed:
     def __init__(self, actor: ActorEffects) -> None:
         self.points: deque[PointFields] = deque()
         """Oldest first. Empty on a node without a backup."""
+        self.skipped = Index(0)
+        """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self._actor = actor
         self._name = ""
         """That of the running actor's checkpoint; empty if none runs."""
@@ -138,7 +140,7 @@ class BackupFeed:
         unix_ms, is_sure = core.wall_clock(now) or (None, False)
         found: dict[str, object] = {}
         end = next((point for point in self.points if point[0] > after), None)
-        if after < log.mark.index or message.after[1] == 0:
+        if after < max(log.mark.index, self.skipped) or message.after[1] == 0:
             found = {"is_cut": True, "end": self.points[-1]}
         elif _contradicts(log, message.after):
             found = {"is_foreign": True}

@@ -32,7 +32,9 @@ class StoreOpened(LocalMessage):
     is_copy: bool = False
     """The store is a copy that is not verified yet."""
     damage: StoreDamage | None = None
-    """Why the store is not open after all. `applied` is 0 then."""
+    """What is wrong with the store. Unless it is usable, it is not open after all, and `applied` is 0."""
+    last_to_skip: Index = Index(0)
+    """The last entry that `actd skip-entry` has marked."""
 
 
 class StoreDamageFound(LocalMessage):

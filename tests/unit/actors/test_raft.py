@@ -779,11 +779,12 @@ def test_unknown_message_of_another_member_is_dropped_and_counted() -> None:
     assert driver.actor.deadline is not None, "it has not halted"
 
 
-@pytest.mark.parametrize(("bytes_max", "is_cut"), [(1 << 20, False), (1000, True)])
+@pytest.mark.parametrize(("bytes_max", "skipped", "is_cut"), [(1 << 20, 1, False), (1000, 0, True), (1 << 20, 2, True)])
 def test_entries_without_a_point_between_them_are_one_file_of_the_backup_or_a_gap(
-    driver: RaftDriver, monkeypatch: pytest.MonkeyPatch, bytes_max: int, *, is_cut: bool
+    driver: RaftDriver, monkeypatch: pytest.MonkeyPatch, bytes_max: int, skipped: Index, *, is_cut: bool
 ) -> None:
     monkeypatch.setattr("actors.raft.backup.POINT_DISTANCE_BYTES_MAX", bytes_max)
+    driver.actor.backup.skipped = skipped
     driver.lead()
     core = driver.actor.core
     assert core is not None
