@@ -37,6 +37,7 @@ TABLE_TAIL_BYTES: Final = 64 << 10
 """The end of a table file of RocksDB has its properties, with the random id of the session that has written it."""
 JSON_BYTES_MAX: Final = 4 << 20
 """Enough for the manifest of 200 GB. Parsed, it can take twenty times as much."""
+WITNESSES_MAX: Final = 3
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -275,22 +276,31 @@ class Archive:
 
     def get(self, name: str) -> bytes:
         """Return a file as it is stored, or raise `FileDamaged`."""
-        try:
-            data = self._bucket.get(name)
-        except FileNotFoundError:
-            self._check_delivery(name, None)
-            raise self.damage(name, "is missing") from None
+        data = self._fetch(name)
+        if data is None or not names.is_intact(name, data):
+            self._check_delivery(name)
+            data = self._fetch(name)
+        if data is None:
+            raise self.damage(name, "is missing")
         if not names.is_intact(name, data):
-            self._check_delivery(name, len(data))
             raise self.damage(name, "does not match the checksum in its name: it was cut, altered or renamed")
         self._intact.add(name)
         return data
 
-    def _check_delivery(self, name: str, size: int | None) -> None:
-        """Raise `BucketFailed` if the listing contradicts an answer, which can come from a proxy alone."""
-        listed = self._bucket.list(name.rpartition("/")[0]).get(name)
-        if listed is not None and listed.size != size and listed.size <= FILE_BYTES_MAX:
-            raise BucketFailed(f"{name}: is listed, but the bucket does not deliver it; if that lasts, delete the file")
+    def _fetch(self, name: str) -> bytes | None:
+        try:
+            return self._bucket.get(name)
+        except FileNotFoundError:
+            return None
+
+    def _check_delivery(self, name: str) -> None:
+        """Raise `BucketFailed` unless the bucket delivers other files: a proxy without its server answers too."""
+        listed = self._bucket.list(name.rsplit("/", 2)[0])
+        others = [each for each in listed if each != name and each not in self.damaged and names.parse(each)]
+        small = sorted(others, key=lambda each: (listed[each].size, each))[:WITNESSES_MAX]
+        answers = [(each, self._fetch(each)) for each in small]
+        if name in listed and answers and all(data is None or len(data) != listed[each].size for each, data in answers):
+            raise BucketFailed(f"{name}: is listed, but the bucket delivers no file; try again")
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""

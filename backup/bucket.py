@@ -38,6 +38,7 @@ PAGE_BYTES: Final = 500_000
 REASON_CHARACTERS_MAX: Final = 400
 _SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")
 """The parts of a URL in an error that can have a password, or Azure's signature."""
+_RANDOM: Final = re.compile(r"(?=[a-z]*[A-Z0-9])(?=[0-9]*[A-Za-z])[A-Za-z0-9]{7,}")
 SPARED_SHARE: Final = 0.05
 SPARED_BYTES_MAX: Final = 2 << 30
 """What a directory leaves free of its file system, which can be that of a member, also because a mount is missing."""
@@ -101,7 +102,7 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
     except passes:
         raise
     except Exception as error:  # noqa: BLE001 - obstore's have no common base, and a dump after their first paragraph
-        reason = " ".join(str(error).partition("\n\n")[0].split())
+        reason = _masked(" ".join(str(error).partition("\n\n")[0].split()))
         reason = _SECRETS.sub("", reason)[:REASON_CHARACTERS_MAX]
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
         if "empty path segment" in reason:
@@ -109,11 +110,12 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
         raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from None
 
 
-def _quoted_variables(text: str) -> list[str]:
-    """Return the cloud's variables of which a text has a part. A key can be given where a file or a URL belongs."""
-    variables = {name: value for name, value in os.environ.items() if name.startswith(CLOUDS)}
-    parts = {name: re.findall(r"[A-Za-z0-9]{6,}", value) for name, value in variables.items()}
-    return sorted(name for name in variables if any(part in text for part in parts[name]))
+def _masked(text: str) -> str:
+    """Replace what looks random in the cloud's variables by their names. A secret can be in the wrong one."""
+    for name, value in sorted(os.environ.items()):
+        for part in _RANDOM.findall(value) if name.startswith(CLOUDS) else ():
+            text = re.sub(part, f"${name}", text, flags=re.IGNORECASE)
+    return text
 
 
 def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: bool = True) -> Result:
@@ -158,12 +160,7 @@ class ObjectStore:
             for cloud in CLOUDS:
                 os.environ.setdefault(f"{cloud}TIMEOUT", f"{ABANDONED_S}s")
             retries = {"max_retries": RETRIES_MAX}
-            try:
-                self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
-            except Exception as error:
-                if quoted := _quoted_variables(str(error).partition("\n\nDebug source")[0]):
-                    raise ValueError(f"the value of {' or '.join(quoted)} is unusable") from None
-                raise
+            self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
 
     def list(self, prefix: str) -> dict[str, Stored]:
         files = self._list(prefix)

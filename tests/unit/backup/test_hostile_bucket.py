@@ -181,11 +181,20 @@ def test_a_key_in_the_wrong_place_is_in_no_error(monkeypatch: pytest.MonkeyPatch
     assert "MIIEvQ" not in "".join(traceback.format_exception(raised.value))
 
 
-@pytest.mark.parametrize("answer", [FileNotFoundError(), [b"<html>"]])
+@pytest.mark.parametrize("answer", [FileNotFoundError(), itertools.repeat(b"<html>")])
 def test_a_listed_file_that_is_not_delivered_is_an_outage_and_no_damage(answer: object) -> None:
     world = World()
     with mock.patch.object(world.bucket, "get", side_effect=answer), pytest.raises(bucket.BucketFailed, match="listed"):
         Archive(world.bucket).catalog()
+
+
+def test_one_listed_file_that_is_never_delivered_prevents_no_restore_without_it() -> None:
+    world = World()
+    lost, get = world.history().copies[0].name, world.bucket.get
+    world.seconds(1)
+    world.copy()
+    with mock.patch.object(world.bucket, "get", side_effect=lambda name: get(name + "?" * (name == lost))):
+        assert hash_of(world.restore()) == world.hash
 
 
 def test_the_end_is_refused_if_the_copy_after_a_gap_is_damaged() -> None:
