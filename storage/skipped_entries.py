@@ -33,9 +33,9 @@ def rows_to_skip(engine: Engine) -> set[bytes]:
     return set(engine.scan_keys(SKIP_PREFIX, SKIP_END))
 
 
-def last_to_skip(engine: Engine) -> Index:
-    """Return the index of the last entry to skip; 0 if there is none."""
-    return Index(max([int.from_bytes(key[-16:-8], "big") for key in rows_to_skip(engine)], default=0))
+def last_index_of(rows: set[bytes]) -> Index:
+    """Return the index of the last entry that these keys from `rows_to_skip` name; 0 if there is none."""
+    return Index(max([int.from_bytes(key[-16:-8], "big") for key in rows], default=0))
 
 
 def origin_of(entry: Entry) -> Origin | None:

@@ -75,17 +75,15 @@ from protocol.messages.raft_applier import (
 from protocol.messages.raft_backup import PointApplied
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
-from protocol.timeline import NO_TIMELINE, may_be_same, timeline_text, unpack_lineage
+from protocol.timeline import NO_TIMELINE, may_be_same, timeline_text
 from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
-from storage.mvcc.records import LINEAGE_KEY
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
-from storage.skipped_entries import last_to_skip
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
@@ -238,10 +236,10 @@ class AppliedReports:
 
 def _check_timeline(store: MvccStore, log: OpenStore) -> None:
     """Raise `StoreDamaged` for the store of another history, such as a fork. One beyond the log shows that as lost."""
-    for own in unpack_lineage(store.engine.get(LINEAGE_KEY))[-1:]:
-        is_ours = any(may_be_same(own.id, timeline) and store.applied <= end for timeline, end in log.timelines)
-        if log.timelines and store.applied <= log.last and not is_ours:
-            raise StoreDamaged(f"store and log do not belong together: the store has timeline {timeline_text(own.id)}")
+    own = store.timeline
+    is_ours = any(may_be_same(own, timeline) and store.applied <= end for timeline, end in log.timelines)
+    if own != NO_TIMELINE and log.timelines and store.applied <= log.last and not is_ours:
+        raise StoreDamaged(f"store and log do not belong together: the store has timeline {timeline_text(own)}")
 
 
 def auth_update(store: MvccStore) -> Effect:
@@ -257,7 +255,7 @@ def auth_update(store: MvccStore) -> Effect:
         refuses_plain_tokens=store.version >= V0_4,
         restricted_since=restrictions.since,
         restricted_users=restrictions.users,
-        timeline=next((each.id for each in unpack_lineage(store.engine.get(LINEAGE_KEY))[-1:]), NO_TIMELINE),
+        timeline=store.timeline,
     )
     return Send("gateway", changed)
 
@@ -533,7 +531,7 @@ class ApplierActor:
             unix_ms=unix_ms,
             is_copy=store.is_copy,
             damage=damage,
-            last_to_skip=last_to_skip(store.engine),
+            last_to_skip=store.last_to_skip,
         )
         return [
             Send("raft", opened),

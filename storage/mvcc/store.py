@@ -12,8 +12,8 @@ from typing import NamedTuple
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption
+from protocol.timeline import NO_TIMELINE, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
-from protocol.timeline import packed_lineage_in, unpack_lineage
 from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision
 from protocol.versions import V0_3, V0_4, cluster_version_of
 from storage.dedup import AppliedBatches
@@ -38,7 +38,7 @@ from storage.mvcc.records import (
 )
 from storage.mvcc.undo import EarlyWrites, undo_unfinished_entry
 from storage.mvcc.writer import PENDING_BYTES_MAX, KeyWriter
-from storage.skipped_entries import apply_error, origin_of, rows_to_skip, skip_row
+from storage.skipped_entries import apply_error, last_index_of, origin_of, rows_to_skip, skip_row
 
 
 class BatchResults(NamedTuple):
@@ -48,6 +48,10 @@ class BatchResults(NamedTuple):
     results: tuple[Result, ...]
     postponed: tuple[Postponed, ...]
     """The responses of the results that are `QUEUED`. They need the history that was not compacted before the entry."""
+
+
+def _last_timeline(packed_lineage: bytes | None) -> int:
+    return next((each.id for each in unpack_lineage(packed_lineage)[-1:]), NO_TIMELINE)
 
 
 class MvccStore(CommandHandlers):
@@ -83,6 +87,10 @@ class MvccStore(CommandHandlers):
 
         It is a row, so every checkpoint has it, and no crash can part a copy from the name of its source."""
         self._to_skip = rows_to_skip(engine)
+        self.last_to_skip = last_index_of(self._to_skip)
+        """The last entry that the operator had marked to be skipped when the store was opened; 0 if none."""
+        self.timeline = _last_timeline(engine.get(LINEAGE_KEY))
+        """The id of the timeline that the applied entries are in; `NO_TIMELINE` before version 0.4."""
         writer.writes_stubs = self.version >= V0_3
 
     @property
@@ -210,6 +218,7 @@ class MvccStore(CommandHandlers):
             if is_new and unpack_lineage(lineage)[-1].origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
                 self._stamps.begin_gap(self.revision)
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
+            self.timeline = _last_timeline(lineage)
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._own_origin())
 

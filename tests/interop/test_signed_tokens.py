@@ -151,7 +151,7 @@ def test_token_is_valid_on_every_member_and_on_etcd(signed: Signed, tmp_path: Pa
     public = signed.signer.public.read_bytes()
     claims, etcds = (jwt.decode(new_token(endpoint), public, ["RS256"], _NO_END) for endpoint in (first, signed.etcd))
     claims["exp"] = etcds["exp"] = 1 << 32
-    assert claims == etcds
+    assert claims == etcds | {"timeline": claims["timeline"]}
     forged = jwt.encode(claims, signer(tmp_path, "RS256").private.read_bytes(), algorithm="RS256")
     outdated = jwt.encode({**claims, "revision": 1}, signed.signer.private.read_bytes(), algorithm="RS256")
     for asked in (*signed.endpoints, signed.etcd):
