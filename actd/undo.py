@@ -61,7 +61,8 @@ class Undo:
         overwrite: also undo the keys that have changed meanwhile.
         leased: also bring back the keys whose lease has ended. They get none.
         backup: is read if the history is compacted.
-        only_backup: the past is always that of `backup`.
+        only_backup: the past is always that of `backup`. That can be another history, whose versions and revisions
+            say nothing about the present ones.
         revision: the revision that the plan takes as the present; 0 until the plan has chosen the current one.
         on_progress: gets the number of keys that were compared, or written.
     """
@@ -107,7 +108,9 @@ class Undo:
         await self._choose_present()
         compared = 0
         async for key, old, now in _joined(self._pairs_at(moment), self._stored_at(self.revision)):
-            if now is None or old is None:
+            if self.only_backup:
+                has_changed = now is not None
+            elif now is None or old is None:
                 has_changed = now is not None and (now.version > 1 or now.lease != 0)
             else:
                 has_changed = now.create_revision != old.create_revision or now.version > old.version + 1
@@ -123,7 +126,7 @@ class Undo:
             batch = changes[at : at + BATCH_KEYS]
             present = await asyncio.gather(*(self.client.get(key, revision=self.revision) for key, _, _ in batch))
             for (key, old, made), now in zip(batch, present, strict=True):
-                await self._add(key, old, now, has_changed=_revision_of(now) != _revision_of(made))
+                await self._add(key, old, now, has_changed=now != made)
             self.on_progress(at + len(batch))
 
     async def apply(self) -> None:

@@ -241,7 +241,8 @@ def test_undo_takes_a_named_backup_although_the_history_has_that_revision(backed
     backed.start(f"--data-dir={tmp_path / 'new'}", f"--backup-url={backed.bucket.as_uri()}2")
     assert backed.client.put("key", "of the new cluster").revision == revision
     command = ("undo", "key", "--to", revision, "--endpoints", backed.url, "--yes", "--backup", backed.bucket.as_uri())
-    ctl(*command, "--generation", lost.began_ms)
+    assert ctl(*command, "--generation", lost.began_ms).out.startswith(b"changed")
+    ctl(*command, "--generation", lost.began_ms, "--overwrite")
     assert [pair.value for pair in backed.client.range("key").pairs] == [b"value"]
 
 
