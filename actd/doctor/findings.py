@@ -368,7 +368,10 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
             f"A clock has jumped, or the clocks did not agree, when the revisions {first:.0f} to {last:.0f} were made."
         )
         evidence += f" Times are right again since {time_text(until)}." if until else " No sure time has followed yet."
-        remedy = "For `undo` and `restore`, name such a moment by its revision. Check the clock of each member:"
+        remedy = (
+            "For `undo` and `restore`, name such a moment by its revision. If the clock had been wrong for long, "
+            "earlier times are wrong by as much. Check the clock of each member:"
+        )
         yield Finding("doubtful_time", "warn", "Some times are doubtful", evidence, remedy, ("timedatectl",))
 
 
