@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 import bcrypt
 import pytest
@@ -24,6 +25,7 @@ from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
+from protocol.timeline import Timeline
 from protocol.types import Index, Term
 from storage.bbolt import BoltFile
 from storage.engine.engine import Engine
@@ -34,6 +36,7 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import StoreBuilder, etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
+from tools.takeover import new_directory
 from tools.takeover.new_directory import needs_takeover, take_over
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -316,6 +319,21 @@ def test_cluster_of_three_members_continues(tmp_path: Path) -> None:
             assert etcdctl(clients[1], "put", "greeting", "later") == "OK\n"
             assert {etcdctl(client, "get", "greeting") for client in clients} == {"greeting\nlater\n"}
             assert etcdctl(clients[0], "member", "list") == listed
+
+
+def test_members_that_etcd_has_restored_from_different_files_get_different_timelines(tmp_path: Path) -> None:
+    need("etcd", "etcdctl")
+    with running_etcd(tmp_path, binary=etcd_version(INSTALLED).server) as address:
+        for name in ("old", "new"):
+            etcdctl(address, "put", "greeting", name)
+            etcdctl(address, "snapshot", "save", f"{tmp_path}/{name}")
+    found = []
+    for at, name in enumerate(("old", "old", "new")):
+        etcdctl("", "snapshot", "restore", f"{tmp_path}/{name}", f"--data-dir={tmp_path}/s{at}")
+        with mock.patch.object(new_directory, "Timeline", wraps=Timeline) as made:
+            take_over(tmp_path / f"s{at}", CONFIG)
+        found.append(made.call_args.args[0])
+    assert found[0] == found[1] != found[2]
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ import json
 import os
 import shutil
 import time
+import zlib
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +26,7 @@ from config.cluster import ClusterConfig
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import StartRefused
 from protocol.node import InitialCluster
-from protocol.timeline import Origin, Timeline, unnamed_id
+from protocol.timeline import Origin, Timeline, TimelineId, unnamed_id
 from protocol.types import MemberId, Term
 from raft.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
 from storage.bbolt import BoltFile
@@ -261,11 +262,20 @@ def _write(
     configuration = replace(
         founding_configuration(founding.initial_members), removed=tuple(members.removed)[-REMOVED_REMEMBERED_MAX:]
     )
-    timeline = Timeline(unnamed_id(f"etcd {source.log.cluster}".encode()), int(Origin.TAKEOVER), first=last.index)
+    timeline = Timeline(_timeline_id(source), int(Origin.TAKEOVER), first=last.index)
     configuration = replace(configuration, timelines=(timeline,))
     mark = LogMark(last.index, last.term, configuration.encode(), "")
     directory = DataDirectory(target, config, name or own.name, join=lambda: JoinedCluster(founding, member))
     write_directory(directory, config.storage, Term(max(source.log.state.term, last.term)), mark, fill)
+
+
+def _timeline_id(source: EtcdMember) -> TimelineId:
+    """Return an id that members share only if they take over the same data. Every restore makes the same log."""
+    crc = 0
+    for bucket in (b"key", b"lease", b"auth") if source.is_restored else ():
+        for key, value in source.database.pairs(bucket):
+            crc = zlib.crc32(value, zlib.crc32(key, crc))
+    return unnamed_id(f"etcd {source.log.cluster} {tuple(source.log.last)} {crc}".encode())
 
 
 def _move_up(directory: Path) -> None:
