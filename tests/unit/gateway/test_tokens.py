@@ -124,20 +124,27 @@ def test_signed_token_is_invalid_on_another_timeline(tmp_path: Path) -> None:
     assert [tokens.identity(each, 9, at(0)) is not None for each in made] == [True, False, True]
 
 
+def test_signed_token_of_a_later_auth_revision_is_awaited_and_not_believed(tmp_path: Path) -> None:
+    tokens = Keys(tmp_path, "ES256").tokens()
+    token = tokens.sign("alice", 9)
+    assert (tokens.identity(token, 8, at(0)), tokens.is_not_applied_yet(token, 1)) == (None, True)
+    assert not tokens.is_not_applied_yet("another", 1)
+
+
 def test_verified_token_expires(tmp_path: Path) -> None:
     """`exp` and `nbf` are checked at each use."""
     keys = Keys(tmp_path, "EdDSA")
     now = [NOON_S]
     verifier = SignedTokens(parse_token_options(f"jwt,sign-method=EdDSA,pub-key={keys.public}"), lambda: now[0])
     token = keys.tokens().sign("alice", 7)
-    assert verifier.identity(token, 1, at(0)) == Identity("alice", 7)
+    assert verifier.identity(token, 7, at(0)) == Identity("alice", 7)
     now[0] += 600
-    assert verifier.identity(token, 1, at(0)) is None
+    assert verifier.identity(token, 7, at(0)) is None
     now[0] = NOON_S
     early = keys.forge(username="alice", revision=7, nbf=NOON_S + 1)
-    assert verifier.identity(early, 1, at(0)) is None
+    assert verifier.identity(early, 7, at(0)) is None
     now[0] += 2
-    assert verifier.identity(early, 1, at(0)) == Identity("alice", 7)
+    assert verifier.identity(early, 7, at(0)) == Identity("alice", 7)
 
 
 def test_invalid_signed_tokens_have_no_identity(tmp_path: Path) -> None:
@@ -145,7 +152,7 @@ def test_invalid_signed_tokens_have_no_identity(tmp_path: Path) -> None:
     keys = Keys(tmp_path, "ES256")
     verifier = keys.tokens(private=False)
     right = {"username": "alice", "revision": 7}
-    assert verifier.identity(keys.forge(**right), 1, at(0)) == Identity("alice", 7)
+    assert verifier.identity(keys.forge(**right), 7, at(0)) == Identity("alice", 7)
     (tmp_path / "other").mkdir()
     forged = [
         Keys(tmp_path / "other", "ES256").forge(**right),
@@ -168,14 +175,14 @@ def test_invalid_signed_tokens_have_no_identity(tmp_path: Path) -> None:
         "a.b.c",
     ]
     for token in forged:
-        assert verifier.identity(token, 1, at(0)) is None, token
+        assert verifier.identity(token, 7, at(0)) is None, token
 
 
 def test_hs256_uses_the_private_key_file_as_secret(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 32)
     tokens = SignedTokens(parse_token_options(f"jwt,sign-method=HS256,priv-key={secret}"), lambda: NOON_S)
-    assert tokens.identity(tokens.sign("alice", 7), 1, at(0)) == Identity("alice", 7)
+    assert tokens.identity(tokens.sign("alice", 7), 7, at(0)) == Identity("alice", 7)
 
 
 def test_unusable_key_files_are_refused(tmp_path: Path) -> None:

@@ -64,6 +64,7 @@ class SignedTokens:
         self._wall_s = wall_s
         self._private, self._public = _load_keys(options)
         self._verified: dict[str, _Verified] = {}
+        self._ahead = ""
 
     @property
     def can_sign(self) -> bool:
@@ -89,14 +90,17 @@ class SignedTokens:
             self._verified[token] = known
         if not known.not_before_s <= wall_s < known.expires_at_s or not may_be_same(known.timeline, self.timeline):
             return None
+        if known.identity.revision > auth_revision:  # after a rollback, no new password would end it
+            self._ahead = token
+            return None
         return known.identity
 
     def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
         """Do nothing: a signed token is valid until it expires; the store checks its auth revision."""
 
     def is_not_applied_yet(self, token: str, applied: int) -> bool:
-        """Return False, because signed tokens do not depend on the log."""
-        return False
+        """Return whether `identity` has just refused it for an auth revision that this member has not reached."""
+        return token == self._ahead
 
     def _verify(self, token: str) -> _Verified | None:
         if len(token) > TOKEN_CHARS_MAX:
