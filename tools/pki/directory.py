@@ -251,7 +251,7 @@ class NodeDirectory:
         named = sorted(f"{each.name or f'{each.id:x}'}={url}" for each in everybody for url in each.peer_urls)
         line = f"initial-cluster: {json.dumps(','.join(named))}"
         with self._locked():
-            text = re.sub(r"(?m)^initial-cluster: \S+$", lambda _: line, self.config.read_text())
+            text = re.sub(r"(?m)^initial-cluster: \S.*$", lambda _: line, self.config.read_text())
             write_if_changed(self.config, text.encode(), self.config.stat().st_mode & 0o777)
             for user in self._users():
                 user.write_variables(endpoints_of(members) or own.client_urls)
