@@ -49,8 +49,8 @@ _IF_SPLIT: Final = "If the two histories are the cause, only the choice between 
 _OWN_STATES: Final = {
     "withdrawn": (
         "has stopped for an older timeline",
-        "Its cluster was founded empty minutes ago, has writes, and has met a member with the same id and older data.",
-        "Choose the timeline on its machine:",
+        "Its cluster was founded empty minutes ago, and has met an older one that has its address.",
+        "If its volume was not mounted, start it on that. Otherwise its log has the remedy, as serving_stopped:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
     "copy": (

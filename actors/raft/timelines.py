@@ -38,6 +38,7 @@ from protocol.timeline import (
     TimelineId,
     compare,
     is_forked_from,
+    is_timeline,
     may_be_same,
     timeline_text,
 )
@@ -57,6 +58,7 @@ SKIPPED_TERMS_BITS: Final = 12
 """Two copies of a cluster elect the same first term in one of 4,096 starts."""
 RIVALS_MAX: Final = 8
 TICKETS_MAX: Final = 32
+NAME_CHARS_MAX: Final = 100
 NEWBORN_MS: Final = 10 * 60_000
 """For so long a cluster that was founded empty gives way to an older one."""
 OLDER_BY_MS: Final = 1000
@@ -269,11 +271,13 @@ class Timelines:
             ticket=ticket,
             proofs=tuple([_proof(secret, self.own, urls) for secret in secrets if secret]),
             removed=tuple([_proof(each.store, self.own, urls) for each in configuration.returning.values()]),
+            names=tuple([f"{record.name[:NAME_CHARS_MAX]}={url}" for record in records for url in record.peer_urls]),
         )
 
     def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
         if report.cluster != identity.cluster:
+            self._on_other_cluster(core, report, now)
             return
         if report.ticket == self._echo != 0:
             self.speak(core)
@@ -313,6 +317,21 @@ class Timelines:
             self._hurry(core, now)
         self._judge(core, now)
 
+    def _on_other_cluster(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
+        """Give way to it if this one is newborn. After a restore or new members, the flags give another id.
+
+        It is no rival, because no repair leads there. And an address alone can have gone to any other cluster.
+        """
+        identity = self._actor.identity
+        is_named_here = any(f"{identity.name[:NAME_CHARS_MAX]}={url}" in report.names for url in identity.peer_urls)
+        if not is_named_here or self.memory.withdrawn_for != NO_TIMELINE or not is_timeline(report.timeline):
+            return
+        is_at_member = any(set(each.peer_urls) & set(report.peer_urls) for each in core.configuration.members.values())
+        is_newborn = self._is_younger(core, report, now) and (is_at_member or self._claims_us(core, report))
+        if decide(Evidence(is_newborn=is_newborn, has_other_id=True)) is Verdict.WITHDRAW:
+            remedy = "start this node on its own volume, or move its directory away and start it again to join that one"
+            self._withdraw(report, remedy)
+
     def _meet(
         self, core: Raft, report: peer.TimelineReport, comparison: Comparison, now: Millis, *, is_proven: bool
     ) -> Rival | None:
@@ -343,6 +362,16 @@ class Timelines:
             return 0 if core.log.mark.index == 0 and core.configuration.version >= V0_4 else None
         return unix_ms - timeline.unix_ms if unix_ms and abs(unix_ms - timeline.unix_ms) < NEWBORN_MS else None
 
+    def _is_younger(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
+        age_ms = self._age_ms(core, now)
+        return age_ms is not None and report.age_ms > age_ms + OLDER_BY_MS and report.timeline not in self.memory.kept
+
+    def _claims_us(self, core: Raft, report: peer.TimelineReport) -> bool:
+        # The first member of a grown cluster has only its own address, and the older cluster comes to it.
+        # With further members, a claim without a leader can be that of a forgotten machine.
+        is_listed = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
+        return is_listed and (report.has_leader or len(core.configuration.members) == 1)
+
     def _has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at
         if heard_at is not None:
@@ -352,12 +381,7 @@ class Timelines:
 
     def _evidence(self, core: Raft, rival: Rival, now: Millis) -> Evidence:
         report, parting, memory = rival.report, rival.comparison.parting, self.memory
-        age_ms = self._age_ms(core, now)
-        is_younger = age_ms is not None and report.age_ms > age_ms + OLDER_BY_MS and report.timeline not in memory.kept
-        # The first member of a grown cluster has only its own address, and the older cluster comes to it.
-        # With further members, a claim without a leader can be that of a forgotten machine.
-        is_listed = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
-        claims_us = is_listed and (report.has_leader or len(core.configuration.members) == 1)
+        is_younger, claims_us = self._is_younger(core, report, now), self._claims_us(core, report)
         rival.writes.advance(core.log)
         # The parting has a time of the other clock, which can be ahead of ours, or have been set back since.
         ahead_ms = max(0, report.unix_ms - self._unix_ms(core))
@@ -407,17 +431,21 @@ class Timelines:
         """Carry out a verdict; return whether the actor halts."""
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
         if verdict is Verdict.WITHDRAW:
-            self._remember(self.memory._replace(withdrawn_for=report.timeline))
-            reason = f"this cluster was founded empty minutes ago, and {report.name} has the older timeline {other}"
-            remedy = f"`actd timeline keep {other}` on this machine joins that one, `keep {own}` serves this one again"
-            self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
-            self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
+            self._withdraw(report, f"`actd timeline keep {other}` on this machine joins that one")
         elif verdict is Verdict.LEAVE:
             unshared_after = rival.writes.after if rival.writes.may_have_some else None
             departure = Departure(report.timeline, (*report.peer_urls, *report.addresses), unshared_after)
             reason = f"member {core.member:x} leaves timeline {own} for {other}, which {report.name} has"
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage, departure=departure))
         return verdict is not Verdict.STAY
+
+    def _withdraw(self, report: peer.TimelineReport, remedy: str) -> None:
+        self._remember(self.memory._replace(withdrawn_for=report.timeline))
+        other = f"the older timeline {timeline_text(report.timeline)} of cluster {report.cluster:x}"
+        reason = f"this cluster was founded empty minutes ago, and {report.name} has {other}"
+        remedy += f"; `actd timeline keep {timeline_text(self.own)}` serves this one again"
+        self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
+        self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
 
     # --- the operator -------------------------------------------------------------------------------
 

@@ -39,7 +39,9 @@ class Evidence(NamedTuple):
     is_copy: bool = False
     """This directory is a copy at another address, to which no member has spoken. Its original may still return."""
     is_newborn: bool = False
-    """This cluster was founded empty minutes ago, and the other one, which has its id and its addresses, is older."""
+    """This cluster was founded empty minutes ago, and the other one, which has its addresses, is older."""
+    has_other_id: bool = False
+    """The other cluster's id is not the one of this directory, so no repair can lead there."""
     is_outgrown: bool = False
     """This member is the only voter in its log, has just started, and its cluster has gone on with other voters."""
 
@@ -53,7 +55,7 @@ def decide(evidence: Evidence) -> Verdict:
     if evidence.is_outgrown:
         return Verdict.LEAVE
     if evidence.is_newborn:
-        return Verdict.WITHDRAW if evidence.has_own_writes else Verdict.LEAVE
+        return Verdict.WITHDRAW if evidence.has_own_writes or evidence.has_other_id else Verdict.LEAVE
     if evidence.has_quorum or not (evidence.is_removed and evidence.is_vouched):
         return Verdict.STAY
     return Verdict.STAY if evidence.has_own_writes and evidence.has_gone_on else Verdict.LEAVE

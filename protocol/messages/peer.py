@@ -359,7 +359,7 @@ class TimelineReport(Message):
     `age_ms` is that of a cluster that was founded empty, and otherwise the largest number. `unix_ms` is the sender's
     time. `ticket` is a secret that the sender tells only the addresses in its member table. `proofs` shows the tickets
     that it has got and the data directories that its log has, `removed` those that may return
-    (`actors.raft.timelines`).
+    (`actors.raft.timelines`). `names` has `NAME=URL` for its members.
     """
 
     cluster: ClusterId
@@ -377,6 +377,7 @@ class TimelineReport(Message):
     ticket: Count
     proofs: tuple[bytes, ...]
     removed: tuple[bytes, ...]
+    names: tuple[str, ...] = ()
 
 
 class TimelineChosen(Message):

@@ -13,6 +13,7 @@ import pytest
 from clusters import START_S, wait_until
 from flag_nodes import ACTD, READY, etcdctl
 from test_never_empty import Member, Running, running, start
+from test_repair import lead
 
 from actd import ActdError, Client
 from testing.chaos.releases import labels_of
@@ -254,6 +255,41 @@ def test_empty_members_stop_for_a_restored_one_and_found_nothing_beside_their_ba
     assert (status, [get(member, "only") for member in empty]) == (0, [b"here"] * 2), output
     status, output = actd("timeline", "keep", timeline_of(restored)["timeline"], empty[0].data, "--yes")
     assert (status, [get(member, "precious") for member in empty]) == (0, [b"data"] * 2), output
+
+
+def test_empty_members_stop_for_an_older_cluster_whose_id_the_flags_do_not_give(
+    running: Running, tmp_path: Path
+) -> None:
+    restored, *empty = members = running(3, *QUICK)
+    etcdctl(restored.endpoint, "snapshot", "save", str(tmp_path / "saved"))
+    for member in members:
+        member.lose_disk()
+    flags = [each for each in restored.arguments if each.startswith(("--name", "--data-dir", "--initial"))]
+    assert actd("restore", tmp_path / "saved", *flags, "--initial-cluster-token=restored")[0] == 0
+    start(*empty)
+    restored.start()
+    for member in empty:
+        wait_until(lambda member=member: timeline_of(member)["state"] == "withdrawn", 120)
+
+
+def test_leader_that_is_restored_again_from_the_first_snapshot_is_repaired(running: Running, tmp_path: Path) -> None:
+    members = running(3, *QUICK)
+    etcdctl(members[0].endpoint, "snapshot", "save", str(tmp_path / "saved"))
+
+    def restore(member: Member) -> None:
+        member.lose_disk()
+        flags = [each for each in member.arguments if each.startswith(("--name", "--data-dir", "--initial"))]
+        assert actd("restore", tmp_path / "saved", *flags)[0] == 0
+
+    for member in members:
+        restore(member)
+    start(*members)
+    etcdctl(members[0].endpoint, "put", "precious", "later")
+    assert [get(member, "precious") for member in members] == [b"later"] * 3
+    lead(members[0], members)
+    restore(members[0])
+    members[0].start()
+    assert get(members[0], "precious") == b"later"
 
 
 def roll_back(member: Member, saved: Path) -> None:
