@@ -25,7 +25,7 @@ from backup.replay import Replay, finish, store_hash_slices
 from backup.succession import BEAT_MS
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
-from protocol.entries import Entry, EntryKind, time_of
+from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
 from protocol.errors import ActdError, Corruption, DiskFailed
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
@@ -38,10 +38,11 @@ from protocol.messages.raft_backup import (
     BackupJobEnded,
     BackupReported,
     BeginGeneration,
+    CompareStores,
     LogRead,
     ReadLog,
 )
-from protocol.timeline import Origin
+from protocol.timeline import is_forked_from
 from protocol.types import NO_STORE, ClusterId, MemberId, Millis
 from raft.configuration import Configuration
 from storage.engine.disk import Disk
@@ -63,6 +64,8 @@ SOON_MS: Final = 50
 IDLE_ENTRIES_MAX: Final = 2000
 """Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
 HELD_BYTES_MAX: Final = 4 << 20
+WITNESS_PATIENCE: Final = 10
+"""A busy member can take so many times as long for its hash as this actor, which does nothing else."""
 _HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
 
 
@@ -110,7 +113,7 @@ class BackupActor:
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start)
         self._rivals = 0
         """Other generations for which a restore would ask."""
-        self._has_compared = False
+        self._has_listed = self._has_compared = False
         self._is_time_sure = False
         self._end = NOWHERE
         """The point after which the log is archived next."""
@@ -123,6 +126,10 @@ class BackupActor:
         """The index of this actor's last copy."""
         self._is_doubted = False
         """Whether a verification has failed since that copy."""
+        self._hashes: list[MemberHash] | None = None
+        """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
+        self._rest_until = 0
+        """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
@@ -149,7 +156,8 @@ class BackupActor:
 
     def start(self, now: Millis) -> list[Effect]:
         self._tasks["log"] = self._check() if self._generation.began_ms else self._archive_log()
-        self._wake_at["log"] = now
+        self._tasks["silence"] = self._report_silence("check" if self._generation.began_ms else "log")
+        self._wake_at |= dict.fromkeys(self._tasks, now)
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
@@ -213,14 +221,23 @@ class BackupActor:
         try:
             result = yield from task
         except ActdError as error:
-            if what not in self._failures:
-                self._log("error", "backup_failed", task=what, reason=str(error))
-            self._failures.add(what)
+            self._fail(what, str(error))
             return None
         if what in self._failures:
             self._failures.remove(what)
             self._log("info", "backup_recovered", task=what)
         return result
+
+    def _fail(self, what: str, reason: str) -> None:
+        if what not in self._failures:
+            self._log("error", "backup_failed", task=what, reason=reason)
+        self._failures.add(what)
+
+    def _report_silence(self, what: str) -> Task[None]:
+        """A mount that hangs fails no call. After the first listing, the lag shows that."""
+        yield self._pace.tidy_ms // 2
+        if not self._has_listed:
+            self._fail(what, "the bucket does not answer")
 
     def _log(self, level: str, event: str, **fields: object) -> None:
         self._effects.append(Log(level, event, fields))
@@ -275,6 +292,8 @@ class BackupActor:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
             entries += map(_without_secrets, more)
+            if self._hashes is not None:
+                self._hashes += _complete_hashes(more)
             has_writes = bool(entries) and (has_writes or not all(map(is_hash_check, more)))
             is_copied = bool(entries) and entries[0].index <= self._copied
             is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
@@ -304,12 +323,13 @@ class BackupActor:
             yield BEAT_MS
 
     def _list(self) -> Catalog:
-        return self._archive.catalog(self._generation.cluster)
+        catalog, self._has_listed = self._archive.catalog(self._generation.cluster), True
+        return catalog
 
     def _list_before_writing(self) -> Task[Catalog]:
         catalog: Catalog = yield self._list
         read = yield from self._read(NOWHERE)
-        is_fork = any(each.origin == Origin.FORK for each in read.lineage)
+        is_fork = is_forked_from(read.lineage, ())
         others = catalog.with_data()
         if is_fork and others and all(each.began_ms != read.generation for each in catalog.histories):
             raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
@@ -356,6 +376,11 @@ class BackupActor:
             self._resumed, self._last = self._end.index, history.end
             if not history.files:
                 self._on_vanished()
+            # The next leader may have the old recipients again, and must not trust a log that is for these.
+            ask = partial(self._archive.write_note, self._generation, "wanted", self._unix_ms)
+            is_rekeyed = bool(history.copies) and history.recipients != self._archive.recipients
+            while is_rekeyed and not (yield from self._attempt("log", _call(ask))):
+                yield self._pace.log_ms
         else:
             yield from self._begin_generation(catalog, read.generation)
         if self._end == NOWHERE:
@@ -384,7 +409,7 @@ class BackupActor:
         about = self._about
         if self._member not in [note.number for note in history.notes("seen")]:
             self._archive.write_note(history.generation, "seen", self._member)
-        if history.about != about:
+        if history.about != about and not history.unread_about:
             self._archive.write_about(history, about)
         self._noted_voters = about.voters
         return True
@@ -482,7 +507,7 @@ class BackupActor:
         self._about = self._about.model_copy(
             update={"starts": starts, "copied": copied, "reported": lossy, "ends": ends, "served": noted.served}
         )
-        self._has_compared = True
+        self._has_compared |= not history.unread_about
 
     def _tend(self) -> Task[bool]:
         """Make a copy if one is due, then merge and thin out; return whether the backup is whole."""
@@ -517,7 +542,7 @@ class BackupActor:
         try:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
-            point, hashed, files, doubted_ms = yield partial(self._describe, path)
+            point, hashed, files, doubted_ms = yield from self._examine(path)
             self._last = max(self._last, point)
             # Whoever asks for a copy may know of damage, so that one shares no pieces.
             catalog = Catalog((), Listing()) if wanted else (yield self._list)
@@ -541,8 +566,31 @@ class BackupActor:
         yield partial(self._introduce, self._history(catalog))
         return catalog
 
+    def _examine(self, path: str) -> Task[tuple[Point, int, list[str], int]]:
+        """Return what `_describe` does, unless another member contradicts this store. Silent ones prevent no copy.
+
+        A wrong value with a valid checksum would stay in the backup after the cluster has repaired it.
+        """
+        if len(self._about.voters) < 2:
+            return (yield from _call(partial(self._describe, path)))
+        began, hashes = self._now, list[MemberHash]()
+        self._hashes = hashes
+        self._effects.append(Send("raft", CompareStores()))
+        try:
+            described = yield from _call(partial(self._describe, path))
+            patience_ms = WITNESS_PATIENCE * (self._now - began)
+            self._rest_until = self._now + patience_ms
+            while self._now < self._rest_until + self._pace.upload_ms and not _is_confirmed(self._member, hashes):
+                yield SOON_MS
+        finally:
+            self._hashes = None
+        if _is_contradicted(self._member, hashes) and not _is_confirmed(self._member, hashes):
+            raise ArchiveError("this member's store differs from those of the others; a copy follows its repair")
+        return described
+
     def _is_copy_old(self, history: History) -> bool:
-        if not history.copies or self._end.revision <= history.copies[-1].point.revision:
+        is_resting = self._now < self._rest_until
+        if is_resting or not history.copies or self._end.revision <= history.copies[-1].point.revision:
             return False
         copy, pace = history.copies[-1], self._pace
         copy_bytes = sum(history.pieces[name].size for name in history.pieces_of(copy))
@@ -628,6 +676,28 @@ def _without_secrets(entry: Entry) -> Entry:
     configuration = Configuration.decode(entry.data)
     members = {member: record._replace(store=NO_STORE) for member, record in configuration.members.items()}
     return entry._replace(data=replace(configuration, members=members, returning={}).encode())
+
+
+def _complete_hashes(entries: list[Entry]) -> list[MemberHash]:
+    batches = [decode_batch(entry.data) for entry in entries if entry.kind == EntryKind.COMMANDS]
+    bodies = [body for batch in batches for kind, body in batch.commands if kind == CommandKind.AS_NODE]
+    hashes = [decode_member_hash(body[1:]) for body in bodies if body[:1] == _HASH_CHECKS[1]]
+    return [each for each in hashes if each.is_complete]
+
+
+def _compared(member: MemberId, hashes: list[MemberHash]) -> list[tuple[MemberHash, MemberHash]]:
+    """Return each hash of `member` with each one of the same check, itself among them."""
+    return [(own, each) for own in hashes if own.member == member for each in hashes if each.number == own.number]
+
+
+def _is_confirmed(member: MemberId, hashes: list[MemberHash]) -> bool:
+    pairs = _compared(member, hashes)
+    return any(own.crc == each.crc != INCONSISTENT_STORE and own.origin != each.origin for own, each in pairs)
+
+
+def _is_contradicted(member: MemberId, hashes: list[MemberHash]) -> bool:
+    pairs = _compared(member, hashes)
+    return any(own.crc == INCONSISTENT_STORE or each.crc not in (own.crc, INCONSISTENT_STORE) for own, each in pairs)
 
 
 def is_hash_check(entry: Entry) -> bool:

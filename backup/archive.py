@@ -80,6 +80,8 @@ class Archive:
         self._intact: set[str] = set()
         """The files that were written or read, and match their names."""
         self._written: set[str] = set()
+        self._unread: set[str] = set()
+        """The notes and manifests that were not delivered. The fault may pass, so each catalog tries them again."""
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
 
@@ -87,14 +89,16 @@ class Archive:
         """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id."""
         stored = self._bucket.list("" if cluster is None else names.FORMAT_DIR)
         files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
-        self.damaged = {name: reason for name, reason in self.damaged.copy().items() if name in stored}
+        unread, self._unread = self._unread, set()
+        self.damaged = {name: why for name, why in self.damaged.copy().items() if name in stored and name not in unread}
         self._contents = {name: content for name, content in self._contents.items() if name in stored}
         self._intact, self._written = (each.copy().intersection(stored) for each in (self._intact, self._written))
         self._check_files([file for _, file in files if isinstance(file, Note)], stored)
         if cluster is not None:
             files = self._of_relatives(files, cluster)
         self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
-        listing = Listing(self._contents, self.damaged, {name: each.unix_ms for name, each in stored.items()})
+        stored_ms = {name: each.unix_ms for name, each in stored.items()}
+        listing = Listing(self._contents, self.damaged, stored_ms, self._unread)
         has_newer = any(names.is_of_later_format(name, each.size) for name, each in stored.items())
         while True:
             catalog = Catalog(files, listing, has_newer=has_newer)
@@ -127,7 +131,7 @@ class Archive:
             except ValidationError:
                 self.damaged[name] = "has no valid content"
             except FileDamaged:
-                return
+                self._unread.add(name)
 
     def _are_intact(self, wanted: Sequence[str]) -> bool:
         for name in wanted:
@@ -218,8 +222,12 @@ class Archive:
         """Delete what no moment of the last `keep_ms` needs, and merge small files; yield after each request.
 
         The parts of a merged file are deleted by the next call, which sees it in its catalog.
+
+        Raises:
+            ArchiveError: the `keep` that `own` has promised is unknown.
         """
         history = catalog.histories.get(own) or History(own, [])
+        history.check_about()
         try:
             for log in history.logs:
                 is_substitute = any(log.first <= part.first <= log.last.index for part in history.redundant)
@@ -281,7 +289,7 @@ class Archive:
             self._check_delivery(name)
             data = self._fetch(name)
         if data is None:
-            raise self.damage(name, "is missing")
+            raise self.damage(name, "is missing, or may not be read")
         if not names.is_intact(name, data):
             raise self.damage(name, "does not match the checksum in its name: it was cut, altered or renamed")
         self._intact.add(name)
@@ -299,8 +307,9 @@ class Archive:
         others = [each for each in listed if each != name and each not in self.damaged and names.parse(each)]
         small = sorted(others, key=lambda each: (listed[each].size, each))[:WITNESSES_MAX]
         answers = [(each, self._fetch(each)) for each in small]
-        if name in listed and answers and all(data is None or len(data) != listed[each].size for each, data in answers):
-            raise BucketFailed(f"{name}: is listed, but the bucket delivers no file; try again")
+        has_none = answers and all(data is None or len(data) != listed[each].size for each, data in answers)
+        if not listed or (name in listed and has_none):
+            raise BucketFailed(f"{name}: was listed, but the bucket delivers no file; check the right to read, or wait")
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""

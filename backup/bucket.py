@@ -1,5 +1,6 @@
 """Where an archive is kept: an object store, or a directory. All calls block, and none is conditional."""
 
+import errno
 import os
 import queue
 import re
@@ -63,7 +64,11 @@ class Bucket(Protocol):
         ...
 
     def get(self, name: str) -> bytes:
-        """Return the content of a file, or raise `FileNotFoundError`. One above `FILE_BYTES_MAX` counts as empty."""
+        """Return the content of a file; one above `FILE_BYTES_MAX` counts as empty.
+
+        Raises:
+            FileNotFoundError: it is missing or refused, as in a cold storage class or on a bad sector.
+        """
         ...
 
     def put(self, name: str, data: bytes) -> None:
@@ -184,8 +189,13 @@ class ObjectStore:
         return pages, next(pages, None)
 
     def get(self, name: str) -> bytes:
+        from obstore.exceptions import PermissionDeniedError
+
         with _failing(self._url, passes=FileNotFoundError):
-            answer = within_deadline(partial(self._store.get, name), 0)
+            try:
+                answer = within_deadline(partial(self._store.get, name), 0)
+            except PermissionDeniedError:
+                raise FileNotFoundError(name) from None
             size = answer.meta["size"]
             return bytes(within_deadline(answer.bytes, size, can_repeat=False)) if size <= FILE_BYTES_MAX else b""
 
@@ -220,8 +230,14 @@ class Directory:
                         yield from self._files(path)
 
     def get(self, name: str) -> bytes:
-        with _failing(self.root, passes=FileNotFoundError), (self.root / name).open("rb") as file:
-            return file.read() if os.fstat(file.fileno()).st_size <= FILE_BYTES_MAX else b""
+        with _failing(self.root, passes=FileNotFoundError):
+            try:
+                with (self.root / name).open("rb") as file:
+                    return file.read() if os.fstat(file.fileno()).st_size <= FILE_BYTES_MAX else b""
+            except OSError as error:
+                if error.errno in (errno.EACCES, errno.EIO):
+                    raise FileNotFoundError(name) from None
+                raise
 
     def put(self, name: str, data: bytes) -> None:
         path = self.root / name

@@ -6,7 +6,7 @@ overlap each other.
 Invariants: a damaged file decides nothing; no time and no revision chooses between two branches.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -98,6 +98,8 @@ class Listing(NamedTuple):
     damaged: Mapping[str, str] = {}
     stored_ms: Mapping[str, int] = {}
     """When they were written, by the clock of the bucket."""
+    unread: Collection[str] = ()
+    """The damaged notes and manifests whose content is unknown."""
 
 
 class Target(NamedTuple):
@@ -172,7 +174,10 @@ class History:
         self._notes = sorted((file for file in sound if isinstance(file, Note)), key=lambda note: note.number)
         abouts = [listing.contents[note.name] for note in self.notes("about")]
         self.about = next((each for each in reversed(abouts) if isinstance(each, About)), None)
-        """None in a backup of release 0.3."""
+        """None in a backup of release 0.3, and with `unread_about`."""
+        unread = [file.name for file in files if isinstance(file, Note) and file.name in listing.unread]
+        self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if unread and self.about is None else ""
+        """Why its timeline and its `keep` are unknown, although they were written down."""
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
         read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
@@ -270,8 +275,15 @@ class History:
         starts = {span.first.index for span in self.spans[may_have_aged:][-STARTS_MAX:]} - set(noted.starts)
         return bool(noted.starts) and (not self.spans or any(noted.starts[0] < at <= noted.copied for at in starts))
 
+    def check_about(self) -> None:
+        """Raise `ArchiveError` with a remedy if there is `unread_about`."""
+        if self.unread_about:
+            raise ArchiveError(f"{self.unread_about}. If that lasts, delete the files of that folder")
+
     def check_seen(self) -> None:
         """Raise `ArchiveError` if a member may have written later moments to another place."""
+        if self.unread_about:
+            raise self.refusal(self.end, f"{self.unread_about}, so it is unknown who else has written")
         seen = {note.number for note in self.notes("seen")}
         unseen = [f"{voter:x}" for voter in (self.about.voters if self.about else ()) if voter not in seen]
         if unseen:

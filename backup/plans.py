@@ -53,12 +53,15 @@ class Ages:
         """`now_ms` is the members' time; 0 if that is doubtful, and then nothing is old."""
         self._stored_ms = max(own.stored_ms.values(), default=0)
         self._now_ms = 0 if own.end.is_doubtful else min(now_ms, own.end.unix_ms)
-        # A directory can have the member's own clock. So a leap counts only after a day, in which it is noticed.
-        for before, after in pairwise(
-            point for point in (*(each.end for each in ancestors), *own.points) if point.unix_ms
-        ):
-            if after.unix_ms - before.unix_ms > DAY_MS > self._now_ms - after.unix_ms:
-                self._now_ms = min(self._now_ms, before.unix_ms)
+        # A directory can have the member's own clock. That can become wrong at a start or a jump, so the time across
+        # one counts only after a day, in which it is noticed.
+        points = [point for point in (*(each.end for each in ancestors), *own.points) if point.unix_ms]
+        self._now_ms -= sum(
+            max(after.unix_ms - before.unix_ms, 0)
+            for before, after in pairwise(points)
+            if (before.term, before.doubts) != (after.term, after.doubts) or after.unix_ms - before.unix_ms > DAY_MS
+            if self._now_ms - after.unix_ms < DAY_MS
+        )
 
     def of(self, unix_ms: int, stored_ms: int) -> int:
         return min(self._now_ms - unix_ms, self._stored_ms - stored_ms)
@@ -122,7 +125,7 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     shared = {name for copy in kept for name in history.pieces_of(copy)}
     unread = [file.point.index for file in history.files if isinstance(file, Copy) and file not in history.manifests]
     unread_to = max([index for index in unread if base <= index <= history.end.index], default=-1)
-    redundant = {*history.redundant, *history.notes("about")[:-1]}
+    redundant = {*history.redundant, *history.notes("about")[:-2]}  # one damaged note must not hide the timeline
 
     def is_needless(file: File) -> bool:
         if isinstance(file, Piece):

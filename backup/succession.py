@@ -97,6 +97,9 @@ def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> 
 
     If there is none, the member shows that it is back and looks again, so a node that restores now either is found or
     gives up. A bucket that refuses this note, because it is full, refuses that node's claim too.
+
+    Raises:
+        ActdError: the backup, or what a later generation says about itself, cannot be read.
     """
     catalog = archive.catalog(cluster)
     if found := _successor(catalog, timeline):
@@ -114,4 +117,8 @@ def _successor(catalog: Catalog, timeline: int) -> Generation | None:
         children = [child for parent, child in pairwise(about.lineage) if parent.id == timeline]
         if children and children[0].origin == Origin.RESTORE and generation.began_ms not in beside:
             return generation
+    own_term = min([each.end.term for each in catalog.of_timeline(timeline)], default=0)
+    for history in catalog.with_data():
+        if history.end.term > own_term:  # as after every restore
+            history.check_about()
     return None

@@ -21,6 +21,7 @@ from protocol.messages.raft_backup import (
     BackupCheckpointBuilt,
     BackupReported,
     BeginGeneration,
+    CompareStores,
     LogRead,
     PointApplied,
     PointFields,
@@ -75,6 +76,7 @@ class BackupFeed:
         handlers.add(BeginGeneration, lambda message, core, _now: membership.begin_generation(core, message.generation))
         handlers.add(BackupReported, self._on_report)
         handlers.add(BackupCheckpointBuilt, self._on_built)
+        handlers.add(CompareStores, lambda message, _core, _now: self._actor.emit(Send("gateway", message)))
         handlers.add(BuildSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
         handlers.add(DropSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
 

@@ -57,6 +57,10 @@ class BeginGeneration(LocalMessage):
     generation: int
 
 
+class CompareStores(LocalMessage):
+    """Through raft to the gateway: propose a complete hash check. The members' hashes follow in the log."""
+
+
 class BackupCheckpointBuilt(SnapshotBuilt):
     """The answer to a `BuildSnapshot` of the backup."""
 

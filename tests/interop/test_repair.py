@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from clusters import START_S, put_until_acknowledged, wait_until
-from flag_nodes import READY, FlagNode, etcdctl, http_get
+from flag_nodes import ACTD, READY, FlagNode, etcdctl, http_get
 from test_never_empty import Member, start
 
 from actd import Client
@@ -328,20 +328,34 @@ def test_flipped_bit_at_the_leader_is_not_copied_to_a_member_that_has_lost_its_d
         write(whole, 1)
 
 
+def lead_with_a_wrong_value(member: Member, members: list[Member]) -> None:
+    with Client(f"http://{member.endpoint}") as client:
+        client.put("account", "balance=100")
+    write(member, KEYS)
+    member.stop()
+    engine = RocksEngine(member.data, "store", StorageConfig())
+    engine.write([(key, row.replace(b"balance=100", b"balance=900")) for key, row in engine.scan(b"A", b"z")])
+    engine.close()
+    start(member)
+    lead(member, members)
+
+
+@pytest.mark.long
+def test_wrong_value_is_not_copied_into_the_backup(tmp_path: Path) -> None:
+    url = (tmp_path / "bucket").as_uri()
+    with cluster(tmp_path, *RARE_CHECKS, f"--backup-url={url}") as members:
+        lead_with_a_wrong_value(members[0], members)
+        subprocess.run([ACTD, "backup", "copy", url], capture_output=True, check=True)
+        await_repair(members[0], members, "differs")
+    subprocess.run([ACTD, "backup", "verify", url], capture_output=True, check=True)
+
+
 @pytest.mark.long
 def test_wrong_value_and_its_copy_do_not_outvote_the_right_member(tmp_path: Path) -> None:
     """The remedy that `doctor` names then brings the right value back."""
     with cluster(tmp_path, *RARE_CHECKS) as members:
         source, wiped, right = members
-        with Client(f"http://{source.endpoint}") as client:
-            client.put("account", "balance=100")
-        write(source, KEYS)
-        source.stop()
-        engine = RocksEngine(source.data, "store", StorageConfig())
-        engine.write([(key, row.replace(b"balance=100", b"balance=900")) for key, row in engine.scan(b"A", b"z")])
-        engine.close()
-        start(source)
-        lead(source, members)
+        lead_with_a_wrong_value(source, members)
         wiped.lose_disk()
         wiped.start()
         wait_until(lambda: "CORRUPT" in etcdctl(right.endpoint, "alarm", "list"), START_S, "the alarm")

@@ -1,12 +1,16 @@
 """Several clusters at one URL: who deletes what, and when a restore asks."""
 
 import copy
+from contextlib import nullcontext
+from functools import partial
+from unittest import mock
 
 import pytest
 from test_archive import GENERATION, HOUR_MS, World, twins
 from test_doubtful_times import Story
 
 from backup import plans, succession
+from backup.archive import Archive
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Target
 from protocol.timeline import LINEAGE_MAX, Origin
@@ -81,7 +85,7 @@ def test_nobody_else_deletes_a_generation(case: str) -> None:
     assert production.history().files == files
 
 
-def test_a_descendant_whose_clock_has_been_ahead_from_its_start_deletes_nothing() -> None:
+def test_a_descendant_whose_clock_has_been_ahead_from_its_start_deletes_nothing_early() -> None:
     production, child = twins()
     production.describe(5 * HOUR_MS)
     files, child.lineage = production.history().files, copy.copy(production.lineage)
@@ -90,7 +94,7 @@ def test_a_descendant_whose_clock_has_been_ahead_from_its_start_deletes_nothing(
     child.seconds(0)
     child.put(b"before", b"the first copy")
     child.branch(Origin.RESTORE, 5 * HOUR_MS)
-    run_for(child, 8, 5 * HOUR_MS)
+    run_for(child, 4, 5 * HOUR_MS)
     assert production.history().files == files
 
 
@@ -265,3 +269,30 @@ def test_generations_are_deleted_also_if_none_lives_as_long_as_its_keep_or_names
     catalog = world.archive.catalog()
     assert len(catalog.histories) == hours
     assert catalog.choose(Target()).generation == world.generation
+
+
+def test_a_start_with_a_clock_that_is_hours_ahead_makes_no_file_old() -> None:
+    world = World()
+    run_for(world, 2, 6 * HOUR_MS)
+    world.term += 1
+    world.seconds(2, 4 * HOUR_MS)
+    world.copy()
+    world.tidy(7 * HOUR_MS)
+    assert world.restore(revision=2).revision == 2
+
+
+@pytest.mark.parametrize("unread", [1, 2])
+def test_notes_that_are_not_delivered_hide_no_successor_and_no_keep(unread: int) -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    child.term += 1  # as every restore does
+    child.seconds(1)
+    child.describe(HOUR_MS)
+    child.tidy()
+    notes, get = [note.name for note in child.history().notes("about")], child.bucket.get
+    archive = Archive(child.bucket)
+    find = partial(succession.successor_of, archive, GENERATION.cluster, production.lineage[-1].id, 1)
+    with mock.patch.object(child.bucket, "get", side_effect=lambda name: get(name + "?" * (name in notes[-unread:]))):
+        for step in (find, lambda: list(archive.tidy(archive.catalog(), child.generation, child.unix_ms, 1 << 40))):
+            with pytest.raises(ArchiveError, match="about") if unread == 2 else nullcontext():
+                assert step() in (child.generation, [])
+    assert find() == child.generation

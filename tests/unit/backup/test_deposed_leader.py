@@ -1,8 +1,10 @@
 """The backup actor of a leader that has been deposed, with a script in the place of raft."""
 
 import random
+from collections.abc import Sequence
 from functools import partial
 
+import pyrage
 import pytest
 
 from actors.backup import SOON_MS, BackupActor, Pace
@@ -23,20 +25,21 @@ from testing.simulator.storage.recorder import GENERATION, Recorder
 class Leader:
     """An actor whose archive has a copy and a log, and a raft that commits nothing more."""
 
-    def __init__(self, generation: int, **arguments: int) -> None:
-        disk, archive = SimDisk(random.Random(1)), Archive(MemoryBucket())
+    def __init__(self, generation: int, recipients: Sequence[str] = (), **arguments: int) -> None:
+        disk, bucket = SimDisk(random.Random(1)), MemoryBucket()
         open_engine = partial(SimEngine, disk)
-        self.store = store = Recorder(archive, disk, open_engine)
+        self.store = store = Recorder(Archive(bucket), disk, open_engine)
         store.seconds(1)
         store.copy()
         store.seconds(1)
         index = store.point.index
         self._read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
         config, pace = BackupConfig(url="s3://scripted", verify_every="1h"), Pace(first_verification_ms=5000)
+        archive = Archive(bucket, recipients)
         self._actor = BackupActor(
             GENERATION.cluster, MemberId(1), config, archive, disk, open_engine, {"name": "backup-1", **arguments}, pace
         )
-        self._now = Millis(0)
+        self._now, self.is_hanging = Millis(0), False
         self._mailbox: list[Message] = []
         self._actor.start(self._now)
 
@@ -51,7 +54,7 @@ class Leader:
                 actor.handle(message, Source("raft"), self._now)
             for effect in actor.wake(self._now) + actor.end_turn(self._now):
                 effects.append(effect)
-                if isinstance(effect, RunInBackground):
+                if isinstance(effect, RunInBackground) and not self.is_hanging:
                     self._mailbox.append(effect.job())
                 elif isinstance(effect, Send) and isinstance(effect.message, ReadLog):
                     self._mailbox.append(self._read)
@@ -98,3 +101,17 @@ def test_follower_reports_a_bucket_that_stays_behind_its_store() -> None:
     assert (follower.store.point.revision, events(10_000), events(30_000)) == (3, [], ["backup_failed"])
     follower.store.seconds(1)
     assert events(60_000) == ["backup_recovered", "end"]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"check": GENERATION.began_ms}])
+def test_a_bucket_that_hangs_from_the_start_is_reported(arguments: dict[str, int]) -> None:
+    member = Leader(GENERATION.began_ms, (), **arguments)
+    member.is_hanging = True
+    assert [each.event for each in member.run(31_000) if isinstance(each, Log)] == ["backup_failed"]
+
+
+def test_new_recipients_leave_the_wish_for_a_copy_to_the_next_leader() -> None:
+    """That one can have the old recipients again, who cannot read the log files in between."""
+    leader = Leader(GENERATION.began_ms, [str(pyrage.x25519.Identity.generate().to_public())])
+    leader.run(2000)
+    assert leader.store.archive.catalog().histories[GENERATION].notes("wanted")

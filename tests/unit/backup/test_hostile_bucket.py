@@ -1,6 +1,7 @@
 """A file that is added to a bucket is named, and neither changes nor prevents a restore. Late requests are repeated."""
 
 import contextlib
+import errno
 import io
 import itertools
 import json
@@ -9,6 +10,7 @@ import traceback
 import zipfile
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from unittest import mock
 
 import msgpack
@@ -186,6 +188,12 @@ def test_a_listed_file_that_is_not_delivered_is_an_outage_and_no_damage(answer: 
     world = World()
     with mock.patch.object(world.bucket, "get", side_effect=answer), pytest.raises(bucket.BucketFailed, match="listed"):
         Archive(world.bucket).catalog()
+
+
+@pytest.mark.parametrize("code", [errno.EACCES, errno.EIO])
+def test_a_file_that_a_directory_refuses_is_only_that_file(tmp_path: Path, code: int) -> None:
+    with mock.patch.object(Path, "open", side_effect=OSError(code, "refused")), pytest.raises(FileNotFoundError):
+        bucket.Directory(tmp_path).get("file")
 
 
 def test_one_listed_file_that_is_never_delivered_prevents_no_restore_without_it() -> None:

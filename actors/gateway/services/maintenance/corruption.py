@@ -1,4 +1,4 @@
-"""Compares the hashes of the members' stores: periodically in parts, and completely when a store has been copied.
+"""Compares the hashes of the members' stores: periodically in parts, and completely for each copy of a store.
 
 Every member compares the hashes in the log, and `actors.store_verdict` says what it does about its own store. A copy
 has the faults of its source, so both are one witness until the copy is verified: it has agreed with another witness on
@@ -20,6 +20,7 @@ from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_
 from protocol.commands import CommandKind
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, StoreCompared, StoreProgressed
+from protocol.messages.raft_backup import CompareStores
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
 
@@ -149,6 +150,7 @@ class HashChecks:
         self._hash_timer = Timer(core.scheduler, self._propose_complete_hash)
         core.handlers.add(HashComputed, self._on_computed)
         core.handlers.add(MemberHashLogged, self._on_logged)
+        core.handlers.add(CompareStores, self._on_compare)
         core.on_progress.append(self._on_progress)
         core.on_restart.append(lambda _message: self._on_copy(self._copied_at))
 
@@ -166,6 +168,10 @@ class HashChecks:
         self._timer.set(Millis(now + self._interval_ms))
         if core.is_leader:
             core.propose(CommandKind.HASH_CHECK, encode_hash_check(self._size.begin(now)), _ignore)
+
+    def _on_compare(self, _message: CompareStores) -> None:
+        if self._interval_ms:
+            self._core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), _ignore)
 
     def _on_computed(self, message: HashComputed) -> None:
         core, now = self._core, self._core.scheduler.now
