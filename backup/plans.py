@@ -14,7 +14,8 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
 """
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import groupby, pairwise
+from operator import attrgetter
 from typing import Final
 
 from backup.catalog import About, Catalog, History
@@ -56,6 +57,7 @@ class Ages:
         # A directory can have the member's own clock. That can become wrong at a start or a jump, so the time across
         # one counts only after a day, in which it is noticed.
         points = [point for point in (*(each.end for each in ancestors), *own.points) if point.unix_ms]
+        points = [next(same) for _, same in groupby(points, attrgetter("unix_ms"))]  # a term begins with the old time
         self._now_ms -= sum(
             max(after.unix_ms - before.unix_ms, 0)
             for before, after in pairwise(points)

@@ -275,6 +275,7 @@ def test_a_start_with_a_clock_that_is_hours_ahead_makes_no_file_old() -> None:
     world = World()
     run_for(world, 2, 6 * HOUR_MS)
     world.term += 1
+    world.seconds(1, 0)  # the first entry of a term has the time of the last write
     world.seconds(2, 4 * HOUR_MS)
     world.copy()
     world.tidy(7 * HOUR_MS)
