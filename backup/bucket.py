@@ -39,7 +39,8 @@ PAGE_BYTES: Final = 500_000
 REASON_CHARACTERS_MAX: Final = 400
 _SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")
 """The parts of a URL in an error that can have a password, or Azure's signature."""
-_RANDOM: Final = re.compile(r"(?=[a-z]*[A-Z0-9])(?=[0-9]*[A-Za-z])[A-Za-z0-9]{7,}")
+_WORD: Final = re.compile(r"[A-Za-z0-9]{7,}")
+_RANDOM: Final = re.compile(r"(?=[a-z]*[A-Z0-9])(?=[0-9]*[A-Za-z])" + _WORD.pattern)
 SPARED_SHARE: Final = 0.05
 SPARED_BYTES_MAX: Final = 2 << 30
 """What a directory leaves free of its file system, which can be that of a member, also because a mount is missing."""
@@ -116,9 +117,10 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
 
 
 def _masked(text: str) -> str:
-    """Replace what looks random in the cloud's variables by their names. A secret can be in the wrong one."""
+    """Replace the cloud's secrets by their names, and what looks random in its other variables: it can be one too."""
     for name, value in sorted(os.environ.items()):
-        for part in _RANDOM.findall(value) if name.startswith(CLOUDS) else ():
+        pattern = _WORD if name.endswith(("KEY", "KEY_ID", "SECRET", "TOKEN")) else _RANDOM
+        for part in pattern.findall(value) if name.startswith(CLOUDS) else ():
             text = re.sub(part, f"${name}", text, flags=re.IGNORECASE)
     return text
 

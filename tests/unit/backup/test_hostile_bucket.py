@@ -183,6 +183,14 @@ def test_a_key_in_the_wrong_place_is_in_no_error(monkeypatch: pytest.MonkeyPatch
     assert "MIIEvQ" not in "".join(traceback.format_exception(raised.value))
 
 
+@pytest.mark.parametrize("secret", ["correcthorse", "1234567890"])
+def test_a_secret_that_does_not_look_random_is_in_no_error(monkeypatch: pytest.MonkeyPatch, secret: str) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", secret)
+    monkeypatch.setattr(Path, "open", mock.Mock(side_effect=OSError(f"unknown key {secret}")))
+    with pytest.raises(bucket.BucketFailed, match=r"unknown key \$AWS_ACCESS_KEY_ID"):
+        bucket.Directory(Path()).get("file")
+
+
 @pytest.mark.parametrize("answer", [FileNotFoundError(), itertools.repeat(b"<html>")])
 def test_a_listed_file_that_is_not_delivered_is_an_outage_and_no_damage(answer: object) -> None:
     world = World()
