@@ -45,6 +45,8 @@ TIME_MARK: Final = b"\xc1"
 """The one byte with which no msgpack begins."""
 STEP_MS_MAX: Final = 2000
 """The members' time can change by so much without a jump of any clock, because two leaders can differ so."""
+ZONES_MS: Final = 26 * 3_600_000
+"""The most by which a clock is wrong that shows the time of another zone."""
 _DOUBTFUL_TIME: Final = TIME_MARK + b"\x80"
 _TIME_BYTES: Final = 9
 

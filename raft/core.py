@@ -184,6 +184,11 @@ class Raft(MemberState):
         self._advance(now)
         return self.proposals.propose_upkeep(term, data)
 
+    def propose_here(self, data: bytes, now: Millis) -> bool:
+        """Append a batch that is never forwarded; return whether this member could."""
+        self._advance(now)
+        return self.proposals.propose_here(data)
+
     def request_membership_change(self, batch_number: int, change: MemberChange, now: Millis) -> None:
         """Change the membership, here or at the leader; the result appears in `changes.answered` or `refused`."""
         self._advance(now)

@@ -134,6 +134,10 @@ class ProposalQueue(RequestTable[bytes]):
             return ErrorCode.NOT_LEADER
         return self._propose(data, EntryKind.LEASE_UPKEEP)
 
+    def propose_here(self, data: bytes) -> bool:
+        """Append a batch for which nobody waits, if this member leads; return whether it has."""
+        return self._propose(data) is ErrorCode.OK
+
     def _propose(self, data: bytes, kind: EntryKind = EntryKind.COMMANDS) -> ErrorCode:
         """Append one batch as one entry.
 

@@ -7,7 +7,7 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics and the time of new entries.
+Invariant: pings and their replies change nothing but metrics and the time of new entries. A jump gets an empty one.
 """
 
 from collections import deque
@@ -15,9 +15,10 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from protocol.entries import STEP_MS_MAX
+from protocol.commands import Origin, encode_batch
+from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
-from protocol.types import MemberId, Millis
+from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis
 from protocol.versions import V0_4
 from raft.core import Raft
 from raft.state import FAR_FUTURE
@@ -31,6 +32,7 @@ SETTLE_MS: Final = 60_000
 """A time that has jumped is doubted until it jumps back, or has run on for so long."""
 SILENCE: Final = "actd_peer_silence_seconds"
 ROUND_TRIP: Final = "actd_peer_shortest_round_trip_seconds"
+JUMPED: Final = "actd_time_jumped_timestamp_seconds"
 CLOCK_OFFSET: Final = "actd_peer_clock_offset_seconds"
 
 
@@ -57,6 +59,8 @@ class PeerProbes:
         """The members' time less the monotonic clock, when that was last trusted."""
         self._jump = (0, Millis(0))
         """The same after the last jump, and the time of that."""
+        self._unlogged: tuple[int, int] | None = None
+        """Until an entry follows a jump: the time of the last entry, and by how much the clock has gone back."""
 
     def start(self, unix_ms: Callable[[], int]) -> None:
         """Begin to send pings. The process calls this, because an actor has no wall clock."""
@@ -91,12 +95,19 @@ class PeerProbes:
         agreeing = sum([abs(each - unix_ms) <= STEP_MS_MAX for each in clocks])
         if 2 * agreeing <= voters:  # a time that goes back casts doubt on earlier ones, which a minority must not
             return max(unix_ms, core.log.unix_ms), False
-        return unix_ms, self._is_steady(unix_ms - now, now)
+        is_steady = self._is_steady(unix_ms - now, now, core.log.unix_ms)
+        last_ms, back_ms = self._unlogged or (0, 0)
+        if last_ms != core.log.unix_ms or not last_ms:
+            self._unlogged = None
+        elif 0 < back_ms <= min(ZONES_MS, last_ms):  # the time since the last entry would hide a part of the step
+            return last_ms - back_ms, False
+        return unix_ms, is_steady
 
-    def _is_steady(self, origin_ms: int, now: Millis) -> bool:
+    def _is_steady(self, origin_ms: int, now: Millis, last_ms: int) -> bool:
         if self._origin_ms is not None and abs(origin_ms - self._origin_ms) > STEP_MS_MAX:
             if abs(origin_ms - self._jump[0]) > STEP_MS_MAX:
-                self._jump = (origin_ms, now)
+                self._jump, self._unlogged = (origin_ms, now), (last_ms, self._origin_ms - origin_ms)
+                self._actor.metrics.gauges[JUMPED] = (origin_ms + now) // 1000
             if now - self._jump[1] < SETTLE_MS:
                 return False
         self._origin_ms, self._jump = origin_ms, (origin_ms, now)
@@ -111,6 +122,9 @@ class PeerProbes:
         """Ping the other members, and update their gauges."""
         self.due = Millis(now + PING_INTERVAL_MS)
         self.read_clock(core, now)  # a jump is noticed also without writes
+        if self._unlogged is not None and core.version >= V0_4:
+            nothing = encode_batch(Origin(NO_MEMBER, Incarnation(core.log.last.index), 0), [])
+            self._unlogged = None if core.propose_here(nothing, now) else self._unlogged
         gauges = self._actor.metrics.gauges
         for link in self._links.values():
             for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET):

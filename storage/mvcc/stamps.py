@@ -17,7 +17,7 @@ and no size of the store counts them, because those are etcd's.
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.entries import STEP_MS_MAX, Entry, EntryKind, has_doubtful_time, time_of
+from protocol.entries import STEP_MS_MAX, ZONES_MS, Entry, EntryKind, has_doubtful_time, time_of
 from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
 from storage.engine.engine import Engine
@@ -49,8 +49,6 @@ JUMP_MS: Final = 10_000
 STEPS_MAX: Final = 64
 SETTING_MS: Final = 600_000
 """A machine sets its clock within this time after its start."""
-ZONES_MS: Final = 26 * 3_600_000
-"""The most by which a clock is wrong that shows the time of another zone."""
 ASKER_SKEW_MS: Final = 60_000
 """A time that is so far ahead of the clock of whoever asks has not come yet."""
 
@@ -104,7 +102,7 @@ class StampWriter:
         """Take the time of the next entry. Nothing is unwritten yet."""
         unix_ms = time_of(entry)
         if entry.kind == _NOOP and version >= V0_4:  # it has no time, so the next one is the first of its term
-            self._unwritten.changes[TERM_START_KEY] = self.unix_ms.to_bytes(8, "big")
+            self._unwritten.changes[TERM_START_KEY] = b"1"
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
             return
@@ -159,15 +157,14 @@ class StampWriter:
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
         step = Leap(first, self.unix_ms or max(unix_ms - 1, 0), unix_ms)
-        if not self.unix_ms or (step_ms > JUMP_MS and has_doubted) or (step_ms and self._is_first_of_term()):
+        is_first_of_term = step_ms > 0 and self._unwritten.engine.get(TERM_START_KEY) is not None
+        if not self.unix_ms or (step_ms > JUMP_MS and has_doubted) or is_first_of_term:
+            self._unwritten.changes[TERM_START_KEY] = None
             recent = [each for each in self._steps(JUMP_KEY) if self.unix_ms - each.to_ms < ZONES_MS]
             self._write_steps(JUMP_KEY, [*recent, step])
         if step.to_ms - step.from_ms > ZONES_MS:
             self._write_steps(LEAP_KEY, [*self._steps(LEAP_KEY), step])
         self.unix_ms = unix_ms
-
-    def _is_first_of_term(self) -> bool:
-        return self._unwritten.engine.get(TERM_START_KEY) == self.unix_ms.to_bytes(8, "big")
 
     def _open_doubt(self) -> Doubt:
         doubt = _doubt_from(self._unwritten.engine, OPEN)
@@ -324,6 +321,8 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     if low < oldest or not (is_certain or stamp_of(engine, low)):
         raise ClientError(ErrorCode.COMPACTED)
     first = doubt.first - 1 if doubt is not None and unix_ms < doubt.until_ms else low
+    if low == 1 and (doubt := doubt_of(engine, 2)) is not None:  # no sure time shows how early it has begun
+        return 1, min(doubt.last, state.revision)
     if is_in_gap(engine, low, unix_ms):
         return low, low + 1
     if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:

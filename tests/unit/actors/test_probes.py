@@ -1,13 +1,17 @@
 """Pings between members give the gauges of silence, round trip and clock, and change nothing else."""
 
+import pytest
 from test_peer_admission import bound_driver, protected_state
-from test_raft import N2, N3, RaftDriver
+from test_raft import N1, N2, N3, RaftDriver
 
 from actors.raft.probes import CLOCK_OFFSET, ROUND_TRIP, SAMPLES, SILENCE
 from actors.runtime.effects import SendPeer
 from protocol import codec
-from protocol.messages import peer
-from protocol.types import MemberId, Millis, StoreId
+from protocol.commands import Origin, encode_batch
+from protocol.entries import Entry, has_doubtful_time, time_of
+from protocol.messages import peer, raft_wal
+from protocol.messages.gateway_raft import ProposeBatch
+from protocol.types import Incarnation, MemberId, Millis, StoreId
 
 EPOCH_MS = 1_700_000_000_000
 
@@ -56,3 +60,27 @@ def test_only_a_member_with_its_own_directory_gets_a_reply() -> None:
     driver.turn(peer.Ping(sent_at=7), sender=N3)
     assert sent(driver, N3, peer.PingReply) == [peer.PingReply(sent_at=7, unix_ms=EPOCH_MS + driver.now)]
     assert protected_state(driver) == before
+
+
+@pytest.mark.parametrize("step_ms", [-50_000, 50_000])
+def test_idle_leader_logs_a_jump_of_its_clock_at_once_and_in_full(step_ms: int) -> None:
+    driver, error_ms = RaftDriver(size=1), 0
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now + error_ms)
+    driver.open()
+    driver.persist()
+    driver.persist()
+
+    def run(seconds: int) -> list[Entry]:
+        for _ in range(seconds):
+            driver.wait(Millis(driver.now + 1000))
+            driver.persist()
+            driver.apply()
+        return [entry for each in driver.sent(raft_wal.PersistEntries) for entry in each.entries if time_of(entry)]
+
+    run(3)
+    driver.turn(ProposeBatch(batch_number=1, data=encode_batch(Origin(N1, Incarnation(4), 1), [])))
+    (last,) = run(100)
+    error_ms = step_ms
+    _, jump = run(100)
+    step_logged_ms = (time_of(jump) or 0) - (time_of(last) or 0)
+    assert (has_doubtful_time(jump), step_logged_ms) == (True, step_ms + 101_000 * (step_ms > 0))

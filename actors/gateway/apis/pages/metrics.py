@@ -279,6 +279,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_peer_silence_seconds": "Time since the last ping or reply of a member; it pings every second.",
             "actd_peer_shortest_round_trip_seconds": "The shortest of the last five round trips of pings to a member.",
             "actd_peer_clock_offset_seconds": "How far a member's clock is ahead, within half of that round trip.",
+            "actd_time_jumped_timestamp_seconds": "Unix time to which the members' time has last jumped.",
             "actd_time_doubtful_revision": "The last revisions whose times are doubtful, `from` and `to`.",
             "actd_time_doubtful_until_timestamp_seconds": "Unix time since which times are sure again; 0: not yet.",
             "actd_recent_leader_changes": "Leader changes in the last ten minutes.",
