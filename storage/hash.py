@@ -221,6 +221,16 @@ class HashCheck(NamedTuple):
     revision: int
     compacted: int
     is_complete: bool = False
+    auth_crc: int = 0
+    """Where the hash begins. Users and roles have no history, so they are read with the entry."""
+
+
+def auth_crc(engine: Engine) -> int:
+    crc = 0
+    for start, end in ((ROLE, ROLE_END), (USER, USER_END)):
+        for key, row in engine.scan(start, end):
+            crc = int(google_crc32c.extend(crc, key + row))
+    return crc
 
 
 def next_hash_check(
@@ -260,7 +270,7 @@ class CheckWalk:
         return crc
 
     def _hash(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
-        crc = 0
+        crc = check.auth_crc
         parts: list[bytes] = []
         budget = SliceBudget(engine.timings)
         for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):

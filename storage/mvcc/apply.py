@@ -38,7 +38,14 @@ from storage.auth.permissions import PermissionChecks
 from storage.auth.store import AuthStore
 from storage.downgrade import DowngradeState
 from storage.engine.engine import Engine
-from storage.hash import COMPACTED_CHANGES_KEY, LAST_HASH_CHECK_KEY, CompactedChanges, HashCheck, next_hash_check
+from storage.hash import (
+    COMPACTED_CHANGES_KEY,
+    LAST_HASH_CHECK_KEY,
+    CompactedChanges,
+    HashCheck,
+    auth_crc,
+    next_hash_check,
+)
 from storage.leases import LeaseStore
 from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
 from storage.mvcc.encoding import header_frame, header_prefix, term_field, value_and_lease_fields
@@ -319,7 +326,7 @@ class CommandHandlers:
             return _OK_WITHOUT_BODY
         number, span = Index(self.applied + 1), decode_hash_check(body)
         if span is None:
-            check = HashCheck(number, 1, self.revision, self.revision, self.compacted, is_complete=True)
+            check = HashCheck(number, 1, self.revision, self.revision, self.compacted, True, auth_crc(self.engine))
         else:
             check, stored = next_hash_check(
                 self.engine, number, span, self.revision, self.compacted, starts_again=self.version >= V0_4

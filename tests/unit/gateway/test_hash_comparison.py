@@ -15,9 +15,11 @@ from actors.gateway.services.maintenance.corruption import (
     HashComparison,
 )
 from actors.store_verdict import judge_store
-from protocol.commands import CommandKind, decode_batch
+from backup.replay import finish
+from protocol.commands import CommandKind, Origin, decode_batch, encode_batch
 from protocol.entries import (
     INCONSISTENT_STORE,
+    EntryKind,
     MemberHash,
     decode_hash_check,
     decode_member_hash,
@@ -28,8 +30,9 @@ from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import NO_MEMBER, Index, MemberId, Millis
+from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis
 from storage.hash import LAST_HASH_CHECK_KEY, CheckWalk, next_hash_check
+from storage.mvcc.records import ROLE
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -187,3 +190,16 @@ def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
     two_to_one = HashComparison(Index(1))
     two_to_one.found = {each: MemberHash(Index(1), each, int(each == A)) for each in (A, B, C)}
     assert [two_to_one.is_undecided(voters) for voters in ([A, B, C], [A, B, third])] == [False, True]
+
+
+def test_complete_check_shows_a_wrong_role() -> None:
+    def hash_with(row: bytes) -> int:
+        driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
+        driver.store.engine.write([(ROLE + b"tenant", row)])
+        command = [CommandKind.AS_NODE, bytes([CommandKind.HASH_CHECK]) + encode_hash_check(None)]
+        driver.apply(EntryKind.COMMANDS, encode_batch(Origin(ME, Incarnation(1), 1), command))
+        check, _ = driver.store.take_hash_checks()
+        assert check is not None
+        return finish(CheckWalk().slices(driver.store.engine, check))
+
+    assert hash_with(b"/tenant1") == hash_with(b"/tenant1") != hash_with(b"/tenant3")
