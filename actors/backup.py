@@ -528,6 +528,7 @@ class BackupActor:
         history = self._history(catalog)
         # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
+        is_sound &= not history.hides_doubt
         if "log" in self._failures or self._stop_at is not None:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]

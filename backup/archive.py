@@ -21,7 +21,7 @@ from pydantic import ValidationError
 
 from backup import names, plans
 from backup.bucket import Bucket, BucketFailed, Stored
-from backup.catalog import About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
+from backup.catalog import ABOUT_COPIES, About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
 from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Point
 from protocol.entries import Entry
 from protocol.errors import ConfigError
@@ -85,8 +85,11 @@ class Archive:
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
 
-    def catalog(self, cluster: int | None = None) -> Catalog:
-        """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id."""
+    def catalog(self, cluster: int | None = None, *, with_unknown: bool = False) -> Catalog:
+        """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id.
+
+        `with_unknown`: a generation with an unread note can be a relative too.
+        """
         stored = self._bucket.list("" if cluster is None else names.FORMAT_DIR)
         files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
         unread, self._unread = self._unread, set()
@@ -95,7 +98,8 @@ class Archive:
         self._intact, self._written = (each.copy().intersection(stored) for each in (self._intact, self._written))
         self._check_files([file for _, file in files if isinstance(file, Note)], stored)
         if cluster is not None:
-            files = self._of_relatives(files, cluster)
+            unknown = {generation for generation, file in files if with_unknown and file.name in self._unread}
+            files = self._of_relatives(files, cluster, unknown)
         self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
         stored_ms = {name: each.unix_ms for name, each in stored.items()}
         listing = Listing(self._contents, self.damaged, stored_ms, self._unread)
@@ -105,12 +109,14 @@ class Archive:
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive]):
                 return catalog
 
-    def _of_relatives(self, files: list[tuple[Generation, File]], cluster: int) -> list[tuple[Generation, File]]:
+    def _of_relatives(
+        self, files: list[tuple[Generation, File]], cluster: int, more: set[Generation]
+    ) -> list[tuple[Generation, File]]:
         """Return the files of a cluster, and of the generations that have a timeline in common with one of its own."""
         abouts = [(generation, self._contents.get(file.name)) for generation, file in files if isinstance(file, Note)]
         ids = {key: {each.id for each in about.lineage} for key, about in abouts if isinstance(about, About)}
         own = {timeline for generation, each in ids.items() if generation.cluster == cluster for timeline in each}
-        related = {generation for generation, each in ids.items() if each & own}
+        related = more | {generation for generation, each in ids.items() if each & own}
         return [
             (generation, file) for generation, file in files if generation.cluster == cluster or generation in related
         ]
@@ -150,8 +156,9 @@ class Archive:
 
     def write_about(self, history: History, about: About) -> None:
         """Replace what a generation says about itself."""
-        number = max([0, *(note.number for note in history.notes("about"))]) + 1
-        self._put(f"{history.generation.folder}/about/{number}", about.model_dump_json().encode(), names.MANIFEST)
+        last = max([0, *(note.number for note in history.notes("about"))])
+        for number in range(last + 1, last + 1 + ABOUT_COPIES):
+            self._put(f"{history.generation.folder}/about/{number}", about.model_dump_json().encode(), names.MANIFEST)
 
     def write_note(self, generation: Generation, kind: Literal["seen", "wanted", "damaged"], number: int) -> str:
         """Write a note without content, and return its name."""
@@ -227,7 +234,7 @@ class Archive:
             ArchiveError: the `keep` that `own` has promised is unknown.
         """
         history = catalog.histories.get(own) or History(own, [])
-        history.check_about()
+        history.check_about("delete the files of that folder")
         try:
             for log in history.logs:
                 is_substitute = any(log.first <= part.first <= log.last.index for part in history.redundant)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import Copy, File, Generation, LogFile, Note, Piece, Point, parse
-from protocol.entries import LogPosition
+from protocol.entries import ZONES_MS, LogPosition
 from protocol.errors import ActdError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers
 from protocol.types import Count, Index, Term
@@ -22,6 +22,8 @@ from protocol.types import Count, Index, Term
 NOWHERE: Final = Point(0, 0, 0, 0)
 ENTRY_PREFIX: Final = "entry:"
 STARTS_MAX: Final = 100
+ABOUT_COPIES: Final = 2
+"""Each `About` is written so often, or a damaged one would bring back the one before it."""
 
 
 class ArchiveError(ActdError):
@@ -173,11 +175,13 @@ class History:
         sound = [file for file in valid if file.name not in self.damaged]
         self._notes = sorted((file for file in sound if isinstance(file, Note)), key=lambda note: note.number)
         abouts = [listing.contents[note.name] for note in self.notes("about")]
-        self.about = next((each for each in reversed(abouts) if isinstance(each, About)), None)
-        """None in a backup of release 0.3, and with `unread_about`."""
-        unread = [file.name for file in files if isinstance(file, Note) and file.name in listing.unread]
-        self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if unread and self.about is None else ""
+        newest = max([0, *(note.number for note in self.notes("about"))])
+        unread = [f.name for f in files if isinstance(f, Note) and f.name in listing.unread and f.number > newest]
+        is_unknown = len(unread) >= (ABOUT_COPIES if abouts else 1)
+        self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if is_unknown else ""
         """Why its timeline and its `keep` are unknown, although they were written down."""
+        self.about = next((each for each in reversed(abouts) if isinstance(each, About) and not is_unknown), None)
+        """None in a backup of release 0.3, and with `unread_about`."""
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
         read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
@@ -192,13 +196,23 @@ class History:
             (self.redundant if self.logs and log.last.index <= self.logs[-1].last.index else self.logs).append(log)
         self.points = [_point_of(file) for file in moments if file.name not in self.damaged]
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(self.points)}
-        for copy, manifest in self.manifests.items():
-            if 0 < manifest.doubted_after_ms < self._first_ms.get(copy.point.doubts, 0):
-                self._first_ms[copy.point.doubts] = manifest.doubted_after_ms
+        self.hides_doubt = self._bound_hidden_doubts()
+        """Whether only a new copy can tell how far back the last doubt reaches."""
         self.spans: list[Span] = []
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
+
+    def _bound_hidden_doubts(self) -> bool:
+        """Take the beginning of a doubt that has ended between two points from a manifest, or else assume a day."""
+        told = {copy.point.doubts: manifest.doubted_after_ms for copy, manifest in self.manifests.items()}
+        hidden = {
+            after.doubts: told.get(after.doubts, max(before.unix_ms - ZONES_MS, 1))
+            for before, after in pairwise(self.points)
+            if after.doubts - after.is_doubtful > before.doubts + 1
+        }
+        self._first_ms |= {doubts: at for doubts, at in hidden.items() if 0 < at < self._first_ms[doubts]}
+        return self.end.doubts in hidden.keys() - told.keys()
 
     def notes(self, kind: str) -> list[Note]:
         return [note for note in self._notes if note.kind == kind]
@@ -275,10 +289,10 @@ class History:
         starts = {span.first.index for span in self.spans[may_have_aged:][-STARTS_MAX:]} - set(noted.starts)
         return bool(noted.starts) and (not self.spans or any(noted.starts[0] < at <= noted.copied for at in starts))
 
-    def check_about(self) -> None:
-        """Raise `ArchiveError` with a remedy if there is `unread_about`."""
+    def check_about(self, remedy: str) -> None:
+        """Raise `ArchiveError` if there is `unread_about`."""
         if self.unread_about:
-            raise ArchiveError(f"{self.unread_about}. If that lasts, delete the files of that folder")
+            raise ArchiveError(f"{self.unread_about}. If that lasts, {remedy}")
 
     def check_seen(self) -> None:
         """Raise `ArchiveError` if a member may have written later moments to another place."""

@@ -18,7 +18,7 @@ from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import Final
 
-from backup.catalog import About, Catalog, History
+from backup.catalog import ABOUT_COPIES, About, Catalog, History
 from backup.names import MERGED, Copy, File, Generation, LogFile, Note, Piece
 
 DAY_MS: Final = 86_400_000
@@ -55,15 +55,16 @@ class Ages:
         self._stored_ms = max(own.stored_ms.values(), default=0)
         self._now_ms = 0 if own.end.is_doubtful else min(now_ms, own.end.unix_ms)
         # A directory can have the member's own clock. That can become wrong at a start or a jump, so the time across
-        # one counts only after a day, in which it is noticed.
+        # one counts only after a day of other time, in which it is noticed.
         points = [point for point in (*(each.end for each in ancestors), *own.points) if point.unix_ms]
         points = [next(same) for _, same in groupby(points, attrgetter("unix_ms"))]  # a term begins with the old time
-        self._now_ms -= sum(
-            max(after.unix_ms - before.unix_ms, 0)
-            for before, after in pairwise(points)
-            if (before.term, before.doubts) != (after.term, after.doubts) or after.unix_ms - before.unix_ms > DAY_MS
-            if self._now_ms - after.unix_ms < DAY_MS
-        )
+        shows_jumps, steady_ms = own.about is not None and bool(own.about.lineage), 0
+        for before, after in reversed(list(pairwise(points))):
+            step_ms = max(after.unix_ms - before.unix_ms, 0)
+            if (before.term, before.doubts) == (after.term, after.doubts) and (shows_jumps or step_ms <= DAY_MS):
+                steady_ms += step_ms
+            elif steady_ms < DAY_MS:
+                self._now_ms -= step_ms
 
     def of(self, unix_ms: int, stored_ms: int) -> int:
         return min(self._now_ms - unix_ms, self._stored_ms - stored_ms)
@@ -76,7 +77,8 @@ def with_keep(about: About, history: History, keep_ms: int) -> About:
     """
     noted = history.about or about
     shortened_at = noted.shortened_at if noted.shortened_to_ms == keep_ms else history.end.index
-    if keep_ms < noted.keep_ms and any(span.first.index <= shortened_at for span in history.spans):
+    copies = [file for file in history.files if isinstance(file, Copy)]  # also those that were not read
+    if keep_ms < noted.keep_ms and any(copy.point.index <= shortened_at for copy in copies):
         return about.model_copy(
             update={"keep_ms": noted.keep_ms, "shortened_at": shortened_at, "shortened_to_ms": keep_ms}
         )
@@ -127,7 +129,7 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     shared = {name for copy in kept for name in history.pieces_of(copy)}
     unread = [file.point.index for file in history.files if isinstance(file, Copy) and file not in history.manifests]
     unread_to = max([index for index in unread if base <= index <= history.end.index], default=-1)
-    redundant = {*history.redundant, *history.notes("about")[:-2]}  # one damaged note must not hide the timeline
+    redundant = {*history.redundant, *history.notes("about")[:-ABOUT_COPIES]}
 
     def is_needless(file: File) -> bool:
         if isinstance(file, Piece):

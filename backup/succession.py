@@ -101,13 +101,13 @@ def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> 
     Raises:
         ActdError: the backup, or what a later generation says about itself, cannot be read.
     """
-    catalog = archive.catalog(cluster)
+    catalog = archive.catalog(cluster, with_unknown=True)
     if found := _successor(catalog, timeline):
         return found
     for history in catalog.of_timeline(timeline):
         with suppress(BucketFailed):
             archive.write_note(history.generation, "seen", member)
-    return _successor(archive.catalog(cluster), timeline)
+    return _successor(archive.catalog(cluster, with_unknown=True), timeline)
 
 
 def _successor(catalog: Catalog, timeline: int) -> Generation | None:
@@ -120,5 +120,5 @@ def _successor(catalog: Catalog, timeline: int) -> Generation | None:
     own_term = min([each.end.term for each in catalog.of_timeline(timeline)], default=0)
     for history in catalog.with_data():
         if history.end.term > own_term:  # as after every restore
-            history.check_about()
+            history.check_about("see with `actd backup list` whether it is later, and then restore that --generation")
     return None

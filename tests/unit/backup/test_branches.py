@@ -79,7 +79,8 @@ def test_nobody_else_deletes_a_generation(case: str) -> None:
     if case == "parent still runs":
         production.describe(5 * HOUR_MS, branches=(child.generation.began_ms,))
     elif case == "release 0.3":
-        del production.bucket[production.history().notes("about")[0].name]
+        for note in production.history().notes("about"):
+            del production.bucket[note.name]
     files = production.history().files
     run_for(child, 8, 6 * HOUR_MS)
     assert production.history().files == files
@@ -297,3 +298,47 @@ def test_notes_that_are_not_delivered_hide_no_successor_and_no_keep(unread: int)
             with pytest.raises(ArchiveError, match="about") if unread == 2 else nullcontext():
                 assert step() in (child.generation, [])
     assert find() == child.generation
+
+
+@pytest.mark.parametrize("unread", [1, 2])
+def test_an_unread_note_does_not_bring_back_the_one_before_it(unread: int) -> None:
+    production, drill = production_and_child(Origin.RESTORE)
+    production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
+    for note in production.history().notes("about")[-unread:]:
+        production.bucket[note.name] = bytes(note.size)
+    with pytest.raises(ArchiveError, match="several branches"):
+        Archive(production.bucket).catalog().choose(Target())
+
+
+def test_an_unread_manifest_does_not_let_a_shorter_keep_count() -> None:
+    world = World()
+    world.describe(5 * HOUR_MS)
+    for copy_file in world.history().copies:
+        world.bucket[copy_file.name] = bytes(copy_file.size)
+    history = Archive(world.bucket).catalog().histories[world.generation]
+    assert plans.with_keep(About(keep_ms=1), history, 1).keep_ms == 5 * HOUR_MS
+
+
+def test_a_successor_with_another_cluster_id_and_unread_notes_is_not_overlooked() -> None:
+    production, child = twins()
+    production.describe(HOUR_MS)
+    child.lineage, child.generation = production.lineage, child.generation._replace(cluster=GENERATION.cluster + 1)
+    child.branch(Origin.RESTORE, HOUR_MS)
+    child.term += 1
+    child.seconds(1)
+    for note in child.archive.catalog().histories[child.generation].notes("about"):
+        child.bucket[note.name] = bytes(note.size)
+    with pytest.raises(ArchiveError, match="restore that --generation"):
+        succession.successor_of(Archive(child.bucket), GENERATION.cluster, production.lineage[-1].id, 1)
+
+
+def test_a_second_leap_of_the_clock_does_not_vouch_for_the_first() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    for days in (40, 3):
+        world.term += 1
+        world.seconds(1, days * 24 * HOUR_MS)
+        world.copy()
+        world.seconds(2)
+    world.tidy(HOUR_MS)
+    assert world.restore(revision=2).revision == 2

@@ -271,3 +271,40 @@ def test_times_that_only_a_later_generation_takes_back_are_doubtful_in_its_paren
     with pytest.raises(ArchiveError):
         world.replay().restore("restored", parent, Target(unix_ms=story.made_ms[6] + 500))
     assert world.replay().restore("restored", parent, Target(unix_ms=story.made_ms[2] + 500)).revision == 2
+
+
+def test_a_cluster_that_was_founded_with_its_clock_ahead_was_not_empty_before_its_first_time() -> None:
+    story = Story()
+    story.write(3, 2 * HOUR_MS)
+    story.write(1)
+    store = story.world.store
+    assert revisions_at(store.engine, store.state(), story.made_ms[3])[1] >= 3
+
+
+def test_a_doubt_within_one_file_reaches_back_a_day_until_a_copy_tells_how_far() -> None:
+    story = Story()
+    story.write(2)
+    world = story.world
+    world.unix_ms = None
+    world.apply(EntryKind.NOOP, b"")
+    story.write(10, 30_000)
+    with mock.patch.object(world, "log"):
+        story.write(40)
+    story.write(2)
+    assert (world.history().hides_doubt, [each for each in story.check() if each < 40]) == (True, [])
+    world.copy()
+    assert (world.history().hides_doubt, [each for each in story.check() if each < 40]) == (False, [2, 3])
+
+
+def test_a_start_at_a_saved_time_before_the_last_entry_is_a_start_too() -> None:
+    story = Story()
+    story.write(1)
+    story.true_ms += HOUR_MS
+    story.write(8)
+    story.true_ms += 8 * HOUR_MS
+    story.world.unix_ms = None
+    story.world.apply(EntryKind.NOOP, b"")
+    story.write(20, -8 * HOUR_MS - 5000)
+    story.write(1, is_doubtful=True)
+    story.write(2)
+    assert not set(story.check()) & set(range(12, 32))
