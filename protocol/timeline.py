@@ -76,6 +76,8 @@ def unnamed_id(source: bytes) -> TimelineId:
 
 EMPTY_LINEAGE: Final[Lineage] = (Timeline(unnamed_id(b"no data"), int(Origin.FOUNDING)),)
 """That of a configuration without one."""
+BEFORE_UPGRADE: Final = Timeline(TimelineId(EMPTY_LINEAGE[0].id | 2), int(Origin.UPGRADE))
+"""What a member reports whose data has cluster version 0.3. No leader gives this id, because theirs are odd."""
 
 
 def branched(parent: Lineage, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int) -> Lineage:

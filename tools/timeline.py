@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import typer
 
 from protocol.errors import ActdError, ConfigError
-from protocol.messages.recovery import ChooseTimeline, Circumstances, RivalView
+from protocol.messages.recovery import JOINING, ChooseTimeline, Circumstances, RivalView
 from protocol.timeline import Origin, TimelineId, timeline_text
 from tools.command import Command
 from tools.local_node import ASK_INTERVAL_S, DataDir, Node, States, connected, table_of
@@ -68,6 +68,8 @@ def keep(
             raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
         if rival is None and not known.is_withdrawn:
             raise ActdError("this is the timeline of this member; run the command on a member of the other cluster")
+        if rival is not None and rival.foreign_cluster:
+            raise ActdError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
         if rival is not None and rival.state != "serving":
             raise ActdError(f"timeline {timeline} has no leader, so nobody could join it; give it a quorum first")
         typer.echo(plan_text(rival, states))

@@ -289,7 +289,10 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
             "If one of them is a drill, stop it. Or choose one, on a member of the side that is to give up its data:"
         )
         steps = ("actd timeline keep TIMELINE",)
-        is_split = other["state"] == "serving" and other["address"] == "member"
+        is_split = other["address"] == "member" and (other["state"] == "serving" or bool(other["foreign_cluster"]))
+        if other["foreign_cluster"]:
+            remedy = "Remove no member. Find out on which side a volume is not mounted, or which machine is forgotten:"
+            steps = ("actd timeline show",)
         yield Finding("two_timelines", "bad" if is_split else "warn", "Two timelines", evidence, remedy, steps)
 
 
@@ -363,16 +366,21 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
     member = reading.leader or reading.answering[0]
     first, last = (member.value("actd_time_doubtful_revision", end=end) or 0 for end in ("from", "to"))
     until = member.value("actd_time_doubtful_until_timestamp_seconds")
+    jumped = member.value("actd_time_jumped_timestamp_seconds")
     if until is not None and 0 < first <= last and (not until or reading.time - until < DAY_S):
         evidence = (
             f"A clock has jumped, or the clocks did not agree, when the revisions {first:.0f} to {last:.0f} were made."
         )
         evidence += f" Times are right again since {time_text(until)}." if until else " No sure time has followed yet."
-        remedy = (
-            "For `undo` and `restore`, name such a moment by its revision. If the clock had been wrong for long, "
-            "earlier times are wrong by as much. Check the clock of each member:"
-        )
-        yield Finding("doubtful_time", "warn", "Some times are doubtful", evidence, remedy, ("timedatectl",))
+    elif jumped and reading.time - jumped < DAY_S:
+        evidence = f"The members' time has jumped to {time_text(jumped)}."
+    else:
+        return
+    remedy = (
+        "For `undo` and `restore`, name such a moment by its revision. If the clock had been wrong for long, "
+        "earlier times are wrong by as much. Check the clock of each member:"
+    )
+    yield Finding("doubtful_time", "warn", "Some times are doubtful", evidence, remedy, ("timedatectl",))
 
 
 def _setup(reading: Reading) -> Iterator[Finding]:

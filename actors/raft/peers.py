@@ -439,10 +439,8 @@ class PeerAdmission:
         if self._may_report("refused", sender, now):
             fields: dict[str, object] = {"peer": f"{sender:x}", "reason": refused.reason[:REASON_CHARS_MAX]}
             self._actor.emit(Log("error", "refused_by_peer", fields))
-        # A start script can restore the cluster's first snapshot again, into a directory that was lost.
-        is_restored = core.log.last.index == core.log.mark.index and not _is_bound(core)
-        if refused.store != NO_STORE and (core.log.last.index == 0 or is_restored):
-            self._actor.halt(halt_for_loss(core, PeerFault(f"{sender:x} knows it with another one")))
+        if refused.store != NO_STORE and core.log.last.index == 0:
+            self._actor.halt(halt_for_loss(core))
         if refused.removed:
             self._removal.on_confirmed(core, sender, now)
 

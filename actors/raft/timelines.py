@@ -1,4 +1,4 @@
-"""This member's timeline, and the clusters with the same id and another timeline that it meets: its rivals.
+"""This member's timeline, and its rivals: other timelines with its cluster id, or with its name and address.
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
 either may not know the other's ids. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
@@ -26,19 +26,23 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
+from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
 from protocol.node import Memory
 from protocol.timeline import (
+    BEFORE_UPGRADE,
+    EMPTY_LINEAGE,
     NO_TIMELINE,
     Comparison,
     History,
+    Lineage,
     Origin,
     Relation,
     TimelineId,
     compare,
     is_forked_from,
-    is_timeline,
+    is_named,
     may_be_same,
     timeline_text,
 )
@@ -79,6 +83,7 @@ class Rival:
         self.their_writes: peer.Writes | None = None
         self.is_vouched = False
         self.is_removed = False
+        self.is_foreign = False
         self.urls: dict[str, None] = {}
         """Where its members want their answers, if they have shown that they were members here."""
 
@@ -228,9 +233,11 @@ class Timelines:
         own = core.configuration.members.get(core.member)
         for url in connect_urls(own.peer_urls) if own is not None and self._actor.is_mute else ():
             self._actor.emit(SendToUrl(url, codec.encode(self._report(core, self._echo))))
-        if core.version < V0_4 or core.log.last.index == 0:
+        is_old = self._reported(core)[0] == BEFORE_UPGRADE.id
+        if (core.version < V0_4 and not is_old) or core.log.last.index == 0:
             return
-        tells_all = is_eager or bool(self.rivals) or core.leader == NO_MEMBER
+        # A member that runs release 0.3 would log each report as a fault.
+        tells_all = bool(self.rivals) or (not is_old and (is_eager or core.leader == NO_MEMBER))
         members = [*core.configuration.members, *core.configuration.awaited()]
         asked = [
             each for each in members if tells_all or each not in core.configuration.members or is_silent(core, each)
@@ -245,9 +252,19 @@ class Timelines:
             for url in dict.fromkeys(urls):
                 self._actor.emit(SendToUrl(url, body))
 
+    def _reported(self, core: Raft) -> tuple[TimelineId, Lineage]:
+        """Return this member's timeline and lineage, as others are to see them."""
+        configuration = membership.committed_configuration(core)
+        record = configuration.members.get(core.member)
+        has_data = record is not None and record.store != NO_STORE
+        if core.version < V0_4 and has_data and self.own == EMPTY_LINEAGE[0].id:
+            return BEFORE_UPGRADE.id, (BEFORE_UPGRADE,)
+        return self.own, configuration.lineage
+
     def _report(self, core: Raft, ticket: int) -> peer.TimelineReport:
         identity, configuration = self._actor.identity, membership.committed_configuration(core)
-        timeline = configuration.lineage[-1]
+        reported, lineage = self._reported(core)
+        timeline = lineage[-1]
         records = [*configuration.members.values(), *configuration.returning.values()]
         own = core.configuration.members.get(core.member)
         urls = identity.peer_urls if own is None else moved_urls(own, identity.peer_urls)
@@ -259,8 +276,8 @@ class Timelines:
             cluster=identity.cluster,
             name=identity.name,
             peer_urls=urls,
-            timeline=self.own,
-            lineage=configuration.lineage,
+            timeline=reported,
+            lineage=lineage,
             last=core.log.last,
             has_leader=_has_leader(core),
             age_ms=age_ms if timeline.origin == Origin.FOUNDING else COUNT_MAX,
@@ -269,31 +286,30 @@ class Timelines:
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
             writes=tuple([(key, _counted(rival.writes)) for key, rival in self.rivals.items()]),
             ticket=ticket,
-            proofs=tuple([_proof(secret, self.own, urls) for secret in secrets if secret]),
-            removed=tuple([_proof(each.store, self.own, urls) for each in configuration.returning.values()]),
+            proofs=tuple([_proof(secret, reported, urls) for secret in secrets if secret]),
+            removed=tuple([_proof(each.store, reported, urls) for each in configuration.returning.values()]),
             names=tuple([f"{record.name[:NAME_CHARS_MAX]}={url}" for record in records for url in record.peer_urls]),
         )
 
     def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
-        if report.cluster != identity.cluster:
-            self._on_other_cluster(core, report, now)
+        if report.cluster == identity.cluster:
+            if report.ticket == self._echo != 0:
+                self.speak(core)
+            self._halt_if_lost(core, report)
+        if is_foreign := self._is_foreign(core, report):
+            if not any(f"{identity.name[:NAME_CHARS_MAX]}={url}" in report.names for url in identity.peer_urls):
+                return  # an address alone can have gone to any other cluster
+        elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             return
-        if report.ticket == self._echo != 0:
-            self.speak(core)
         store_proof = _proof(identity.store, report.timeline, report.peer_urls)
-        is_founder = self.own == NO_TIMELINE and core.log.last.index == 0
-        if is_founder and store_proof not in report.proofs and set(identity.peer_urls) & set(report.addresses):
-            self._actor.halt(halt_for_loss(core))  # it has started before the cluster that it would have heard now
-        if may_be_same(report.timeline, self.own):
-            return
         # A member that catches up does not have the lineage of its timeline yet. If it has lost its leader, it may
         # never get that, and an operator must be able to choose another timeline.
         has_lineage = may_be_same(lineage[-1].id, self.own)
         if [each.id for each in report.lineage[-1:]] != [report.timeline] or (not has_lineage and _has_leader(core)):
             return
         comparison = Comparison(Relation.UNRELATED)
-        if has_lineage:
+        if has_lineage and not is_foreign:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
         if is_forked_from(lineage, report.lineage) or is_forked_from(report.lineage, lineage):
             return  # a fork is another cluster on purpose
@@ -306,7 +322,8 @@ class Timelines:
         if rival is None or (not is_proven and (rival.is_vouched or rival.is_removed)):
             return
         rival.report, rival.comparison, rival.heard_at = report, comparison, now
-        rival.their_writes = dict(report.writes).get(self.own, rival.their_writes)
+        rival.is_foreign = is_foreign
+        rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
         if is_proven or self._age_ms(core, now) is not None:
@@ -317,20 +334,22 @@ class Timelines:
             self._hurry(core, now)
         self._judge(core, now)
 
-    def _on_other_cluster(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
-        """Give way to it if this one is newborn. After a restore or new members, the flags give another id.
+    def _halt_if_lost(self, core: Raft, report: peer.TimelineReport) -> None:
+        """Halt if this directory has started before it could hear that its cluster has another one at this address."""
+        identity, is_empty = self._actor.identity, self.own == NO_TIMELINE and core.log.last.index == 0
+        # A start script can restore the cluster's first snapshot again. But one old member must not spoil a restore.
+        is_restored = core.log.last.index == core.log.mark.index > 0 and not is_named(self.own) and report.has_leader
+        if is_empty or (is_restored and is_named(report.timeline) and may_be_same(report.timeline, self.own)):
+            is_known = _proof(identity.store, report.timeline, report.peer_urls) in report.proofs
+            if not is_known and set(identity.peer_urls) & set(report.addresses):
+                self._actor.halt(halt_for_loss(core, PeerFault(f"{report.name} knows it with another one")))
 
-        It is no rival, because no repair leads there. And an address alone can have gone to any other cluster.
-        """
-        identity = self._actor.identity
-        is_named_here = any(f"{identity.name[:NAME_CHARS_MAX]}={url}" in report.names for url in identity.peer_urls)
-        if not is_named_here or self.memory.withdrawn_for != NO_TIMELINE or not is_timeline(report.timeline):
-            return
-        is_at_member = any(set(each.peer_urls) & set(report.peer_urls) for each in core.configuration.members.values())
-        is_newborn = self._is_younger(core, report, now) and (is_at_member or self._claims_us(core, report))
-        if decide(Evidence(is_newborn=is_newborn, has_other_id=True)) is Verdict.WITHDRAW:
-            remedy = "start this node on its own volume, or move its directory away and start it again to join that one"
-            self._withdraw(report, remedy)
+    def _is_foreign(self, core: Raft, report: peer.TimelineReport) -> bool:
+        """Whether no repair can lead there: it has another cluster id, or only one of the two was founded at 0.4."""
+        ours = self._reported(core)[1][0]
+        roots = [(ours, theirs) for theirs in report.lineage[:1]] + [(theirs, ours) for theirs in report.lineage[:1]]
+        is_old = any(old == BEFORE_UPGRADE and new.origin == Origin.FOUNDING and new.is_named for old, new in roots)
+        return is_old or report.cluster != self._actor.identity.cluster
 
     def _meet(
         self, core: Raft, report: peer.TimelineReport, comparison: Comparison, now: Millis, *, is_proven: bool
@@ -396,6 +415,7 @@ class Timelines:
             has_gone_on=report.timeline in memory.met or has_written_since,
             is_copy=self._actor.is_mute and memory.is_copy,
             is_newborn=is_younger and parting is None and (rival.is_vouched or claims_us),
+            is_foreign=rival.is_foreign,
         )
 
     def _judge(self, core: Raft, now: Millis) -> None:
@@ -431,21 +451,19 @@ class Timelines:
         """Carry out a verdict; return whether the actor halts."""
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
         if verdict is Verdict.WITHDRAW:
-            self._withdraw(report, f"`actd timeline keep {other}` on this machine joins that one")
+            joining = recovery.JOINING if rival.is_foreign else f"`actd timeline keep {other}` here joins that one"
+            theirs = f"{report.name} at {','.join(report.peer_urls)} has the older timeline {other}"
+            reason = f"this cluster was founded empty minutes ago, and {theirs}"
+            remedy = f"{joining}; `actd timeline keep {own}` serves this one again"
+            self._remember(self.memory._replace(withdrawn_for=report.timeline))
+            self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
+            self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
         elif verdict is Verdict.LEAVE:
             unshared_after = rival.writes.after if rival.writes.may_have_some else None
             departure = Departure(report.timeline, (*report.peer_urls, *report.addresses), unshared_after)
             reason = f"member {core.member:x} leaves timeline {own} for {other}, which {report.name} has"
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage, departure=departure))
         return verdict is not Verdict.STAY
-
-    def _withdraw(self, report: peer.TimelineReport, remedy: str) -> None:
-        self._remember(self.memory._replace(withdrawn_for=report.timeline))
-        other = f"the older timeline {timeline_text(report.timeline)} of cluster {report.cluster:x}"
-        reason = f"this cluster was founded empty minutes ago, and {report.name} has {other}"
-        remedy += f"; `actd timeline keep {timeline_text(self.own)}` serves this one again"
-        self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
-        self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
 
     # --- the operator -------------------------------------------------------------------------------
 
@@ -462,7 +480,7 @@ class Timelines:
         rival, memory = self.rivals.get(timeline), self.memory
         if rival is not None:
             rival.writes.advance(core.log)
-            self._act(core, rival, decide(Evidence(is_chosen=True)), Damage.REMOVED)
+            self._act(core, rival, decide(Evidence(is_chosen=True, is_foreign=rival.is_foreign)), Damage.REMOVED)
         elif timeline != self.own:
             self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
         else:
@@ -536,5 +554,6 @@ def _view(rival: Rival) -> recovery.RivalView:
         their_writes=_writes_text(rival.their_writes),
         state="serving" if report.has_leader else "waiting",
         address="member" if rival.is_vouched else "other",
+        foreign_cluster=f"{report.cluster:x}" if rival.is_foreign else "",
         places=(*report.addresses, *report.expected),
     )

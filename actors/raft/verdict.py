@@ -40,14 +40,16 @@ class Evidence(NamedTuple):
     """This directory is a copy at another address, to which no member has spoken. Its original may still return."""
     is_newborn: bool = False
     """This cluster was founded empty minutes ago, and the other one, which has its addresses, is older."""
-    has_other_id: bool = False
-    """The other cluster's id is not the one of this directory, so no repair can lead there."""
+    is_foreign: bool = False
+    """No repair can lead to the other cluster: it has another id, or one of the two has no timeline yet."""
     is_outgrown: bool = False
     """This member is the only voter in its log, has just started, and its cluster has gone on with other voters."""
 
 
 def decide(evidence: Evidence) -> Verdict:
     """Return what the member does about the other cluster."""
+    if evidence.is_foreign:
+        return Verdict.WITHDRAW if evidence.is_newborn else Verdict.STAY
     if evidence.is_chosen:
         return Verdict.LEAVE
     if evidence.is_copy:
@@ -55,7 +57,7 @@ def decide(evidence: Evidence) -> Verdict:
     if evidence.is_outgrown:
         return Verdict.LEAVE
     if evidence.is_newborn:
-        return Verdict.WITHDRAW if evidence.has_own_writes or evidence.has_other_id else Verdict.LEAVE
+        return Verdict.WITHDRAW if evidence.has_own_writes else Verdict.LEAVE
     if evidence.has_quorum or not (evidence.is_removed and evidence.is_vouched):
         return Verdict.STAY
     return Verdict.STAY if evidence.has_own_writes and evidence.has_gone_on else Verdict.LEAVE

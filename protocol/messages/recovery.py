@@ -3,7 +3,7 @@
 It passes `Circumstances` and `LogState` back.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from protocol.entries import LogPosition, validated_by_position
 from protocol.message import LocalMessage
@@ -16,6 +16,13 @@ class SurveyMembers(LocalMessage):
 
     number: Count
     peer_urls: dict[str, tuple[str, ...]]
+
+
+JOINING: Final = (
+    "start this node on its own volume; or, to join that one, move away its directory, which has the writes since, and "
+    "start it with --initial-cluster-state=existing"
+)
+"""The way into a foreign cluster."""
 
 
 @validated_by_position
@@ -34,6 +41,8 @@ class RivalView(NamedTuple):
     """`serving`, or `waiting` without a leader."""
     address: str
     """`member` if it answers at the address of one of this cluster's members, or else `other`."""
+    foreign_cluster: str
+    """Its cluster id, if no repair can lead there; otherwise empty."""
     places: tuple[str, ...]
     """The peer URLs at which it would take a member."""
 

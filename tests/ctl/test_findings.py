@@ -159,7 +159,7 @@ def test_other_timeline_is_one_finding_with_the_point_and_the_writes_of_both(add
     lines = (
         'actd_timeline_info{timeline="aa",origin="founding",state="active"} 1;'
         'actd_timeline_other_info{timeline="bb",origin="recovery",member="n9",peer_urls="u",parted_at="8",'
-        f'own_writes="82",their_writes="at least 3",state="serving",address="{address}"}} 1'
+        f'own_writes="82",their_writes="at least 3",state="serving",address="{address}",foreign_cluster=""}} 1'
     )
     reading = Reading(NOW, (member(1, lines), member(2, lines), member(3)))
     (found,) = diagnose(reading, reading, lambda _name: None)
@@ -171,7 +171,7 @@ def test_two_timelines_come_first_and_qualify_the_advice_about_a_missing_member(
     lines = (
         'actd_timeline_info{timeline="aa",origin="founding",state="active"} 1;'
         'actd_timeline_other_info{timeline="bb",origin="restore",member="n3",peer_urls="u",parted_at="8",'
-        'own_writes="1",their_writes="0",state="waiting",address="member"} 1;'
+        'own_writes="1",their_writes="0",state="waiting",address="member",foreign_cluster=""} 1;'
         'actd_repair_awaited_info{member="4",name="n4"} 1'
     )
     reading = Reading(NOW, (member(1, lines), member(2, lines), member(3, lines)))
@@ -253,3 +253,8 @@ def test_dispute_says_who_agrees_with_whom() -> None:
 def test_scrub_is_overdue_after_two_intervals(interval_s: int, age_s: int, expected: list[str]) -> None:
     lines = f"actd_store_scrub_interval_seconds {interval_s};actd_store_scrub_timestamp_seconds {NOW - age_s}"
     assert kinds(member(1, lines), member(2), member(3)) == expected
+
+
+def test_a_jump_of_the_time_is_reported_also_without_a_write() -> None:
+    jumped = "actd_time_jumped_timestamp_seconds 4000000000"
+    assert kinds(*(member(each, jumped) for each in (1, 2, 3))) == ["doubtful_time"]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from clusters import START_S, wait_until
-from flag_nodes import ACTD, READY, etcdctl
+from flag_nodes import ACTD, READY, FlagNode, etcdctl
 from test_never_empty import Member, Running, running, start
 from test_repair import lead
 
@@ -35,8 +35,11 @@ def recover(member: Member) -> None:
 
 
 def timeline_of(member: Member) -> dict[str, str]:
-    wait_until(lambda: labels_of("actd_timeline_info", member.endpoint), START_S, lambda: member.log)
-    return labels_of("actd_timeline_info", member.endpoint)[0]
+    found: list[dict[str, str]] = []  # asked once, because a member that withdraws has none for a moment
+    wait_until(
+        lambda: found.extend(labels_of("actd_timeline_info", member.endpoint)) or found, START_S, lambda: member.log
+    )
+    return found[0]
 
 
 def get(member: Member, key: str) -> bytes | None:
@@ -407,3 +410,26 @@ def test_only_voter_moves_while_its_learner_is_down(running: Running, tmp_path: 
             moved.await_line("copy_waits")
             recover(moved)
         assert get(moved, "precious") == b"data"
+
+
+def test_young_cluster_goes_on_beside_a_forgotten_machine_that_claims_a_members_address(
+    running: Running, tmp_path: Path
+) -> None:
+    members = running(3, *QUICK)
+    for member in members:
+        member.kill()
+    members[2].data.rename(tmp_path / "forgotten")
+    listen = [
+        f"--listen-{kind}-urls=http://127.0.0.1:{port}"
+        for kind, port in zip(("peer", "client"), free_ports(2), strict=True)
+    ]
+    flags = [*members[2].arguments, *listen, f"--data-dir={tmp_path}/forgotten"]
+    for member in members:
+        shutil.rmtree(member.data, ignore_errors=True)
+        member.arguments.append("--initial-cluster-token=anew")
+    start(*members)
+    with closing(FlagNode(tmp_path, "old", flags)) as old:
+        old.start()
+        wait_until(lambda: "Timeline" in finding(members[0], "two_timelines"), 120)
+        etcdctl(members[0].endpoint, "put", "still", "serving")
+    assert not any("serving_stopped" in member.log for member in members)
