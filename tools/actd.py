@@ -225,6 +225,8 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper |
                     f"{node.data_dir}: has no data; for a new fork copy a member's directory there, else drop --fork"
                 )
             force_new_cluster(node.data_dir, node.config, node.node.name, node.founding, fork=fork)
+            if fork and keeper is not None:
+                keeper.on_forked()
         except ActdError as error:
             log.error("node_failed", reason=f"{'--fork' if fork else '--force-new-cluster'}: {error}")
             return EXIT_REFUSED

@@ -18,14 +18,14 @@ import shlex
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography.x509 import load_pem_x509_certificate
 from pydantic import ValidationError
 
-from actd import Client, Member
+from actd import ActdError, Client, Member
 from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.expiry import AUTHORITIES_FILE, DAY_S, ROTATING_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
@@ -37,6 +37,7 @@ from protocol.urls import Address, parse_listen_url, parse_url
 from tools.pki.authorities import SIDES, Authorities, Caller, Side
 
 CLIENT_PORT: Final = 2379
+ASKING_S: Final = 5.0
 RENEWAL_LIFE_LEFT: Final = 1 / 3
 SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-interval", "backup-recipients")
 CONFIG: Final = """\
@@ -257,13 +258,22 @@ class NodeDirectory:
                 user.write_variables(endpoints_of(members) or own.client_urls)
 
     def client(self, timeout_s: float) -> Client:
-        """Return a client for the user root. It prefers this node, unless that is a learner."""
-        root, own = self.root, self.member().client_urls[0]
-        urls = list(dict.fromkeys([*sorted(root.endpoints(), key=lambda url: url != own), own]))
-        if self.settings().boolean("fork") and own not in root.endpoints():
-            urls = [own]  # the others are of the cluster from which it was copied
-        pem = root.certificate
-        return Client(urls, ca=root.ca, cert=pem, key=pem, user="", timeout_s=timeout_s, discover=False)
+        """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
+        own, known = self.member().client_urls[0], self.root.endpoints()
+        if own not in known and not self._is_member_at(known):
+            known = []  # they are of the cluster from which it was copied, and have the same CAs
+        return self._connect([*sorted(known, key=lambda url: url != own), own], timeout_s)
+
+    def _is_member_at(self, urls: Sequence[str]) -> bool:
+        if urls and not self.settings().boolean("fork"):  # a fork does not even ask
+            with suppress(ActdError), self._connect(urls, ASKING_S) as client:
+                listed = {url for each in client.members(linearizable=False) for url in each.peer_urls}
+                return not listed.isdisjoint(self.member().peer_urls)
+        return False
+
+    def _connect(self, urls: Sequence[str], timeout_s: float) -> Client:
+        ca, pem, unique = self.root.ca, self.root.certificate, list(dict.fromkeys(urls))
+        return Client(unique, ca=ca, cert=pem, key=pem, user="", timeout_s=timeout_s, discover=False)
 
     # --- certificates -------------------------------------------------------------------------------
 

@@ -89,6 +89,15 @@ class Keeper:
         finally:
             os._exit(EXIT_FAILED)
 
+    def on_forked(self) -> None:
+        """Make authorities of its own, once: whatever those of its original sign is valid there."""
+        node, own = self._node, self._node.member()
+        if own.client_urls[0] not in node.root.endpoints():
+            node.replace_authorities(Authorities.make(node.authorities().lifetime_s))
+            node.renew()
+            node.remember([own])
+            self._log.info("authorities_made", reason="this is a fork")
+
     def on_removed(self) -> None:
         """Give up the authorities' keys, because an operator has removed this member."""
         self._node.authorities_file.unlink()

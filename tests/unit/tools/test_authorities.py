@@ -6,6 +6,7 @@ import ssl
 import subprocess
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from clusters import accessible_to_others
@@ -21,6 +22,7 @@ from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Side
 from tools.pki.directory import NodeDirectory, new_member
+from tools.pki.keeper import Keeper
 from tools.pki.port import MESSAGE_BYTES_MAX, tls_context
 
 HOUR_S = 3600
@@ -255,3 +257,25 @@ def test_systemd_gets_a_valid_unit_and_another_one_is_not_replaced(
     if analyze:
         done = subprocess.run([analyze, "verify", unit], capture_output=True, text=True)
         assert "actd.service" not in done.stderr
+
+
+@pytest.mark.parametrize("is_learner", [False, True])
+def test_commands_of_a_copy_do_not_reach_the_cluster_of_its_original(tmp_path: Path, *, is_learner: bool) -> None:
+    node, original = make_node(tmp_path, Authorities.make(HOUR_S)), new_member("original", 2379)
+    node.remember([original])
+    with mock.patch("tools.pki.directory.Client") as connect:
+        connect().__enter__().members.return_value = [original, *[node.member()] * is_learner]
+        node.client(1)
+    assert connect.call_args.args[0] == [*original.client_urls * is_learner, *node.member().client_urls]
+
+
+def test_fork_gets_authorities_of_its_own_once(tmp_path: Path) -> None:
+    node = make_node(tmp_path, original := Authorities.make(HOUR_S))
+    node.remember([new_member("original", 2379)])
+    found = []
+    for _ in range(2):
+        Keeper(node.path).on_forked()
+        found.append((node.authorities().certificates(), node.root.ca.read_bytes(), node.root.certificate.read_bytes()))
+    assert found[0] == found[1]
+    assert set(found[0][0]).isdisjoint(original.certificates())
+    assert (found[0][1] == original.bundle("clients"), node.root.endpoints()) == (False, ["https://10.0.0.1:2379"])
