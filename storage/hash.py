@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from protocol.entries import INCONSISTENT_STORE
+from protocol.protobuf.auth_pb2 import User
 from protocol.protobuf.rpc_pb2 import HashKVRequest, HashRequest, HashResponse
 from protocol.types import Index
 from protocol.varint import varint
@@ -226,10 +227,12 @@ class HashCheck(NamedTuple):
 
 
 def auth_crc(engine: Engine) -> int:
+    """Hash the roles, and who has them. No passwords: each member of etcd 3.4 has given them a salt of its own."""
     crc = 0
-    for start, end in ((ROLE, ROLE_END), (USER, USER_END)):
-        for key, row in engine.scan(start, end):
-            crc = int(google_crc32c.extend(crc, key + row))
+    for key, row in engine.scan(ROLE, ROLE_END):
+        crc = int(google_crc32c.extend(crc, key + row))
+    for key, row in engine.scan(USER, USER_END):
+        crc = int(google_crc32c.extend(crc, key + repr(list(User.FromString(row).roles)).encode()))
     return crc
 
 

@@ -1,6 +1,7 @@
 """Hash checks of the members' stores, and how corrupt members are found."""
 
 from random import Random
+from typing import Any
 
 import pytest
 from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress, tell, turn, view
@@ -30,9 +31,10 @@ from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import HashComputed, MemberHashLogged
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.protobuf.auth_pb2 import User
 from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis
 from storage.hash import LAST_HASH_CHECK_KEY, CheckWalk, next_hash_check
-from storage.mvcc.records import ROLE
+from storage.mvcc.records import ROLE, USER
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -192,14 +194,15 @@ def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
     assert [two_to_one.is_undecided(voters) for voters in ([A, B, C], [A, B, third])] == [False, True]
 
 
-def test_complete_check_shows_a_wrong_role() -> None:
-    def hash_with(row: bytes) -> int:
+def test_complete_check_shows_a_wrong_role_but_no_other_salt() -> None:
+    def hash_with(row: bytes, **user: Any) -> int:
         driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
-        driver.store.engine.write([(ROLE + b"tenant", row)])
+        driver.store.engine.write([(ROLE + b"tenant", row), (USER + b"u", User(**user).SerializeToString())])
         command = [CommandKind.AS_NODE, bytes([CommandKind.HASH_CHECK]) + encode_hash_check(None)]
         driver.apply(EntryKind.COMMANDS, encode_batch(Origin(ME, Incarnation(1), 1), command))
         check, _ = driver.store.take_hash_checks()
         assert check is not None
         return finish(CheckWalk().slices(driver.store.engine, check))
 
-    assert hash_with(b"/tenant1") == hash_with(b"/tenant1") != hash_with(b"/tenant3")
+    assert hash_with(b"/tenant1") == hash_with(b"/tenant1", password=b"salted") != hash_with(b"/tenant3")
+    assert hash_with(b"/tenant1") != hash_with(b"/tenant1", roles=["root"])
