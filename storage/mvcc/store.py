@@ -14,7 +14,7 @@ from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption
 from protocol.timeline import NO_TIMELINE, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
-from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision
+from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision, Term
 from protocol.versions import V0_3, V0_4, cluster_version_of
 from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
@@ -88,7 +88,7 @@ class MvccStore(CommandHandlers):
         It is a row, so every checkpoint has it, and no crash can part a copy from the name of its source."""
         self._to_skip = rows_to_skip(engine)
         self.last_to_skip = last_index_of(self._to_skip)
-        """The last entry that the operator had marked to be skipped when the store was opened; 0 if none."""
+        """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
         self.timeline = _last_timeline(engine.get(LINEAGE_KEY))
         """The id of the timeline that the applied entries are in; `NO_TIMELINE` before version 0.4."""
         writer.writes_stubs = self.version >= V0_3
@@ -180,6 +180,7 @@ class MvccStore(CommandHandlers):
         row_key, _ = skip_row(entry)
         self._to_skip.remove(row_key)
         changes[row_key] = None
+        changes.update([skip_row(entry._replace(term=Term(0)))])  # fits no entry, but tells the backup of its gap
         origin = origin_of(entry)
         if origin is not None:
             self._windows.admit(origin, changes)

@@ -6,7 +6,7 @@ from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, MemberId, Term
-from storage.skipped_entries import rows_to_skip, skip_row
+from storage.skipped_entries import skip_row
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -27,10 +27,9 @@ def test_skipped_entry_and_its_duplicate_change_nothing() -> None:
     for entry in (put(1), put(2), put(3, data=b"garbage")):
         assert driver.store.apply(entry) is None
     assert (driver.store.applied, driver.store.revision) == (3, 1)
-    assert rows_to_skip(driver.store.engine) == set()
     assert driver.put(b"b").code == 0
     driver.restart()
-    assert driver.range(b"a").response.count == 0
+    assert (driver.range(b"a").response.count, driver.store.last_to_skip) == (0, 3)
 
 
 def test_row_skips_only_entry_of_its_term() -> None:
