@@ -102,6 +102,11 @@ def is_forked_from(lineage: Lineage, other: Lineage) -> bool:
     return origins[-1:] == [Origin.FORK]
 
 
+def have_parted_by_fork(one: Lineage, other: Lineage) -> bool:
+    """Return whether one history has left the other by `--fork`. To a stranger, a fork is an ordinary cluster."""
+    return not set(one).isdisjoint(other) and (is_forked_from(one, other) or is_forked_from(other, one))
+
+
 def may_be_same(one: int, other: int) -> bool:
     """Return whether members with these ids can exchange votes and entries: nothing shows that they differ."""
     if one == other or not is_timeline(one) or not is_timeline(other):

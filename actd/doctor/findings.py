@@ -289,7 +289,7 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
             "If one of them is a drill, stop it. Or choose one, on a member of the side that is to give up its data:"
         )
         steps = ("actd timeline keep TIMELINE",)
-        is_split = other["address"] == "member" and (other["state"] == "serving" or bool(other["foreign_cluster"]))
+        is_split = other["address"] == "member" and (other["state"] == "serving" or not other["parted_at"])
         if other["foreign_cluster"]:
             remedy = "Remove no member. Find out on which side a volume is not mounted, or which machine is forgotten:"
             steps = ("actd timeline show",)

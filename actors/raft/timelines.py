@@ -41,7 +41,7 @@ from protocol.timeline import (
     Relation,
     TimelineId,
     compare,
-    is_forked_from,
+    have_parted_by_fork,
     is_named,
     may_be_same,
     timeline_text,
@@ -311,7 +311,7 @@ class Timelines:
         comparison = Comparison(Relation.UNRELATED)
         if has_lineage and not is_foreign:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
-        if is_forked_from(lineage, report.lineage) or is_forked_from(report.lineage, lineage):
+        if have_parted_by_fork(lineage, report.lineage):
             return  # a fork is another cluster on purpose
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         is_proven = is_vouched or store_proof in report.proofs

@@ -25,7 +25,7 @@ from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
-from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same
+from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, TimelineId, may_be_same
 from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
@@ -179,7 +179,7 @@ class Repair:
         A node with data asks only at the addresses that it knows, where a recovered copy is not.
         """
         is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(report.addresses)
-        if not report.has_leader or not is_listed or report.timeline == self._timeline:
+        if not report.has_leader or not is_listed or report.timeline in (self._timeline, BEFORE_UPGRADE.id):
             return
         later = [each for at, each in enumerate(report.lineage[1:]) if report.lineage[at].id == self._timeline]
         if self._timeline != NO_TIMELINE and not later and self.waits_for == NO_ANSWER:

@@ -20,7 +20,7 @@ class SurveyMembers(LocalMessage):
 
 JOINING: Final = (
     "start this node on its own volume; or, to join that one, move away its directory, which has the writes since, and "
-    "start it with --initial-cluster-state=existing"
+    "start it with --initial-cluster-state=existing and that one's members in --initial-cluster"
 )
 """The way into a foreign cluster."""
 

@@ -18,6 +18,7 @@ from protocol.timeline import (
     Relation,
     branched,
     compare,
+    have_parted_by_fork,
     is_forked_from,
     may_be_same,
     packed_lineage_in,
@@ -110,3 +111,9 @@ def test_fork_is_another_cluster_until_its_data_is_restored(later: Origin, *, is
     fork = branched(EMPTY_LINEAGE, Origin.FORK, LOG_START, 0, 2, 0)
     child = branched(fork, later, LOG_START, 0, 4, 0)
     assert (is_forked_from(child, EMPTY_LINEAGE), is_forked_from(child, fork)) == (is_fork, False)
+
+
+def test_a_fork_has_parted_only_from_its_relatives() -> None:
+    original, stranger = ((EMPTY_LINEAGE[0].named(bits, 1),) for bits in (2, 4))
+    fork = branched(original, Origin.FORK, LOG_START, LOG_START.index, 7, 2)
+    assert [have_parted_by_fork(each, fork) for each in (original, stranger, fork)] == [True, False, False]
