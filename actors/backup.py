@@ -48,7 +48,7 @@ from raft.configuration import Configuration
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from storage.mvcc.records import STATE_KEY, unpack_state
-from storage.mvcc.stamps import last_doubt
+from storage.mvcc.stamps import taken_back
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import snapshot_path
 
@@ -543,15 +543,13 @@ class BackupActor:
         try:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
-            point, hashed, files, doubted_ms = yield from self._examine(path)
+            point, hashed, files, doubts = yield from self._examine(path)
             self._last = max(self._last, point)
             # Whoever asks for a copy may know of damage, so that one shares no pieces.
             catalog = Catalog((), Listing()) if wanted else (yield self._list)
             taken_ms = max(self._unix_ms, point.unix_ms)
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
-            steps = self._archive.write_copy(
-                *arguments, is_lasting=bool(wanted) or not is_sound, doubted_after_ms=doubted_ms
-            )
+            steps = self._archive.write_copy(*arguments, is_lasting=bool(wanted) or not is_sound, taken_back=doubts)
             yield from _step_by_step(steps, check_space)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
@@ -567,7 +565,7 @@ class BackupActor:
         yield partial(self._introduce, self._history(catalog))
         return catalog
 
-    def _examine(self, path: str) -> Task[tuple[Point, int, list[str], int]]:
+    def _examine(self, path: str) -> Task[tuple[Point, int, list[str], list[tuple[int, int]]]]:
         """Return what `_describe` does, unless another member contradicts this store. Silent ones prevent no copy.
 
         A wrong value with a valid checksum would stay in the backup after the cluster has repaired it.
@@ -601,13 +599,13 @@ class BackupActor:
             or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
         )
 
-    def _describe(self, path: str) -> tuple[Point, int, list[str], int]:
-        """Return the point, the hash and the files of a checkpoint, and where its last doubt begins."""
+    def _describe(self, path: str) -> tuple[Point, int, list[str], list[tuple[int, int]]]:
+        """Return the point, the hash and the files of a checkpoint, and the times that it has taken back."""
         for _ in scrub_slices(self._open_engine, path):  # the hash alone would not read all blocks
             pass
         with closing(self._open_engine(path)) as engine:
-            point, doubt = Point.of(unpack_state(engine.get(STATE_KEY))), last_doubt(engine)
-            return point, finish(store_hash_slices(engine)), engine.files(), doubt.after_ms if doubt else 0
+            point = Point.of(unpack_state(engine.get(STATE_KEY)))
+            return point, finish(store_hash_slices(engine)), engine.files(), taken_back(engine)
 
     def _space_check(self) -> Callable[..., None]:
         """Return a function that fails if half of the space that is free now is gone."""

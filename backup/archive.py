@@ -178,7 +178,7 @@ class Archive:
         now_ms: int,
         *,
         is_lasting: bool = False,
-        doubted_after_ms: int = 0,
+        taken_back: Sequence[tuple[int, int]] = (),
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
@@ -209,7 +209,7 @@ class Archive:
             recipients=self.recipients,
             files=files,
             is_lasting=is_lasting,
-            doubted_after_ms=doubted_after_ms,
+            taken_back=list(taken_back),
         )
         self._put(
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST

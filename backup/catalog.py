@@ -55,8 +55,8 @@ class Manifest(BaseModel):
     files: list[StoreFile] = Field(fail_fast=True)
     is_lasting: bool = False
     """It was made because the earlier ones may not do, so it is not thinned out for them."""
-    doubted_after_ms: Count = 0
-    """Where the last doubt of the store begins. No name shows a time that was taken back during a gap."""
+    taken_back: list[tuple[Count, Count]] = Field([], max_length=STARTS_MAX, fail_fast=True)
+    """As `storage.mvcc.stamps.taken_back`. No name shows a time that was taken back within a file or a gap."""
 
 
 class About(BaseModel):
@@ -197,7 +197,7 @@ class History:
         self.points = [_point_of(file) for file in moments if file.name not in self.damaged]
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(self.points)}
         self.hides_doubt = self._bound_hidden_doubts()
-        """Whether only a new copy can tell how far back the last doubt reaches."""
+        """Whether only a new copy can tell how far back a doubt reaches."""
         self.spans: list[Span] = []
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
@@ -205,14 +205,15 @@ class History:
 
     def _bound_hidden_doubts(self) -> bool:
         """Take the beginning of a doubt that has ended between two points from a manifest, or else assume a day."""
-        told = {copy.point.doubts: manifest.doubted_after_ms for copy, manifest in self.manifests.items()}
-        hidden = {
-            after.doubts: told.get(after.doubts, max(before.unix_ms - ZONES_MS, 1))
+        told = max([copy.point.doubts for copy in self.manifests], default=0)
+        hidden = [
+            (after.doubts, max(before.unix_ms - ZONES_MS, 1))
             for before, after in pairwise(self.points)
-            if after.doubts - after.is_doubtful > before.doubts + 1
-        }
-        self._first_ms |= {doubts: at for doubts, at in hidden.items() if 0 < at < self._first_ms[doubts]}
-        return self.end.doubts in hidden.keys() - told.keys()
+            if after.doubts - after.is_doubtful > before.doubts + 1 and after.doubts > told
+        ]
+        for doubts, unix_ms in (*hidden, *(each for copy in self.manifests.values() for each in copy.taken_back)):
+            self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
+        return bool(hidden)
 
     def notes(self, kind: str) -> list[Note]:
         return [note for note in self._notes if note.kind == kind]

@@ -22,6 +22,8 @@ from backup.catalog import ABOUT_COPIES, About, Catalog, History
 from backup.names import MERGED, Copy, File, Generation, LogFile, Note, Piece
 
 DAY_MS: Final = 86_400_000
+HELD_STEPS_MAX: Final = 12
+"""So many long steps count as a day, or a member that writes once after each start would never delete."""
 FILES_PER_MERGE: Final = 60
 """With a file for each second, merged files have a minute, and then an hour."""
 LOG_BYTES_MAX: Final = 16 << 20
@@ -56,7 +58,7 @@ class Ages:
         self._now_ms = 0 if own.end.is_doubtful else min(now_ms, own.end.unix_ms)
         # A directory can have the member's own clock. That can become wrong at a start or a jump, so the time across
         # one counts only after a day of other time, in which it is noticed.
-        points = [point for point in (*(each.end for each in ancestors), *own.points) if point.unix_ms]
+        points = [point for each in (*ancestors, own) for point in each.points if point.unix_ms]
         points = [next(same) for _, same in groupby(points, attrgetter("unix_ms"))]  # a term begins with the old time
         shows_jumps, steady_ms = own.about is not None and bool(own.about.lineage), 0
         for before, after in reversed(list(pairwise(points))):
@@ -65,6 +67,7 @@ class Ages:
                 steady_ms += step_ms
             elif steady_ms < DAY_MS:
                 self._now_ms -= step_ms
+                steady_ms += min(step_ms, DAY_MS // HELD_STEPS_MAX)
 
     def of(self, unix_ms: int, stored_ms: int) -> int:
         return min(self._now_ms - unix_ms, self._stored_ms - stored_ms)

@@ -57,6 +57,8 @@ class PeerProbes:
         self._is_started = False
         self._origin_ms: int | None = None
         """The members' time less the monotonic clock, when that was last trusted."""
+        self._inherited_ms = 0
+        """The time of the last entry before this process has read a clock. No jump since says that it is wrong."""
         self._jump = (0, Millis(0))
         """The same after the last jump, and the time of that."""
         self._unlogged: tuple[int, int] | None = None
@@ -99,12 +101,14 @@ class PeerProbes:
         last_ms, back_ms = self._unlogged or (0, 0)
         if last_ms != core.log.unix_ms or not last_ms:
             self._unlogged = None
-        elif 0 < back_ms <= min(ZONES_MS, last_ms):  # the time since the last entry would hide a part of the step
-            return last_ms - back_ms, False
+        elif 0 < back_ms <= min(ZONES_MS, last_ms) and last_ms != self._inherited_ms:
+            return last_ms - back_ms, False  # the time since the last entry would hide a part of the step
         return unix_ms, is_steady
 
     def _is_steady(self, origin_ms: int, now: Millis, last_ms: int) -> bool:
-        if self._origin_ms is not None and abs(origin_ms - self._origin_ms) > STEP_MS_MAX:
+        if self._origin_ms is None:
+            self._inherited_ms = last_ms
+        elif abs(origin_ms - self._origin_ms) > STEP_MS_MAX:
             if abs(origin_ms - self._jump[0]) > STEP_MS_MAX:
                 self._jump, self._unlogged = (origin_ms, now), (last_ms, self._origin_ms - origin_ms)
                 self._actor.metrics.gauges[JUMPED] = (origin_ms + now) // 1000

@@ -29,6 +29,7 @@ from storage.mvcc.records import (
     STAMP,
     STAMP_END,
     STATE_KEY,
+    TAKEN_BACK_KEY,
     TERM_START_KEY,
     StoreState,
     unpack_state,
@@ -40,6 +41,7 @@ USER_CHARACTERS_MAX: Final = 128
 _KEY: Final = Struct(">cQ")
 _HEAD: Final = Struct(">QQ?")
 _DOUBT: Final = Struct(">QQQ")
+_TAKEN_BACK: Final = Struct(">QQ")
 OPEN: Final = (1 << 63) - 1
 _GAP: Final = 1
 """The floor of an open doubt that gets a row also without revisions."""
@@ -122,6 +124,7 @@ class StampWriter:
             if leap.from_ms <= unix_ms < leap.to_ms:
                 self._write_steps(LEAP_KEY, leaps[:at])
                 self.doubts |= 1
+                self._note_taken_back(self.doubts + 1, leap.from_ms)
                 self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
                 self.unix_ms = unix_ms
                 return True
@@ -143,7 +146,7 @@ class StampWriter:
 
     def _begin_doubt(self, step_ms: int, compacted: int) -> None:
         starts = [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
-        if step_ms > JUMP_MS and starts:
+        if step_ms > STEP_MS_MAX and starts:
             self._take_back(min(starts), compacted)  # the step can be what sets a clock that has started behind
         else:
             self.doubts += 1
@@ -184,7 +187,8 @@ class StampWriter:
         """Doubt the revisions whose times are after `unix_ms`, and those since a recent jump that explains as much."""
         engine, oldest, after_ms = self._unwritten.engine, max(compacted, 1), unix_ms
         for jump in self._steps(JUMP_KEY):
-            if JUMP_MS < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms and unix_ms - jump.to_ms < ZONES_MS:
+            drift_ms = STEP_MS_MAX if self.unix_ms - jump.to_ms < SETTING_MS else JUMP_MS
+            if drift_ms < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms and unix_ms - jump.to_ms < ZONES_MS:
                 after_ms = min(after_ms, jump.from_ms)
         last = _last_by(engine, after_ms, oldest - 1, self._written)
         earlier = doubt_of(engine, last) if last >= oldest else None
@@ -195,6 +199,11 @@ class StampWriter:
         self._unwritten.changes[_doubt_key(OPEN)] = row
         self.doubts += 1 + self.doubts % 2  # a time falls only where this rises
         self.unix_ms = after_ms
+        self._note_taken_back(self.doubts, after_ms)
+
+    def _note_taken_back(self, doubts: int, after_ms: int) -> None:
+        rows = [*taken_back(self._unwritten.engine), (doubts, after_ms)][-STEPS_MAX:]
+        self._unwritten.changes[TAKEN_BACK_KEY] = b"".join([_TAKEN_BACK.pack(*row) for row in rows])
 
     def _drop_doubts(self, first: int) -> None:
         for key in self._unwritten.engine.scan_keys(_doubt_key(first), DOUBT_END):
@@ -227,6 +236,11 @@ class StampWriter:
             head = _HEAD.pack(self._written + 1, self.unix_ms, self._is_expiry)
             self._unwritten.changes[_KEY.pack(STAMP, self._last)] = head + self._user[:USER_CHARACTERS_MAX].encode()
         self._written = self._last
+
+
+def taken_back(engine: Engine) -> list[tuple[int, int]]:
+    """Return the last counts of doubts at which times were taken back, each with how far. No compaction drops them."""
+    return [(doubts, after_ms) for doubts, after_ms in _TAKEN_BACK.iter_unpack(engine.get(TAKEN_BACK_KEY) or b"")]
 
 
 def _stamp_from(engine: Engine, revision: int) -> Stamp | None:

@@ -13,7 +13,7 @@ from protocol.timeline import Origin, branched
 from protocol.types import Index
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
-from storage.mvcc.stamps import last_doubt
+from storage.mvcc.stamps import taken_back
 from testing.simulator.storage.store_driver import CLUSTER, StoreDriver
 
 START_MS = 1_780_000_000_000
@@ -57,9 +57,8 @@ class Recorder(StoreDriver):
         with closing(self._open_at("checkpoint")) as engine:
             files = engine.files()
         arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.now_ms)
-        doubt = last_doubt(self.store.engine)
         steps = self.archive.write_copy(
-            self.archive.catalog(), *arguments, is_lasting=is_lasting, doubted_after_ms=doubt.after_ms if doubt else 0
+            self.archive.catalog(), *arguments, is_lasting=is_lasting, taken_back=taken_back(self.store.engine)
         )
         return len(list(steps))
 

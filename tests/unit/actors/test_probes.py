@@ -8,10 +8,10 @@ from actors.raft.probes import CLOCK_OFFSET, ROUND_TRIP, SAMPLES, SILENCE
 from actors.runtime.effects import SendPeer
 from protocol import codec
 from protocol.commands import Origin, encode_batch
-from protocol.entries import Entry, has_doubtful_time, time_of
+from protocol.entries import Entry, EntryKind, has_doubtful_time, time_of, with_time
 from protocol.messages import peer, raft_wal
 from protocol.messages.gateway_raft import ProposeBatch
-from protocol.types import Incarnation, MemberId, Millis, StoreId
+from protocol.types import Incarnation, Index, MemberId, Millis, StoreId, Term
 
 EPOCH_MS = 1_700_000_000_000
 
@@ -84,3 +84,14 @@ def test_idle_leader_logs_a_jump_of_its_clock_at_once_and_in_full(step_ms: int) 
     _, jump = run(100)
     step_logged_ms = (time_of(jump) or 0) - (time_of(last) or 0)
     assert (has_doubtful_time(jump), step_logged_ms) == (True, step_ms + 101_000 * (step_ms > 0))
+
+
+def test_a_jump_says_nothing_about_an_entry_from_before_the_start() -> None:
+    driver, error_ms = RaftDriver(size=1), 50_000
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now + error_ms)
+    driver.open((Entry(Term(1), Index(1), EntryKind.COMMANDS, with_time(b"", EPOCH_MS)),), term=1)
+    core = driver.actor.core
+    assert core is not None
+    driver.actor.probes.read_clock(core, driver.now)
+    error_ms = 0
+    assert driver.actor.probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now, False)

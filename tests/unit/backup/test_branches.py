@@ -342,3 +342,14 @@ def test_a_second_leap_of_the_clock_does_not_vouch_for_the_first() -> None:
         world.seconds(2)
     world.tidy(HOUR_MS)
     assert world.restore(revision=2).revision == 2
+
+
+def test_a_member_that_writes_once_after_each_start_deletes_too() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    for _ in range(plans.HELD_STEPS_MAX + 3):
+        world.term += 1
+        world.seconds(1, 24 * HOUR_MS)
+        world.copy()
+        world.tidy(HOUR_MS)
+    assert len(world.history().copies) <= plans.HELD_STEPS_MAX + 2

@@ -292,8 +292,16 @@ def test_a_doubt_within_one_file_reaches_back_a_day_until_a_copy_tells_how_far()
         story.write(40)
     story.write(2)
     assert (world.history().hides_doubt, [each for each in story.check() if each < 40]) == (True, [])
+    story.write(1, is_doubtful=True)  # neither a later doubt nor a compaction may hide it from the copy
+    story.write(1)
+    store, live = world.store, story.answers(story.made_ms[8])[0]
+    world.compact(store.revision)
+    world.finish_compaction()
+    world.log()
     world.copy()
-    assert (world.history().hides_doubt, [each for each in story.check() if each < 40]) == (False, [2, 3])
+    assert (world.history().hides_doubt, world.restore(unix_ms=story.made_ms[3] + 500).revision) == (False, 3)
+    with pytest.raises(ArchiveError, match=f"from {live[0]} to"):
+        world.restore(unix_ms=story.made_ms[8])
 
 
 def test_a_start_at_a_saved_time_before_the_last_entry_is_a_start_too() -> None:
@@ -308,3 +316,16 @@ def test_a_start_at_a_saved_time_before_the_last_entry_is_a_start_too() -> None:
     story.write(1, is_doubtful=True)
     story.write(2)
     assert not set(story.check()) & set(range(12, 32))
+
+
+@pytest.mark.parametrize("error_ms", [9000, -9000])
+def test_a_start_explains_a_small_step_too(error_ms: int) -> None:
+    story = Story()
+    story.write(2)
+    story.true_ms += HOUR_MS
+    story.world.unix_ms = None
+    story.world.apply(EntryKind.NOOP, b"")
+    story.write(30, error_ms)
+    story.write(1, is_doubtful=True)
+    story.write(20)
+    assert not set(story.check()) & set(range(5, 35))
