@@ -311,8 +311,8 @@ class Timelines:
         comparison = Comparison(Relation.UNRELATED)
         if has_lineage and not is_foreign:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
-        if have_parted_by_fork(lineage, report.lineage):
-            return  # a fork is another cluster on purpose
+        if have_parted_by_fork(lineage, report.lineage) and not (report.has_leader and self._claims_us(core, report)):
+            return  # a fork is another cluster on purpose, but not at an address of the other one
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         is_proven = is_vouched or store_proof in report.proofs
         if is_proven and core.log.last.index == 0:  # it sends no tickets yet, and has nothing to lose

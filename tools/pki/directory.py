@@ -26,13 +26,14 @@ from cryptography.x509 import load_pem_x509_certificate
 from pydantic import ValidationError
 
 from actd import ActdError, Client, Member
-from actors.supervisor.data_dir import IDENTITY_FILE
+from actors.supervisor.data_dir import IDENTITY_FILE, read_timeline
 from actors.tls.expiry import AUTHORITIES_FILE, DAY_S, ROTATING_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
 from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
+from protocol.timeline import NO_TIMELINE, may_be_same
 from protocol.urls import Address, parse_listen_url, parse_url
 from tools.pki.authorities import SIDES, Authorities, Caller, Side
 
@@ -260,15 +261,16 @@ class NodeDirectory:
     def client(self, timeout_s: float) -> Client:
         """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
         own, known = self.member().client_urls[0], self.root.endpoints()
-        if own not in known and not self._is_member_at(known):
-            known = []  # they are of the cluster from which it was copied, and have the same CAs
+        if self.settings().boolean("fork") or (own not in known and not self._is_member_at(known)):
+            known = []  # they can be of the cluster from which it was copied, and have the same CAs
         return self._connect([*sorted(known, key=lambda url: url != own), own], timeout_s)
 
     def _is_member_at(self, urls: Sequence[str]) -> bool:
-        if urls and not self.settings().boolean("fork"):  # a fork does not even ask
-            with suppress(ActdError), self._connect(urls, ASKING_S) as client:
-                listed = {url for each in client.members(linearizable=False) for url in each.peer_urls}
-                return not listed.isdisjoint(self.member().peer_urls)
+        with suppress(ActdError), self._connect(urls, ASKING_S) as client:
+            listed = {url for each in client.members(linearizable=False) for url in each.peer_urls}
+            theirs = [int(each.labels["timeline"], 16) for each in client.metrics().get("actd_timeline_info", ())]
+            own = read_timeline(self.data) if self.has_data else NO_TIMELINE
+            return not listed.isdisjoint(self.member().peer_urls) and all(may_be_same(own, each) for each in theirs)
         return False
 
     def _connect(self, urls: Sequence[str], timeout_s: float) -> Client:

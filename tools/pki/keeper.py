@@ -23,13 +23,15 @@ from setproctitle import setproctitle
 
 import actd
 from actors.links.sockets import bind_tcp
+from actors.supervisor.data_dir import read_timeline
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, run_in_child_process
 from actors.tls.contexts import common_name_of
 from actors.tls.expiry import DAY_S
 from actors.tls.peers import plain_host
 from actors.tls.trust import cas_of
-from actors.tls.x509 import issue_for_request
+from actors.tls.x509 import issue_for_request, write_file
 from protocol.errors import ActdError, ConfigError, DiskFailed, StartRefused
+from protocol.timeline import timeline_text
 from protocol.urls import Address, parse_url
 from tools.pki import port
 from tools.pki.authorities import SIDES, Authorities, Caller, Side
@@ -89,13 +91,20 @@ class Keeper:
         finally:
             os._exit(EXIT_FAILED)
 
+    def check_fork(self, data_dir: Path) -> None:
+        """Raise `ConfigError` unless the files of this keeper belong to the data that is to be forked."""
+        if self._node.data.resolve() != data_dir.resolve():
+            raise ConfigError(f"it would use the keys of the node in {self._node.path}; copy that whole directory")
+
     def on_forked(self) -> None:
-        """Make authorities of its own, once: whatever those of its original sign is valid there."""
-        node, own = self._node, self._node.member()
-        if own.client_urls[0] not in node.root.endpoints():
+        """Make authorities of its own, once for each fork: whatever those of its original sign is valid there."""
+        node = self._node
+        note, timeline = node.pki / "fork", timeline_text(read_timeline(node.data)).encode()
+        if not note.exists() or note.read_bytes() != timeline:
             node.replace_authorities(Authorities.make(node.authorities().lifetime_s))
             node.renew()
-            node.remember([own])
+            node.remember([node.member()])
+            write_file(note, timeline, 0o644)
             self._log.info("authorities_made", reason="this is a fork")
 
     def on_removed(self) -> None:

@@ -13,6 +13,7 @@ from clusters import accessible_to_others
 from typer.testing import CliRunner
 
 from actd import Member
+from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.certificates import _shake_hands
 from actors.tls.trust import cas_of, is_still_trusted
 from actors.tls.x509 import issue, write_file
@@ -259,23 +260,31 @@ def test_systemd_gets_a_valid_unit_and_another_one_is_not_replaced(
         assert "actd.service" not in done.stderr
 
 
-@pytest.mark.parametrize("is_learner", [False, True])
-def test_commands_of_a_copy_do_not_reach_the_cluster_of_its_original(tmp_path: Path, *, is_learner: bool) -> None:
+@pytest.mark.parametrize(("is_listed", "timeline"), [(False, 1), (True, 1), (True, 3)])
+def test_commands_of_a_copy_do_not_reach_its_original(tmp_path: Path, timeline: int, *, is_listed: bool) -> None:
     node, original = make_node(tmp_path, Authorities.make(HOUR_S)), new_member("original", 2379)
     node.remember([original])
-    with mock.patch("tools.pki.directory.Client") as connect:
-        connect().__enter__().members.return_value = [original, *[node.member()] * is_learner]
+    node.data.mkdir()
+    (node.data / IDENTITY_FILE).touch()
+    with (
+        mock.patch("tools.pki.directory.Client") as connect,
+        mock.patch("tools.pki.directory.read_timeline", return_value=0x100000001),
+    ):
+        connect().__enter__().members.return_value = [original, *[node.member()] * is_listed]
+        connect().__enter__().metrics().get.return_value = [mock.Mock(labels={"timeline": f"10000000{timeline}"})]
         node.client(1)
+    is_learner = is_listed and timeline == 1
     assert connect.call_args.args[0] == [*original.client_urls * is_learner, *node.member().client_urls]
 
 
-def test_fork_gets_authorities_of_its_own_once(tmp_path: Path) -> None:
-    node = make_node(tmp_path, original := Authorities.make(HOUR_S))
-    node.remember([new_member("original", 2379)])
-    found = []
-    for _ in range(2):
-        Keeper(node.path).on_forked()
-        found.append((node.authorities().certificates(), node.root.ca.read_bytes(), node.root.certificate.read_bytes()))
-    assert found[0] == found[1]
-    assert set(found[0][0]).isdisjoint(original.certificates())
-    assert (found[0][1] == original.bundle("clients"), node.root.endpoints()) == (False, ["https://10.0.0.1:2379"])
+def test_each_fork_gets_authorities_of_its_own_once_and_only_in_its_own_directory(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S))
+    keeper, found = Keeper(node.path), [node.root.ca.read_bytes()]
+    for timeline in (1, 1, 2):
+        with mock.patch("tools.pki.keeper.read_timeline", return_value=timeline):
+            keeper.on_forked()
+        found.append(node.root.ca.read_bytes())
+    assert [found.index(each) for each in found] == [0, 1, 1, 3]
+    keeper.check_fork(node.data)
+    with pytest.raises(ConfigError, match="whole directory"):
+        keeper.check_fork(tmp_path / "drill")
