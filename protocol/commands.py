@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from protocol.entries import without_time
 from protocol.errors import Corruption
 from protocol.packer import pack, unpack_fields
-from protocol.types import Incarnation, MemberId
+from protocol.types import NO_MEMBER, Incarnation, MemberId
 
 COMMAND_FORMAT_VERSION: Final = 1
 COMMANDS_PER_BATCH_MAX: Final = 1000
@@ -152,6 +152,10 @@ def encode_batch(origin: Origin, kinds_and_bodies: Sequence[int | bytes]) -> byt
     """
     assert len(kinds_and_bodies) % 2 == 0, "kinds and bodies alternate"
     return pack((COMMAND_FORMAT_VERSION, origin.member, origin.incarnation, origin.batch_number, kinds_and_bodies))
+
+
+CLOCK_JUMP: Final = encode_batch(Origin(NO_MEMBER, Incarnation(0), 0), [])
+"""The batch with which a leader says that the members' time has jumped (`storage.mvcc.stamps`)."""
 
 
 def decode_kinds_and_bodies(data: bytes) -> tuple[Origin, list[Any]]:

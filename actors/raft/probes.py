@@ -15,10 +15,10 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from protocol.commands import Origin, encode_batch
+from protocol.commands import CLOCK_JUMP
 from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
-from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis
+from protocol.types import MemberId, Millis
 from protocol.versions import V0_4
 from raft.core import Raft
 from raft.state import FAR_FUTURE
@@ -62,7 +62,7 @@ class PeerProbes:
         self._jump = (0, Millis(0))
         """The same after the last jump, and the time of that."""
         self._unlogged: tuple[int, int] | None = None
-        """Until an entry follows a jump: the time of the last entry, and by how much the clock has gone back."""
+        """Until a jump is logged: the time of the last entry, and by how much the clock has gone back."""
 
     def start(self, unix_ms: Callable[[], int]) -> None:
         """Begin to send pings. The process calls this, because an actor has no wall clock."""
@@ -99,9 +99,7 @@ class PeerProbes:
             return max(unix_ms, core.log.unix_ms), False
         is_steady = self._is_steady(unix_ms - now, now, core.log.unix_ms)
         last_ms, back_ms = self._unlogged or (0, 0)
-        if last_ms != core.log.unix_ms or not last_ms:
-            self._unlogged = None
-        elif 0 < back_ms <= min(ZONES_MS, last_ms) and last_ms != self._inherited_ms:
+        if 0 < back_ms <= min(ZONES_MS, last_ms) and self._inherited_ms != last_ms == core.log.unix_ms:
             return last_ms - back_ms, False  # the time since the last entry would hide a part of the step
         return unix_ms, is_steady
 
@@ -126,9 +124,10 @@ class PeerProbes:
         """Ping the other members, and update their gauges."""
         self.due = Millis(now + PING_INTERVAL_MS)
         self.read_clock(core, now)  # a jump is noticed also without writes
-        if self._unlogged is not None and core.version >= V0_4:
-            nothing = encode_batch(Origin(NO_MEMBER, Incarnation(core.log.last.index), 0), [])
-            self._unlogged = None if core.propose_here(nothing, now) else self._unlogged
+        if self._unlogged is not None:
+            is_up_to_another = core.leading is None and self._unlogged[0] != core.log.unix_ms
+            if is_up_to_another or core.version < V0_4 or core.propose_here(CLOCK_JUMP, now):
+                self._unlogged = None
         gauges = self._actor.metrics.gauges
         for link in self._links.values():
             for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET):

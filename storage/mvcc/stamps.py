@@ -17,7 +17,8 @@ and no size of the store counts them, because those are etcd's.
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.entries import STEP_MS_MAX, ZONES_MS, Entry, EntryKind, has_doubtful_time, time_of
+from protocol.commands import CLOCK_JUMP
+from protocol.entries import STEP_MS_MAX, ZONES_MS, Entry, EntryKind, has_doubtful_time, time_of, without_time
 from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
 from storage.engine.engine import Engine
@@ -109,13 +110,22 @@ class StampWriter:
             self.unix_ms = unix_ms or self.unix_ms
             return
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
-        if back_ms <= 0 and is_sure:
+        if back_ms <= ZONES_MS and (starts := self._starts_before_jump(entry)):
+            self._take_back(min(unix_ms, *starts), compacted)  # the jump can be what has set the clock
+        elif back_ms <= 0 and is_sure:
             if not self.doubts % 2 or unix_ms >= _floor_ms(self._unwritten.engine):
                 self._go_on(unix_ms)
         elif STEP_MS_MAX < back_ms <= ZONES_MS:
             self._take_back(unix_ms, compacted)
         elif not (back_ms > ZONES_MS and is_sure and self._undo_leap(unix_ms, compacted)) and not self.doubts % 2:
-            self._begin_doubt(-back_ms, compacted)
+            self.doubts += 1
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
+
+    def _starts_before_jump(self, entry: Entry) -> list[int]:
+        """If the entry tells of a jump, return the last time before each start of the last minutes."""
+        if not entry.data.endswith(CLOCK_JUMP) or without_time(entry.data) != CLOCK_JUMP:
+            return []
+        return [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
 
     def _undo_leap(self, unix_ms: int, compacted: int) -> bool:
         """Doubt all since a leap that explains why the time has gone back so far; return whether there is one."""
@@ -143,14 +153,6 @@ class StampWriter:
             doubt = self._open_doubt()
             first = doubt.first if doubt.first <= self._written else revision + 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(first, doubt.after_ms, _GAP)
-
-    def _begin_doubt(self, step_ms: int, compacted: int) -> None:
-        starts = [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
-        if step_ms > STEP_MS_MAX and starts:
-            self._take_back(min(starts), compacted)  # the step can be what sets a clock that has started behind
-        else:
-            self.doubts += 1
-            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
 
     def _go_on(self, unix_ms: int) -> None:
         """Take a sure time, and note the steps at which a clock can have become wrong."""
@@ -187,8 +189,7 @@ class StampWriter:
         """Doubt the revisions whose times are after `unix_ms`, and those since a recent jump that explains as much."""
         engine, oldest, after_ms = self._unwritten.engine, max(compacted, 1), unix_ms
         for jump in self._steps(JUMP_KEY):
-            drift_ms = STEP_MS_MAX if self.unix_ms - jump.to_ms < SETTING_MS else JUMP_MS
-            if drift_ms < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms and unix_ms - jump.to_ms < ZONES_MS:
+            if JUMP_MS < self.unix_ms - unix_ms <= jump.to_ms - jump.from_ms and unix_ms - jump.to_ms < ZONES_MS:
                 after_ms = min(after_ms, jump.from_ms)
         last = _last_by(engine, after_ms, oldest - 1, self._written)
         earlier = doubt_of(engine, last) if last >= oldest else None

@@ -10,6 +10,7 @@ from test_archive import HOUR_MS, World
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from backup.replay import begin_new_cluster
+from protocol.commands import CLOCK_JUMP
 from protocol.entries import LOG_START, EntryKind
 from protocol.timeline import Origin
 from protocol.versions import V0_3
@@ -39,6 +40,12 @@ class Story:
             self.made_ms[world.put(b"key").response.header.revision] = self.true_ms
             if number % per_file == 0 or number == count:
                 world.log()
+
+    def jump(self) -> None:
+        """Let the leader tell that its clock has become right."""
+        self.world.unix_ms, self.world.is_doubtful = self.true_ms, True
+        self.world.apply(EntryKind.COMMANDS, CLOCK_JUMP)
+        self.world.log()
 
     def answers(self, unix_ms: int) -> tuple[tuple[int, int], tuple[int, int] | None]:
         """Return the bounds of the store, and those of the backup if it names any."""
@@ -125,6 +132,7 @@ def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind(hours: i
     story.world.unix_ms = None
     story.world.apply(EntryKind.NOOP, b"")
     story.write(2, -hours * HOUR_MS)
+    story.jump()
     story.write(1, is_doubtful=True)
     story.write(3)
     assert story.answers(story.made_ms[5] - HOUR_MS) == ((4, 7), (4, 7))
@@ -187,6 +195,8 @@ def test_a_second_start_or_leap_does_not_hide_the_first(error_ms: int, off_ms: i
         story.world.unix_ms = None
         story.world.apply(EntryKind.NOOP, b"")
         story.write(2, error_ms)
+    if error_ms < 0:
+        story.jump()
     story.write(1, is_doubtful=error_ms < 0)
     story.write(3)
     assert story.answers(story.made_ms[4] + HOUR_MS * (error_ms < 0) + 500)[0][0] == 4
@@ -313,6 +323,7 @@ def test_a_start_at_a_saved_time_before_the_last_entry_is_a_start_too() -> None:
     story.world.unix_ms = None
     story.world.apply(EntryKind.NOOP, b"")
     story.write(20, -8 * HOUR_MS - 5000)
+    story.jump()
     story.write(1, is_doubtful=True)
     story.write(2)
     assert not set(story.check()) & set(range(12, 32))
@@ -326,6 +337,28 @@ def test_a_start_explains_a_small_step_too(error_ms: int) -> None:
     story.world.unix_ms = None
     story.world.apply(EntryKind.NOOP, b"")
     story.write(30, error_ms)
-    story.write(1, is_doubtful=True)
+    story.write(1, error_ms, is_doubtful=True)  # one of two clocks is corrected first
+    story.jump()
     story.write(20)
     assert not set(story.check()) & set(range(5, 35))
+
+
+def test_the_first_start_explains_a_jump_too() -> None:
+    with mock.patch.object(World, "seconds"):
+        story = Story()
+    story.write(40, 15_000)
+    story.jump()
+    story.write(20)
+    store = story.world.store
+    for revision in (2, 10, 30):
+        first, last = revisions_at(store.engine, store.state(), story.made_ms[revision] + 500)
+        assert first <= revision < last
+
+
+def test_clocks_that_only_disagree_take_nothing_back() -> None:
+    story = Story()
+    story.write(3)
+    story.true_ms += 60_000
+    story.write(1, is_doubtful=True)
+    story.write(2)
+    assert story.check()[:3] == [2, 3, 4]
