@@ -155,6 +155,8 @@ class NodeDirectory:
         self.authorities_file = self.pki / AUTHORITIES_FILE
         self.retired = self.path / "deleted-users"
         self.root = self.credentials(ROOT)
+        self.running: Settings | None = None
+        """The flags with which the node was started, if they are known. The file may be changed for the next start."""
 
     def credentials(self, user: str) -> Credentials:
         return Credentials(self.path / "users" / user)
@@ -191,6 +193,8 @@ class NodeDirectory:
 
     def settings(self) -> Settings:
         """Return the node's flags. Raise `ConfigError` if there is no node, or they name the files of another one."""
+        if self.running is not None:
+            return self.running
         if not self.config.exists():
             raise ConfigError(f"{self.path}: has no node; name its directory with --dir, or run `actd init` or `join`")
         settings = read_settings(["--config-file", str(self.config)], {}, lambda path: Path(path).read_text())

@@ -7,6 +7,7 @@ most one handshake per `ACCEPT_PAUSE_S`, and `STRANGER_BYTES_MAX` bytes are read
 """
 
 import os
+import shutil
 import signal
 import socket
 import ssl
@@ -67,6 +68,7 @@ class Keeper:
 
     def __init__(self, directory: Path) -> None:
         self._node = NodeDirectory(directory)
+        self._node.running = self._node.settings()
         with suppress(OSError, DiskFailed):  # the old certificates may still do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
@@ -102,6 +104,7 @@ class Keeper:
         note, timeline = node.pki / "fork", timeline_text(read_timeline(node.data)).encode()
         if not note.exists() or note.read_bytes() != timeline:
             node.replace_authorities(Authorities.make(node.authorities().lifetime_s))
+            shutil.rmtree(node.retired, ignore_errors=True)
             node.renew()
             node.remember([node.member()])
             write_file(note, timeline, 0o644)

@@ -288,3 +288,11 @@ def test_each_fork_gets_authorities_of_its_own_once_and_only_in_its_own_director
     keeper.check_fork(node.data)
     with pytest.raises(ConfigError, match="whole directory"):
         keeper.check_fork(tmp_path / "drill")
+
+
+def test_keeper_ignores_settings_that_are_for_the_next_start(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S))
+    keeper, before = Keeper(node.path), node.certificate("clients").read_bytes()
+    node.config.write_text(node.config.read_text().replace("10.0.0.1", "10.0.0.9") + "quota-backend-bytes: 8GB\n")
+    keeper._renew()
+    assert node.certificate("clients").read_bytes() == before
