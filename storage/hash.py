@@ -232,7 +232,7 @@ def auth_crc(engine: Engine) -> int:
     for key, row in engine.scan(ROLE, ROLE_END):
         crc = int(google_crc32c.extend(crc, key + row))
     for key, row in engine.scan(USER, USER_END):
-        crc = int(google_crc32c.extend(crc, key + repr(list(User.FromString(row).roles)).encode()))
+        crc = int(google_crc32c.extend(crc, key + User(roles=User.FromString(row).roles).SerializeToString()))
     return crc
 
 
