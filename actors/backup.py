@@ -594,7 +594,7 @@ class BackupActor:
         copy, pace = history.copies[-1], self._pace
         copy_bytes = sum(history.pieces[name].size for name in history.pieces_of(copy))
         return (
-            self._end.unix_ms - start_of(copy).unix_ms >= min(pace.copy_ms, self._about.keep_ms)
+            self._end.unix_ms - history.latest_ms(start_of(copy)) >= min(pace.copy_ms, self._about.keep_ms)
             or self._end.index - copy.point.index >= pace.copy_entries
             or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
         )

@@ -33,11 +33,12 @@ LOG_BYTES_MAX: Final = 16 << 20
 def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator[list[LogFile]]:
     """Yield the groups of consecutive log files that are to become one file each."""
     group: list[LogFile] = []
-    for log in history.logs:
+    for before, log in pairwise([*history.logs[:1], *history.logs]):
         if group and (log.level != group[-1].level or log.first > group[-1].last.index + 1):
             group = []
-        if group and log.last.doubts != group[-1].last.doubts:  # the names must show each time that was taken back
+        if log.last.doubts != before.last.doubts:  # only its name shows the time that was taken back
             group = []
+            continue
         if sum(each.size for each in group) + log.size > LOG_BYTES_MAX:
             if len(group) > 1:
                 yield group

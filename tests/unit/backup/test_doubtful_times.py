@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from test_archive import HOUR_MS, World
 
+from backup import plans
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from backup.replay import begin_new_cluster
@@ -362,3 +363,13 @@ def test_clocks_that_only_disagree_take_nothing_back() -> None:
     story.write(1, is_doubtful=True)
     story.write(2)
     assert story.check()[:3] == [2, 3, 4]
+
+
+def test_the_first_file_after_a_doubt_is_never_merged() -> None:
+    story = Story()
+    story.write(1, is_doubtful=True)
+    story.write(8)
+    history = story.world.history()
+    first = next(log for log in history.logs if log.last.doubts == 2)
+    merged = [log for group in plans.merges(history, 2) for log in group]
+    assert (first in merged, history.logs[-2] in merged) == (False, True)
