@@ -7,7 +7,8 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics and the time of new entries. A jump gets an empty one.
+Invariant: pings and their replies change nothing but metrics and the time of new entries, and add one entry for
+each jump of that time.
 """
 
 from collections import deque
@@ -57,10 +58,10 @@ class PeerProbes:
         self._is_started = False
         self._origin_ms: int | None = None
         """The members' time less the monotonic clock, when that was last trusted."""
-        self._inherited_ms = 0
-        """The time of the last entry before this process has read a clock. No jump since says that it is wrong."""
         self._jump = (0, Millis(0))
         """The same after the last jump, and the time of that."""
+        self._inherited_ms = 0
+        """The time of the last entry before this process has read a clock. No jump since says that it is wrong."""
         self._unlogged: tuple[int, int] | None = None
         """Until a jump is logged: the time of the last entry, and by how much the clock has gone back."""
 
