@@ -29,6 +29,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import structlog
 
 from actors.runtime.actor import ActorMetrics
+from actors.tls.trust import trusted_part
 from config.tls import OPENSSL_SUITES, PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
 
@@ -76,11 +77,19 @@ def load_cas(context: ssl.SSLContext, config: TlsConfig, purpose: ssl.Purpose) -
     # As in Go, every certificate in the file is trusted, also intermediate ones.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if config.trusted_ca_file:
-        _load_file("trusted_ca_file", config.trusted_ca_file, context.load_verify_locations)
+        _load_file("trusted_ca_file", config.trusted_ca_file, partial(_load_trusted, context))
         for pem in own_namesakes(config) if isinstance(config, PeerTlsConfig) else ():
             context.load_verify_locations(cadata=pem)
     else:
         context.load_default_certs(purpose)
+
+
+def _load_trusted(context: ssl.SSLContext, path: str) -> None:
+    pem = Path(path).read_bytes()
+    if (trusted := trusted_part(pem)[0]) == pem:
+        context.load_verify_locations(path)  # OpenSSL takes more kinds of PEM from a file
+    else:
+        context.load_verify_locations(cadata=trusted.decode("ascii"))
 
 
 def own_namesakes(config: PeerTlsConfig) -> list[str]:
@@ -147,7 +156,7 @@ def _describe_error(error: OSError | ValueError) -> str:
 
 
 class Reloaded(Generic[Loaded]):
-    """Something, such as a TLS context, that is replaced when one of its files changes. Threads can share it.
+    """Something, such as a TLS context, that is replaced when a file changes or a CA ends. Threads can share it.
 
     Args:
         make: returns a new one.
@@ -167,7 +176,7 @@ class Reloaded(Generic[Loaded]):
         self._log = structlog.get_logger().bind(listener=listener)
         self._files = tuple(Path(name) for name in files if name)
         self._lock = threading.Lock()
-        self._loaded_versions = self._file_versions()
+        self._loaded_versions, self._next_end_s = self._file_versions(), self._read_next_end()
         self._loaded = make()
         self._retry_at_s = math.inf
 
@@ -181,13 +190,20 @@ class Reloaded(Generic[Loaded]):
             file_versions.append(entry)
         return tuple(file_versions)
 
+    def _read_next_end(self) -> float:
+        ends = [math.inf]
+        for path in self._files:
+            with suppress(OSError):  # `make` reports it
+                ends.append(trusted_part(path.read_bytes())[1])
+        return min(ends)
+
     def current(self) -> Loaded:
         """Return the one for new connections; reload files that have changed."""
         with self._lock:
             file_versions = self._file_versions()
-            is_new = file_versions != self._loaded_versions
+            is_new = file_versions != self._loaded_versions or time.time() >= self._next_end_s
             if is_new or time.monotonic() >= self._retry_at_s:
-                self._loaded_versions = file_versions
+                self._loaded_versions, self._next_end_s = file_versions, self._read_next_end()
                 self._reload(is_new=is_new)
             return self._loaded
 

@@ -3,11 +3,16 @@
 Python does not tell which CA a handshake has relied on, and the issuer's name in a certificate proves nothing: whoever
 has a CA's key can make an intermediate CA of any name. So when a CA is removed, a connection stays only if one of the
 remaining CAs has signed its certificate directly. Others that are still valid connect again.
+
+A file of CAs can say until when some of them are trusted, so that the end needs no process that rewrites the file.
 """
 
+import math
+import re
 import secrets
 import ssl
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
@@ -19,6 +24,22 @@ TRUST_CHECK_S: Final = 1.0
 Connection = TypeVar("Connection")
 Cas = frozenset[bytes]
 """Certificates in DER."""
+_END: Final = re.compile(rb"(?m)^# The following CAs are trusted until Unix time (\d{1,12}\.\d+)$")
+
+
+def end_line(unix_s: float) -> bytes:
+    """Return the line of a PEM file that ends the trust in all certificates after it; nothing for infinity."""
+    return b"# The following CAs are trusted until Unix time %.3f\n" % unix_s if unix_s < math.inf else b""
+
+
+def trusted_part(pem: bytes) -> tuple[bytes, float]:
+    """Return the part of a PEM file that is trusted now, and the Unix time at which it becomes shorter."""
+    now, next_end_s = time.time(), math.inf
+    for line in _END.finditer(pem):
+        if float(line[1]) <= now:
+            return pem[: line.start()], next_end_s
+        next_end_s = min(next_end_s, float(line[1]))
+    return pem, next_end_s
 
 
 @lru_cache(maxsize=8)

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cryptography.x509 import BasicConstraints, Certificate, load_pem_x509_certificate
 from pydantic import BaseModel, Field
 
-from actors.tls.trust import Cas, is_issued_by, is_still_trusted
+from actors.tls.trust import Cas, end_line, is_issued_by, is_still_trusted
 from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
 from protocol.errors import ConfigError
 
@@ -169,7 +169,8 @@ class Authorities(BaseModel):
 
     def bundle(self, side: Side) -> bytes:
         """Return the content of a file of trusted CAs."""
-        return b"".join(each.certificate for each in self._trusted(side))
+        *newer, oldest = self._trusted(side)
+        return b"".join(each.certificate + end_line(each.predecessors_end) for each in newer) + oldest.certificate
 
     def chain(self, side: Side, certificate: Certificate) -> bytes:
         """Return a certificate of the signer, with what is needed to verify it by any trusted authority."""

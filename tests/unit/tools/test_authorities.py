@@ -15,8 +15,10 @@ from typer.testing import CliRunner
 from actd import Member
 from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.certificates import _shake_hands
+from actors.tls.contexts import Reloaded, make_context
 from actors.tls.trust import cas_of, is_still_trusted
 from actors.tls.x509 import issue, write_file
+from config.tls import TlsConfig
 from protocol.errors import ConfigError
 from tools import init, join, start, user
 from tools.command import Command
@@ -90,6 +92,18 @@ def test_old_credentials_work_during_the_grace_which_a_later_rotation_can_only_s
     node.merge(third)
     assert not accept_each_other(node, "clients", node.root.ca, old.certificate)
     assert accept_each_other(node, "clients", node.root.ca, node.root.certificate)
+
+
+def test_grace_ends_also_if_nobody_writes_the_files_again(tmp_path: Path) -> None:
+    now = time.time()
+    second = rotated(Authorities.make(HOUR_S), "clients", now + 100)
+    node = make_node(tmp_path, rotated(second, "clients", now + 200))
+    pem, ca = node.certificate("clients"), str(node.ca("clients"))
+    config = TlsConfig(cert_file=str(pem), key_file=str(pem), trusted_ca_file=ca)
+    context = Reloaded(lambda: make_context(config, pem, pem), [ca], lambda _: None, "tls")
+    for later_s, trusted in ((99, 3), (101, 2), (201, 1)):
+        with mock.patch("time.time", return_value=now + later_s):
+            assert len(cas_of(context.current())) == trusted
 
 
 def test_concurrent_rotations_merge_to_the_same_authorities_in_any_order() -> None:
