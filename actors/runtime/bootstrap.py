@@ -347,3 +347,16 @@ def inquire(inquiry: Inquiry, listeners: Sequence[Address], tls: PeerTls) -> Non
             if time.monotonic() >= ask_at:
                 ask_at = time.monotonic() + ASK_INTERVAL_MS / 1000
                 greeted = {url: Reach.NODE for url, link in links.items() if link.send([request])}
+
+
+def is_called(cluster: ClusterId, listeners: Sequence[Address], tls: PeerTls, listens_ms: int) -> bool:
+    """Return whether a member of `cluster` sends something to this peer port within that time. It gets no answer."""
+    with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as port:
+        until = time.monotonic() + listens_ms / 1000
+        while time.monotonic() < until:
+            sockets.wait(JOIN_POLL_MS)
+            for packet in port.take():
+                with suppress(PeerFault, ValueError):
+                    if PeerHeader.unpack(packet[:PEER_HEADER_BYTES]).cluster == cluster:
+                        return True
+    return False

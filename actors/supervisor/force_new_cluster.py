@@ -2,19 +2,25 @@
 
 import secrets
 import time
+from collections.abc import Collection
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import structlog
 
+from actors.runtime.actor import ActorMetrics
+from actors.runtime.bootstrap import is_called, listening_ms
 from actors.supervisor.data_dir import DataDirectory, known_loss
+from actors.supervisor.process import run_in_child_process
+from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogPosition
 from protocol.errors import StartRefused
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, timeline_text
 from protocol.types import Index, MemberId, Term
+from protocol.urls import parse_url
 from protocol.versions import V0_4
 from raft.configuration import LoggedConfigurations, MemberRecord, founding_configuration
 from raft.recovery import moved_urls
@@ -38,7 +44,7 @@ def force_new_cluster(
 
     Raises:
         StartRefused: the data directory is in use, belongs to another node, or has an unsupported version; or its
-            store does not belong to its log. No entry was written.
+            store does not belong to its log; or a fork is at an address of its original. No entry was written.
         Corruption: the log or the store is damaged.
         DiskFailed: the log cannot be written.
     """
@@ -67,6 +73,7 @@ def force_new_cluster(
         else:
             if fork:
                 _check_own_log(path / WAL_DIR)
+                _check_own_address(directory, config, name, latest.members.values())
                 record = record._replace(peer_urls=own_urls, client_urls=config.node(name).client_urls)
                 alone = replace(alone, members={directory.member: record}, returning={})
             last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
@@ -100,6 +107,26 @@ def _check_own_log(log: Path) -> None:
     """Raise `StartRefused` if the original can share the log. In a container it is out of sight."""
     if log.is_symlink() or any(each.stat().st_nlink > 1 for each in log.iterdir() if each.is_file()):
         raise StartRefused(f"{log}: has links, so the fork can change its original; copy it with `cp -aL`")
+
+
+def _check_own_address(
+    directory: DataDirectory, config: ClusterConfig, name: str, members: Collection[MemberRecord]
+) -> None:
+    """Raise `StartRefused` if a fork can get the clients of its original. Another network can have the same names."""
+    node, cluster = config.node(name), directory.founding.cluster
+    if not any(url in node.peer_urls for each in members for url in each.peer_urls):
+        for url in {url for each in members for url in each.client_urls}.intersection(node.client_urls):
+            if parse_url(url).host != "localhost":  # the default
+                raise StartRefused(f"{url} is the client URL of a member of its original; give the fork its own URLs")
+        return
+
+    def listen() -> bytes:
+        tls = PeerTls(node.peer_transport_security, directory.path, ActorMetrics())
+        if is_called(cluster, node.peer_listeners, tls, listening_ms(config.raft.election_timeout_ms)):
+            raise StartRefused("its original runs, and has a member at this address; give the fork its own URLs")
+        return b""
+
+    run_in_child_process(listen, lambda: False)
 
 
 def _is_forked(

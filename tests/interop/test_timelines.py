@@ -81,6 +81,12 @@ def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_b
     first.arguments.append("--fork")
     first.start()
     first.await_refusal("seems to be the member itself")
+    original = first.data.rename(tmp_path / "original")
+    shutil.copytree(original, first.data)
+    first.start()
+    first.await_refusal("its original runs, and has a member at this address")
+    shutil.rmtree(first.data)
+    original.rename(first.data)
     first.arguments.pop()
     start(first)
     try:

@@ -90,8 +90,9 @@ def test_outdated_member_begins_a_timeline_each_time_it_is_forced(tmp_path: Path
     assert len(timelines) == 2
 
 
-def test_copy_of_a_later_member_of_a_fork_is_forked_once(tmp_path: Path) -> None:
+def test_copy_of_a_later_member_of_a_fork_is_forked_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its lineage has a fork, but not this directory."""
+    monkeypatch.setattr("actors.supervisor.force_new_cluster.is_called", lambda *_: False)
     config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
     forked = founding_configuration(config.founding().initial_members).branched(Origin.FORK, LOG_START, Index(0), 1, 1)
     with closing(DataDirectory(tmp_path / "n1", config, "n1")) as directory:
