@@ -115,6 +115,7 @@ class BackupActor:
         """Other generations for which a restore would ask."""
         self._has_listed = self._has_compared = False
         self._is_time_sure = False
+        self._skipped = 0
         self._end = NOWHERE
         """The point after which the log is archived next."""
         self._last = NOWHERE
@@ -344,7 +345,7 @@ class BackupActor:
         read: LogRead = yield ReadLog(after=after)
         if read.unix_ms is not None:
             self._clock_offset_ms = read.unix_ms - self._now
-        self._is_time_sure = read.is_sure
+        self._is_time_sure, self._skipped = read.is_sure, read.skipped
         lineage = read.lineage if read.lineage and read.lineage[-1].is_named else ()
         self._about = self._about.model_copy(update={"lineage": lineage, "voters": read.voters})
         return read
@@ -528,7 +529,7 @@ class BackupActor:
         history = self._history(catalog)
         # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
-        is_sound &= not history.hides_doubt
+        is_sound &= not history.hides_doubt and history.knows_skip(self._skipped)
         if "log" in self._failures or self._stop_at is not None:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]
@@ -549,7 +550,10 @@ class BackupActor:
             catalog = Catalog((), Listing()) if wanted else (yield self._list)
             taken_ms = max(self._unix_ms, point.unix_ms)
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
-            steps = self._archive.write_copy(*arguments, is_lasting=bool(wanted) or not is_sound, taken_back=doubts)
+            is_lasting = bool(wanted) or not is_sound
+            steps = self._archive.write_copy(
+                *arguments, is_lasting=is_lasting, taken_back=doubts, skipped=self._skipped
+            )
             yield from _step_by_step(steps, check_space)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))

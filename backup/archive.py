@@ -179,6 +179,7 @@ class Archive:
         *,
         is_lasting: bool = False,
         taken_back: Sequence[tuple[int, int]] = (),
+        skipped: int = 0,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
@@ -210,6 +211,7 @@ class Archive:
             files=files,
             is_lasting=is_lasting,
             taken_back=list(taken_back),
+            skipped=skipped,
         )
         self._put(
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST

@@ -57,6 +57,8 @@ class Manifest(BaseModel):
     """It was made because the earlier ones may not do, so it is not thinned out for them."""
     taken_back: list[tuple[Count, Count]] = Field([], max_length=STARTS_MAX, fail_fast=True)
     """As `storage.mvcc.stamps.taken_back`. No name shows a time that was taken back within a file or a gap."""
+    skipped: Count = 0
+    """The last entry that its store has skipped. The log files and copies before it can have that one as applied."""
 
 
 class About(BaseModel):
@@ -232,6 +234,10 @@ class History:
         """Those of the newest copy."""
         return self.manifests[self.copies[-1]].recipients if self.copies else []
 
+    def knows_skip(self, index: int) -> bool:
+        """Return whether the newest copy was made since the entry at `index` was skipped; 0 is no entry."""
+        return index <= max([self.manifests[copy].skipped for copy in self.copies[-1:]], default=0)
+
     def last_copies(self) -> list[Copy]:
         """Return the newest copy, and before it the last but one, unless that needs another key."""
         return [copy for copy in self.copies[-2:] if self.manifests[copy].recipients == self.recipients]
@@ -255,8 +261,16 @@ class History:
         return min([point.unix_ms, *(unix_ms for doubts, unix_ms in self._first_ms.items() if doubts > point.doubts)])
 
     def learn_times(self, child: "History") -> None:
-        """Take the doubts of a generation that continues this one: its clock can show that this was ahead."""
-        self._first_ms = child._first_ms | self._first_ms
+        """Take the doubts of a later generation, whose clock can show that this one was ahead.
+
+        Of a branch only those count that reach into the shared entries, and only if this one has not run beside it:
+        then it has a clock of its own to contradict, and a drill with a wrong one must not spoil its times.
+        """
+        if not child.points or self.about is None or child.generation.began_ms in self.about.branches:
+            return
+        for doubts, unix_ms in child._first_ms.items():
+            if child.continues(self) or (doubts > child.points[0].doubts and unix_ms < child.points[0].unix_ms):
+                self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
 
     def _corrected(self, point: Point) -> Point:
         return point._replace(unix_ms=self.latest_ms(point))
@@ -277,7 +291,7 @@ class History:
         if earlier and self.leads_to(earlier[-1].point, target):
             return earlier[-1]
         if earlier:
-            raise self.refusal(self.reach(earlier[-1].point))
+            raise self.refusal_of(target, self.reach(earlier[-1].point))
         problem = self._first_damage() or f"generation {self.generation.began_ms} has no copy of the store that old"
         if not self.copies:
             raise ArchiveError(f"{problem}. Nothing of this generation can be restored; see `actd backup list`")
@@ -325,6 +339,14 @@ class History:
             "The latest moment before it that can be restored is "
             f"{point_text(last)}: use --generation {self.generation.began_ms} --to ",
             last,
+        )
+
+    def refusal_of(self, target: Target, last: Point) -> ArchiveError:
+        """Return `refusal`, unless `last` has no sure time: then it can be after the wanted one, and is no remedy."""
+        if target.unix_ms is None or (not last.is_doubtful and last == self._corrected(last)):
+            return self.refusal(last)
+        return ArchiveError(
+            f"the backup has no sure time after that, as far as it leads (revision {last.revision}); give a revision"
         )
 
     def _first_damage(self, after: int | None = None) -> str:
@@ -391,8 +413,7 @@ class Catalog:
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self._has_newer = has_newer
         for history in reversed(self.with_data()):
-            parent = self.parent(history)[0]
-            if parent is not None and history.continues(parent):
+            if parent := self.parent(history)[0]:
                 parent.learn_times(history)
 
     def with_data(self) -> list[History]:

@@ -104,8 +104,8 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
     kept: list[About] = []
     for other, about in list(line.items())[:-1]:
         later = [each for each, its in line.items() if each is not other and its.follows(about)]
-        began_ms = max([ages.of(each.generation.began_ms, min(each.stored_ms.values())) for each in later], default=0)
-        ended_ms = ages.of(other.end.unix_ms, max(other.stored_ms.values()))
+        began_ms = max([ages.of(_begun_by_ms(each), min(each.stored_ms.values())) for each in later], default=0)
+        ended_ms = ages.of(other.latest_ms(other.end), max(other.stored_ms.values()))
         # An idle ancestor that still runs has had that long to name a later generation as its branch.
         has_run_beside = any(each.generation.began_ms in about.branches for each in later)
         is_link = any(about.follows(each) and not line[history].follows(each) for each in kept)
@@ -114,6 +114,11 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
         elif not has_run_beside and not is_link:
             needless += sorted(other.files, key=lambda file: isinstance(file, Note))
     return needless
+
+
+def _begun_by_ms(history: History) -> int:
+    """A generation's name is later than its parent's, also if that one had its clock ahead."""
+    return min([history.generation.began_ms, *(copy.taken_ms for copy in history.copies)])
 
 
 def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[File]:

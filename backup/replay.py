@@ -178,7 +178,7 @@ class Replay:
                 if can_begin_again and not history.logs_after(store.applied) and _has_later_base(history, store, to):
                     raise
         if to.unix_ms is not None:
-            raise history.refusal(Point.of(store.state()))
+            raise history.refusal_of(to, Point.of(store.state()))
 
     def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: "_Stop") -> bool:
         """Apply the entries of one file; return whether the target is after them."""

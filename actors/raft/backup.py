@@ -161,6 +161,7 @@ class BackupFeed:
             generation=committed.generation,
             unix_ms=unix_ms,
             is_sure=is_sure,
+            skipped=self.skipped,
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
 

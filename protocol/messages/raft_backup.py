@@ -35,7 +35,7 @@ class LogRead(LocalMessage):
 
     `is_cut`: the log does not have them any more, and `end` is the newest point. `is_foreign`: the log contradicts the
     point. `generation`, `lineage` and `voters` are those of the committed configuration, and `unix_ms` is the members'
-    time, if it is known; `is_sure` if it is not doubtful.
+    time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that the store has skipped.
     """
 
     entries: tuple[Entry, ...] = ()
@@ -49,6 +49,7 @@ class LogRead(LocalMessage):
     generation: int
     unix_ms: int | None
     is_sure: bool = True
+    skipped: int = 0
 
 
 class BeginGeneration(LocalMessage):

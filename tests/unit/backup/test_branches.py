@@ -272,6 +272,16 @@ def test_generations_are_deleted_also_if_none_lives_as_long_as_its_keep_or_names
     assert catalog.choose(Target()).generation == world.generation
 
 
+def test_generations_are_deleted_also_if_one_clock_has_put_all_their_names_a_year_ahead() -> None:
+    world = World()
+    world.generation = world.generation._replace(began_ms=world.generation.began_ms + 365 * 24 * HOUR_MS)
+    for _ in range(6):
+        world.branch(Origin.RESTORE, 2 * HOUR_MS)
+        world.seconds(1, HOUR_MS)
+    world.tidy(2 * HOUR_MS)
+    assert len(world.archive.catalog().with_data()) <= 3
+
+
 def test_a_start_with_a_clock_that_is_hours_ahead_makes_no_file_old() -> None:
     world = World()
     run_for(world, 2, 6 * HOUR_MS)

@@ -14,6 +14,7 @@ from backup.archive import Archive
 from config.backup import BackupConfig
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
+from protocol.messages.raft_applier import BuildSnapshot
 from protocol.messages.raft_backup import BeginGeneration, LogRead, ReadLog
 from protocol.types import MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
@@ -33,7 +34,7 @@ class Leader:
         store.copy()
         store.seconds(1)
         index = store.point.index
-        self._read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
+        self.read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
         config, pace = BackupConfig(url="s3://scripted", verify_every="1h"), Pace(first_verification_ms=5000)
         archive = Archive(bucket, recipients)
         self._actor = BackupActor(
@@ -57,7 +58,7 @@ class Leader:
                 if isinstance(effect, RunInBackground) and not self.is_hanging:
                     self._mailbox.append(effect.job())
                 elif isinstance(effect, Send) and isinstance(effect.message, ReadLog):
-                    self._mailbox.append(self._read)
+                    self._mailbox.append(self.read)
         return effects
 
 
@@ -115,3 +116,11 @@ def test_new_recipients_leave_the_wish_for_a_copy_to_the_next_leader() -> None:
     leader = Leader(GENERATION.began_ms, [str(pyrage.x25519.Identity.generate().to_public())])
     leader.run(2000)
     assert leader.store.archive.catalog().histories[GENERATION].notes("wanted")
+
+
+@pytest.mark.parametrize("skipped", [0, 1])
+def test_an_entry_that_was_skipped_after_its_upload_leads_to_a_new_copy(skipped: int) -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.read = leader.read.model_copy(update={"skipped": skipped})
+    sent = [each.message for each in leader.run(2000) if isinstance(each, Send)]
+    assert any(isinstance(each, BuildSnapshot) for each in sent) == bool(skipped)

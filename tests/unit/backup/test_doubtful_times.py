@@ -271,15 +271,24 @@ def test_every_answer_is_exact_or_refused(seed: int) -> None:
     assert story.world.store.revision - 1 in story.check()
 
 
-def test_times_that_only_a_later_generation_takes_back_are_doubtful_in_its_parent_too() -> None:
+@pytest.mark.parametrize("later_writes", [0, 2])
+def test_times_that_only_a_later_generation_takes_back_are_doubtful_in_its_parent_too(later_writes: int) -> None:
+    """With later writes of the parent, the child is a branch."""
     story = Story()
     world, parent = story.world, story.world.generation
     world.describe(HOUR_MS)
     story.write(2)
     story.write(3, 600_000)
-    world.branch(Origin.RECOVERY, HOUR_MS)
+    with mock.patch.object(world, "describe"), mock.patch.object(world, "copy"):
+        world.branch(Origin.RECOVERY, HOUR_MS)
+    child, world.generation = world.generation, parent
+    story.write(later_writes, 600_000)
+    world.generation = child
+    world.describe(HOUR_MS)
+    world.copy()
     story.write(2)
-    with pytest.raises(ArchiveError):
+    assert len(world.archive.catalog().tips()) == 1 + bool(later_writes)
+    with pytest.raises(ArchiveError, match="no sure time"):
         world.replay().restore("restored", parent, Target(unix_ms=story.made_ms[6] + 500))
     assert world.replay().restore("restored", parent, Target(unix_ms=story.made_ms[2] + 500)).revision == 2
 
