@@ -368,9 +368,8 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
     until = member.value("actd_time_doubtful_until_timestamp_seconds")
     jumped = member.value("actd_time_jumped_timestamp_seconds")
     if until is not None and 0 < first <= last and (not until or reading.time - until < DAY_S):
-        evidence = (
-            f"A clock has jumped, or the clocks did not agree, when the revisions {first:.0f} to {last:.0f} were made."
-        )
+        evidence = f"The revisions {first:.0f} to {last:.0f} have no sure time. That follows a recovery or a restore, "
+        evidence += "a jump of a clock, or clocks that do not agree."
         evidence += f" Times are right again since {time_text(until)}." if until else " No sure time has followed yet."
     elif jumped and reading.time - jumped < DAY_S:
         evidence = f"The members' time has jumped to {time_text(jumped)}."
