@@ -19,11 +19,12 @@ UNEXPECTED: Final = "unexpected"
 
 def describe(error: Exception) -> str:
     """Return an error as a line for the user. The traceback of an unexpected one goes to a file that the line names."""
+    import actd  # only here, because most commands need no client
+
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
-    if isinstance(error, OSError | ActdError | subprocess.SubprocessError) and not isinstance(
-        error, InvariantViolation
-    ):
+    is_foreseen = isinstance(error, OSError | ActdError | actd.ActdError | subprocess.SubprocessError)
+    if is_foreseen and not isinstance(error, InvariantViolation):
         return str(error)
     if isinstance(error, ModuleNotFoundError):
         return f"the package {error.name} is not installed; in a checkout, bin/setup installs the development tools"
