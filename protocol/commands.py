@@ -154,8 +154,8 @@ def encode_batch(origin: Origin, kinds_and_bodies: Sequence[int | bytes]) -> byt
     return pack((COMMAND_FORMAT_VERSION, origin.member, origin.incarnation, origin.batch_number, kinds_and_bodies))
 
 
-CLOCK_JUMP: Final = encode_batch(Origin(NO_MEMBER, Incarnation(0), 0), [])
-"""The batch with which a leader says that the members' time has jumped (`storage.mvcc.stamps`)."""
+EMPTY_BATCH: Final = encode_batch(Origin(NO_MEMBER, Incarnation(0), 0), [])
+"""For an entry that a leader writes only for its time."""
 
 
 def decode_kinds_and_bodies(data: bytes) -> tuple[Origin, list[Any]]:

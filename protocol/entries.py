@@ -48,6 +48,7 @@ STEP_MS_MAX: Final = 2000
 ZONES_MS: Final = 26 * 3_600_000
 """The most by which a clock is wrong that shows the time of another zone."""
 _DOUBTFUL_TIME: Final = TIME_MARK + b"\x80"
+_JUMPED_TIME: Final = TIME_MARK + b"\x81"
 _TIME_BYTES: Final = 9
 
 
@@ -108,13 +109,20 @@ class Entry(NamedTuple):
         return LogPosition(self.term, self.index)
 
 
-def with_time(data: bytes, unix_ms: int, *, is_doubtful: bool = False) -> bytes:
+def with_time(data: bytes, unix_ms: int, *, is_doubtful: bool = False, has_jumped: bool = False) -> bytes:
     packed = unix_ms.to_bytes(8, "big")
-    return _DOUBTFUL_TIME + packed[1:] + data if is_doubtful else TIME_MARK + packed + data
+    if is_doubtful or has_jumped:
+        return (_JUMPED_TIME if has_jumped else _DOUBTFUL_TIME) + packed[1:] + data
+    return TIME_MARK + packed + data
 
 
 def has_doubtful_time(entry: Entry) -> bool:
-    return entry.data.startswith(_DOUBTFUL_TIME)
+    return entry.data.startswith((_DOUBTFUL_TIME, _JUMPED_TIME))
+
+
+def has_jumped_time(entry: Entry) -> bool:
+    """Return whether it is the first entry after a jump of the members' time."""
+    return entry.data.startswith(_JUMPED_TIME)
 
 
 def without_time(data: bytes) -> bytes:

@@ -149,6 +149,8 @@ class MemberState:
         """Until this time clients of this member notice a late commit index."""
         self.wall_clock: Callable[[Millis], tuple[int, bool] | None] = lambda _now: None
         """Returns the time for a new entry, in milliseconds since 1970, and whether it is sure; or None."""
+        self.has_time_jumped = False
+        """The owner sets it, and the next entry with a time takes it over."""
         self.name_timeline: Callable[[Timeline], Timeline] | None = None
         """Returns an unnamed timeline with its name. The owner sets it, because that needs a clock."""
         self.outbox: list[OutboundMessage] = []

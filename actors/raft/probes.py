@@ -7,8 +7,8 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics and the time of new entries, and add one entry for
-each jump of that time.
+Invariant: pings and their replies change nothing but metrics and the time of new entries, and add an entry for
+a jump of that time if no write follows it within a second.
 """
 
 from collections import deque
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from protocol.commands import CLOCK_JUMP
+from protocol.commands import EMPTY_BATCH
 from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
 from protocol.types import MemberId, Millis
@@ -62,8 +62,8 @@ class PeerProbes:
         """The same after the last jump, and the time of that."""
         self._inherited_ms = 0
         """The time of the last entry before this process has read a clock. No jump since says that it is wrong."""
-        self._unlogged: tuple[int, int] | None = None
-        """Until a jump is logged: the time of the last entry, and by how much the clock has gone back."""
+        self._before_jump = (0, 0)
+        """The time of the last entry before the last jump, and by how much the clock has gone back."""
 
     def start(self, unix_ms: Callable[[], int]) -> None:
         """Begin to send pings. The process calls this, because an actor has no wall clock."""
@@ -98,18 +98,19 @@ class PeerProbes:
         agreeing = sum([abs(each - unix_ms) <= STEP_MS_MAX for each in clocks])
         if 2 * agreeing <= voters:  # a time that goes back casts doubt on earlier ones, which a minority must not
             return max(unix_ms, core.log.unix_ms), False
-        is_steady = self._is_steady(unix_ms - now, now, core.log.unix_ms)
-        last_ms, back_ms = self._unlogged or (0, 0)
+        is_steady = self._is_steady(core, unix_ms - now, now)
+        last_ms, back_ms = self._before_jump if core.has_time_jumped else (0, 0)
         if 0 < back_ms <= min(ZONES_MS, last_ms) and self._inherited_ms != last_ms == core.log.unix_ms:
             return last_ms - back_ms, False  # the time since the last entry would hide a part of the step
         return unix_ms, is_steady
 
-    def _is_steady(self, origin_ms: int, now: Millis, last_ms: int) -> bool:
+    def _is_steady(self, core: Raft, origin_ms: int, now: Millis) -> bool:
         if self._origin_ms is None:
-            self._inherited_ms = last_ms
+            self._inherited_ms = core.log.unix_ms
         elif abs(origin_ms - self._origin_ms) > STEP_MS_MAX:
             if abs(origin_ms - self._jump[0]) > STEP_MS_MAX:
-                self._jump, self._unlogged = (origin_ms, now), (last_ms, self._origin_ms - origin_ms)
+                self._jump, self._before_jump = (origin_ms, now), (core.log.unix_ms, self._origin_ms - origin_ms)
+                core.has_time_jumped = True
                 self._actor.metrics.gauges[JUMPED] = (origin_ms + now) // 1000
             if now - self._jump[1] < SETTLE_MS:
                 return False
@@ -125,10 +126,10 @@ class PeerProbes:
         """Ping the other members, and update their gauges."""
         self.due = Millis(now + PING_INTERVAL_MS)
         self.read_clock(core, now)  # a jump is noticed also without writes
-        if self._unlogged is not None:
-            is_up_to_another = core.leading is None and self._unlogged[0] != core.log.unix_ms
-            if is_up_to_another or core.version < V0_4 or core.propose_here(CLOCK_JUMP, now):
-                self._unlogged = None
+        is_up_to_another = core.leading is None and self._before_jump[0] != core.log.unix_ms
+        core.has_time_jumped &= core.version >= V0_4 and not is_up_to_another
+        if core.has_time_jumped:
+            core.propose_here(EMPTY_BATCH, now)
         gauges = self._actor.metrics.gauges
         for link in self._links.values():
             for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET):
@@ -155,8 +156,9 @@ class PeerProbes:
         if isinstance(message, peer.Ping):
             self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self.unix_ms()))
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
-            link.origins.append(message.unix_ms - now)
             round_trip_ms = now - message.sent_at
+            if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
+                link.origins.append(message.unix_ms - now)
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))
 
 

@@ -17,8 +17,7 @@ and no size of the store counts them, because those are etcd's.
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.commands import CLOCK_JUMP
-from protocol.entries import STEP_MS_MAX, ZONES_MS, Entry, EntryKind, has_doubtful_time, time_of, without_time
+from protocol.entries import STEP_MS_MAX, ZONES_MS, Entry, EntryKind, has_doubtful_time, has_jumped_time, time_of
 from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
 from storage.engine.engine import Engine
@@ -45,7 +44,7 @@ _DOUBT: Final = Struct(">QQQ")
 _TAKEN_BACK: Final = Struct(">QQ")
 OPEN: Final = (1 << 63) - 1
 _GAP: Final = 1
-"""The floor of an open doubt that gets a row also without revisions."""
+"""This bit in the floor of an open doubt gives it a row also without revisions."""
 _NOOP: Final = int(EntryKind.NOOP)
 JUMP_MS: Final = 10_000
 """A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
@@ -123,7 +122,7 @@ class StampWriter:
 
     def _starts_before_jump(self, entry: Entry) -> list[int]:
         """If the entry tells of a jump, return the last time before each start of the last minutes."""
-        if not entry.data.endswith(CLOCK_JUMP) or without_time(entry.data) != CLOCK_JUMP:
+        if not has_jumped_time(entry):
             return []
         return [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
 
@@ -142,6 +141,10 @@ class StampWriter:
             if self.unix_ms - unix_ms <= leap.to_ms - leap.from_ms:  # it may have been ahead for longer than its error
                 self._take_back(min(unix_ms, leap.from_ms), compacted)
                 return True
+        for start in self._steps(JUMP_KEY)[:1]:
+            if 0 <= self.unix_ms - start.to_ms < ZONES_MS == start.to_ms - start.from_ms:  # the first one explains all
+                self._take_back(start.from_ms, compacted)
+                return True
         return False
 
     def begin_gap(self, revision: int) -> None:
@@ -149,10 +152,10 @@ class StampWriter:
         if not self.doubts % 2 and self.unix_ms:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(revision + 1, self.unix_ms, _GAP)
-        elif self.doubts % 2 and _floor_ms(self._unwritten.engine) <= _GAP:
-            doubt = self._open_doubt()
+        elif self.doubts % 2:
+            doubt, floor_ms = self._open_doubt(), _floor_ms(self._unwritten.engine)
             first = doubt.first if doubt.first <= self._written else revision + 1
-            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(first, doubt.after_ms, _GAP)
+            self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(first, doubt.after_ms, floor_ms | _GAP)
 
     def _go_on(self, unix_ms: int) -> None:
         """Take a sure time, and note the steps at which a clock can have become wrong."""
@@ -161,7 +164,9 @@ class StampWriter:
             doubt = self._open_doubt()
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
-        step = Leap(first, self.unix_ms or max(unix_ms - 1, 0), unix_ms)
+        # The first time can be wrong by any amount. But as a leap it would let every earlier time pass for right.
+        before_ms = self.unix_ms or _floor_ms(self._unwritten.engine) & ~_GAP or max(unix_ms - ZONES_MS, 1)
+        step = Leap(first, before_ms, unix_ms)
         is_first_of_term = step_ms > 0 and self._unwritten.engine.get(TERM_START_KEY) is not None
         if not self.unix_ms or (step_ms > JUMP_MS and has_doubted) or is_first_of_term:
             self._unwritten.changes[TERM_START_KEY] = None
@@ -195,9 +200,14 @@ class StampWriter:
         earlier = doubt_of(engine, last) if last >= oldest else None
         first = max(last + 1, 2) if earlier is None else earlier.first
         after_ms = (_earliest_ms(engine, last) if last >= oldest else 0) or after_ms
-        row = _DOUBT.pack(first, after_ms, max(self.unix_ms, _floor_ms(self._unwritten.engine)))
+        open_floor_ms = _floor_ms(engine)
+        floor_ms = (max(self.unix_ms, open_floor_ms) + 1) & ~_GAP | open_floor_ms & _GAP
+        gap = _doubt_from(engine, first - 1)
+        if gap is not None and gap.last < gap.first == first and gap.until_ms > after_ms:  # its end is taken back too
+            self._unwritten.changes[_doubt_key(gap.last)] = None
+            after_ms, floor_ms = min(after_ms, gap.after_ms), floor_ms | _GAP
         self._drop_doubts(first)
-        self._unwritten.changes[_doubt_key(OPEN)] = row
+        self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(first, after_ms, floor_ms)
         self.doubts += 1 + self.doubts % 2  # a time falls only where this rises
         self.unix_ms = after_ms
         self._note_taken_back(self.doubts, after_ms)
@@ -212,7 +222,7 @@ class StampWriter:
 
     def _end_doubt(self, doubt: Doubt, unix_ms: int) -> None:
         self._drop_doubts(doubt.first)
-        if doubt.first <= self._written or _floor_ms(self._unwritten.engine) == _GAP:
+        if doubt.first <= self._written or _floor_ms(self._unwritten.engine) & _GAP:
             first, after_ms = doubt.first, doubt.after_ms
             earlier = _doubt_from(self._unwritten.engine, self._written)
             if earlier is not None and earlier.last == self._written < first:  # it has the same key
@@ -280,12 +290,17 @@ def is_in_gap(engine: Engine, revision: int, unix_ms: int) -> bool:
     gap = _doubt_from(engine, revision)
     if gap is None or gap.first != revision + 1 or not gap.after_ms < unix_ms < gap.until_ms:
         return False
-    return _floor_ms(engine) == _GAP if gap.last == OPEN else gap.last == revision
+    return bool(_floor_ms(engine) & _GAP) if gap.last == OPEN else gap.last == revision
 
 
 def closed_gap(revision: int, after_ms: int, until_ms: int) -> tuple[bytes, bytes]:
     """Return the row of a gap for a store of cluster version 0.3, whose state cannot count an open one."""
     return _doubt_key(revision), _DOUBT.pack(revision + 1, after_ms, until_ms)
+
+
+def doubt_until(revision: int, unix_ms: int) -> tuple[bytes, bytes]:
+    """Return the row of an open doubt for a store from a snapshot: no time before the snapshot's last one is sure."""
+    return _doubt_key(OPEN), _DOUBT.pack(revision + 1, 0, unix_ms & ~_GAP)
 
 
 def doubt_of(engine: Engine, revision: int) -> Doubt | None:

@@ -8,7 +8,7 @@ from actors.raft.probes import CLOCK_OFFSET, ROUND_TRIP, SAMPLES, SILENCE
 from actors.runtime.effects import SendPeer
 from protocol import codec
 from protocol.commands import Origin, encode_batch
-from protocol.entries import Entry, EntryKind, has_doubtful_time, time_of, with_time
+from protocol.entries import Entry, EntryKind, has_jumped_time, time_of, with_time
 from protocol.messages import peer, raft_wal
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.types import Incarnation, Index, MemberId, Millis, StoreId, Term
@@ -83,7 +83,7 @@ def test_idle_leader_logs_a_jump_of_its_clock_at_once_and_in_full(step_ms: int) 
     error_ms = step_ms
     _, jump = run(100)
     step_logged_ms = (time_of(jump) or 0) - (time_of(last) or 0)
-    assert (has_doubtful_time(jump), step_logged_ms) == (True, step_ms + 101_000 * (step_ms > 0))
+    assert (has_jumped_time(jump), step_logged_ms) == (True, step_ms + 101_000 * (step_ms > 0))
 
 
 def test_a_jump_says_nothing_about_an_entry_from_before_the_start() -> None:
@@ -95,3 +95,30 @@ def test_a_jump_says_nothing_about_an_entry_from_before_the_start() -> None:
     driver.actor.probes.read_clock(core, driver.now)
     error_ms = 0
     assert driver.actor.probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now, False)
+
+
+def test_the_first_write_after_a_jump_tells_of_it() -> None:
+    """The leader can be stopped before its next ping."""
+    driver, error_ms = RaftDriver(size=1), 0
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now + error_ms)
+    driver.open()
+    driver.persist()
+    driver.persist()
+    for number, error_ms in enumerate((0, 8000, 8000), 1):  # noqa: B007 - the clock reads it
+        driver.turn(ProposeBatch(batch_number=number, data=encode_batch(Origin(N1, Incarnation(4), number), [])))
+    core = driver.actor.core
+    assert core is not None
+    last = core.log.last.index
+    assert list(map(has_jumped_time, core.log.between(Index(last - 2), last))) == [False, True, False]
+
+
+@pytest.mark.parametrize(("delay_ms", "reading"), [(500, (0, True)), (6000, (0, False))])
+def test_a_late_reply_is_no_witness_of_the_time(delay_ms: int, reading: tuple[int, bool]) -> None:
+    driver = pinging_driver()
+    at = sent(driver, N2, peer.Ping)[-1].sent_at
+    driver.now = Millis(at + delay_ms)
+    for sender in (N2, N3):
+        driver.turn(peer.PingReply(sent_at=at, unix_ms=EPOCH_MS + at), sender=sender)
+    assert driver.actor.core is not None
+    unix_ms, is_sure = driver.actor.probes.read_clock(driver.actor.core, driver.now) or (0, False)
+    assert (unix_ms - EPOCH_MS - driver.now, is_sure) == reading
