@@ -494,7 +494,7 @@ class BackupActor:
             or (not is_aged(each.end, about.keep_ms) and has_lost(each, about, about.keep_ms))
         )
         ends = tuple(
-            (each.generation.began_ms, span.last.index, span.last.unix_ms + about.keep_ms)
+            (each.generation.began_ms, span.last.index, each.latest_ms(span.last) + about.keep_ms)
             for each, about in earlier.items()
             for span in each.spans[-1:]
         )[-STARTS_MAX:]

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import Copy, File, Generation, LogFile, Note, Piece, Point, parse
-from protocol.entries import ZONES_MS, LogPosition
+from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import ActdError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers
 from protocol.types import Count, Index, Term
@@ -244,8 +244,13 @@ class History:
 
     def logs_after(self, index: int) -> list[LogFile]:
         """Return the files with the entries after `index`, up to the first gap."""
-        chain = []
+        # Until the first copy since a skip, the files can be of the store that had applied the entry.
+        skips = [self.manifests[copy].skipped for copy in self.copies if copy.point.index > index]
+        known = [0, *(self.manifests[copy].skipped for copy in self.copies if copy.point.index <= index)]
+        chain, skipped = [], min([each for each in skips if each > max(known)], default=self.end.index + 1)
         for log in self.logs:
+            if log.last.index >= skipped:
+                break
             if log.first <= index + 1 <= log.last.index:
                 chain.append(log)
                 index = log.last.index
@@ -263,14 +268,26 @@ class History:
     def learn_times(self, child: "History") -> None:
         """Take the doubts of a later generation, whose clock can show that this one was ahead.
 
-        Of a branch only those count that reach into the shared entries, and only if this one has not run beside it:
-        then it has a clock of its own to contradict, and a drill with a wrong one must not spoil its times.
+        Those of a branch count only if it has begun before the time of its branch point. None count if this one has
+        run beside it: then it has a clock of its own to contradict, and a drill must not spoil its times.
         """
-        if not child.points or self.about is None or child.generation.began_ms in self.about.branches:
+        later = child.timelines_after(self)
+        if not later or self.about is None or child.generation.began_ms in self.about.branches:
             return
-        for doubts, unix_ms in child._first_ms.items():
-            if child.continues(self) or (doubts > child.points[0].doubts and unix_ms < child.points[0].unix_ms):
-                self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
+        branch = next((point for point in self.points if point.index + 1 >= later[0].branch.index), self.end)
+        began_ms, told = min(later[0].unix_ms or branch.unix_ms, child.generation.began_ms), {}
+        is_contradicted = branch.unix_ms - began_ms > STEP_MS_MAX
+        if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
+            continues = child.continues(self)
+            told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
+        if is_contradicted and branch.unix_ms - began_ms <= ZONES_MS:
+            told[self.end.doubts + 1] = min(began_ms, told.get(self.end.doubts + 1, began_ms))
+        for doubts, unix_ms in told.items():
+            self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
+
+    def has_begun(self, target: Target) -> bool:
+        """Return whether its first copy is not after `target`."""
+        return any(target.distance_from(self._corrected(start_of(copy))) >= 0 for copy in self.copies[:1])
 
     def _corrected(self, point: Point) -> Point:
         return point._replace(unix_ms=self.latest_ms(point))
@@ -323,11 +340,15 @@ class History:
 
     def continues(self, other: "History") -> bool:
         """Return whether its timeline descends from that of `other` with all its entries, and that one has ended."""
+        later, branches = self.timelines_after(other), other.about.branches if other.about else ()
+        return bool(later) and self.generation.began_ms not in branches and _has_all(later, other.end)
+
+    def timelines_after(self, other: "History") -> Lineage:
+        """Return its lineage after the timeline of `other`; nothing unless it descends from that."""
         if self.about is None or other.about is None or not self.about.follows(other.about):
-            return False
+            return ()
         ids = [each.id for each in self.about.lineage]
-        later = self.about.lineage[ids.index(other.about.lineage[-1].id) + 1 :]
-        return bool(later) and self.generation.began_ms not in other.about.branches and _has_all(later, other.end)
+        return self.about.lineage[ids.index(other.about.lineage[-1].id) + 1 :]
 
     def refusal(self, last: Point, problem: str = "") -> ArchiveError:
         """Return the error that says why a restore does not get beyond `last`."""
@@ -479,7 +500,7 @@ class Catalog:
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"
             )
-        if len(own) == 1 and own[0].copies and target.distance_from(start_of(own[0].copies[0])) >= 0:
+        if len(own) == 1 and own[0].has_begun(target):
             return own[0]
         return self.choose(target)
 
@@ -502,5 +523,5 @@ class Catalog:
         if target.is_end:
             return tips[0]
         line = sorted(found, key=lambda each: sum(each.continues(other) for other in found))
-        begun = [each for each in line if each.copies and target.distance_from(start_of(each.copies[0])) >= 0]
+        begun = [each for each in line if each.has_begun(target)]
         return begun[-1] if begun else line[0]

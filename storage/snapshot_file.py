@@ -28,7 +28,7 @@ from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.timeline import History, unpack_lineage
 from protocol.types import COUNT_MAX, Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
-from protocol.versions import NEWEST, OLDEST, ClusterVersion, require_readable
+from protocol.versions import NEWEST, OLDEST, V0_4, ClusterVersion, require_readable
 from storage.alarms import alarm_key
 from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
@@ -75,6 +75,7 @@ from storage.mvcc.records import (
     unpack_old_version,
     unpack_state,
 )
+from storage.mvcc.stamps import doubt_until
 from storage.mvcc.values import is_large, separate, with_value
 from storage.mvcc.write_batch import Reader, UnwrittenChanges
 from storage.mvcc.writer import LOG_KEY_BYTES
@@ -82,6 +83,7 @@ from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_by
 
 V2_BUCKET: Final = b"v2"
 _ACTD_LINEAGE: Final = b"actdTimelines"
+_ACTD_TIME: Final = b"actdTime"
 _ACTD_VERSION: Final = b"actdVersion"
 _TABLES: Final = DIRECTORY + EVENT + EXPIRY
 _KEY_WITH_NUMBER_BYTES: Final = 9
@@ -145,7 +147,9 @@ def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
     yield b"auth", iter(((b"authEnabled", bytes((enabled,))), (b"authRevision", _U64.pack(revision))))
     yield b"authRoles", ((key[1:], data) for key, data in engine.scan(ROLE, ROLE_END))
     yield b"authUsers", ((key[1:], data) for key, data in engine.scan(USER, USER_END))
-    rows = ((_ACTD_LINEAGE, engine.get(LINEAGE_KEY)), (_ACTD_VERSION, engine.get(VERSION_KEY)))
+    lineage = engine.get(LINEAGE_KEY)
+    last_time = _U64.pack(state.unix_ms) if lineage and state.unix_ms else None
+    rows = ((_ACTD_TIME, last_time), (_ACTD_LINEAGE, lineage), (_ACTD_VERSION, engine.get(VERSION_KEY)))
     own = [(key, value) for key, value in rows if value is not None]
     yield b"cluster", iter([*own, (b"clusterVersion", _STORAGE_VERSION)])
     yield b"key", _revisions(engine, state)
@@ -286,7 +290,8 @@ class StoreBuilder:
         self._revision = max(self._revision, compacted) + bump
         if mark_compacted:
             compacted = self._revision
-        self._finish(compacted)
+        last_time = file.value(b"cluster", _ACTD_TIME) if cluster_version_in(file).number >= V0_4 else None
+        self._finish(compacted, int.from_bytes((last_time or b"")[-7:], "big"))
         return RestoredStore(self._revision, compacted, self._keys, leases, users)
 
     def build_with_root(self) -> None:
@@ -378,7 +383,9 @@ class StoreBuilder:
         known = [file.value(b"meta", name) for name in (b"finishedCompactRev", b"scheduledCompactRev")]
         return max((_REVISION.unpack_from(value)[0] for value in known if value and len(value) >= 17), default=-1)
 
-    def _finish(self, compacted: int) -> None:
+    def _finish(self, compacted: int, last_ms: int = 0) -> None:
+        if last_ms:
+            self._unwritten.changes.update([doubt_until(self._revision, last_ms)])
         state = StoreState(
             applied=self._index,
             term=self._term,
@@ -387,6 +394,7 @@ class StoreBuilder:
             cursor=Revision(0),
             size=self._bytes,
             size_in_use=self._bytes,
+            doubts=int(last_ms > 0),
         )
         self._unwritten.changes[STATE_KEY] = pack_state(state)
         self._write()

@@ -67,7 +67,8 @@ class Recorder(StoreDriver):
         last = LogPosition(self.store.term, Index(self.store.applied + (origin is Origin.RESTORE)))
         parent = () if origin is Origin.FOUNDING else self.lineage
         self.lineage = branched(parent, origin, last, last.index, random.getrandbits(64), self.now_ms)
-        self.generation = self.generation._replace(began_ms=self.generation.began_ms + self.lineage[-1].id % 10**6)
+        taken = [each.began_ms + 1 for each in (self.generation, *self.archive.catalog().histories)]
+        self.generation = self.generation._replace(began_ms=max(self.now_ms, *taken))
         self.describe(keep_ms, **more)
         self.copy()
 

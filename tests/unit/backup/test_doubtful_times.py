@@ -2,6 +2,7 @@
 
 import random
 import re
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -11,13 +12,17 @@ from backup import plans
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from backup.replay import begin_new_cluster
-from protocol.commands import CLOCK_JUMP
-from protocol.entries import LOG_START, EntryKind
+from protocol.commands import EMPTY_BATCH
+from protocol.entries import LOG_START, EntryKind, with_time
 from protocol.timeline import Origin
 from protocol.versions import V0_3
 from raft.configuration import Configuration
+from storage.bbolt import BoltFile
+from storage.mvcc.records import LINEAGE_KEY
 from storage.mvcc.stamps import last_doubt, revisions_at
 from storage.mvcc.store import MvccStore
+from storage.snapshot_file import StoreBuilder, etcd_file
+from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER
 
 YEAR_MS = 365 * 24 * HOUR_MS
@@ -44,8 +49,8 @@ class Story:
 
     def jump(self) -> None:
         """Let the leader tell that its clock has become right."""
-        self.world.unix_ms, self.world.is_doubtful = self.true_ms, True
-        self.world.apply(EntryKind.COMMANDS, CLOCK_JUMP)
+        self.world.unix_ms = None
+        self.world.apply(EntryKind.COMMANDS, with_time(EMPTY_BATCH, self.true_ms, has_jumped=True))
         self.world.log()
 
     def answers(self, unix_ms: int) -> tuple[tuple[int, int], tuple[int, int] | None]:
@@ -279,6 +284,7 @@ def test_times_that_only_a_later_generation_takes_back_are_doubtful_in_its_paren
     world.describe(HOUR_MS)
     story.write(2)
     story.write(3, 600_000)
+    world.unix_ms = story.true_ms
     with mock.patch.object(world, "describe"), mock.patch.object(world, "copy"):
         world.branch(Origin.RECOVERY, HOUR_MS)
     child, world.generation = world.generation, parent
@@ -382,3 +388,77 @@ def test_the_first_file_after_a_doubt_is_never_merged() -> None:
     first = next(log for log in history.logs if log.last.doubts == 2)
     merged = [log for group in plans.merges(history, 2) for log in group]
     assert (first in merged, history.logs[-2] in merged) == (False, True)
+
+
+@pytest.mark.parametrize("error_ms", [25_000, 48 * HOUR_MS])
+def test_the_first_start_explains_an_error_of_any_size(error_ms: int) -> None:
+    story = Story()
+    world = story.world
+    world.store = store = MvccStore(SimEngine(world.disk, "empty"), CLUSTER, MEMBER)
+    world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+    with mock.patch.object(world, "log"):
+        story.write(60, error_ms)
+        story.write(2)
+    for unix_ms in (story.made_ms[30], story.true_ms + 1000):
+        assert revisions_at(store.engine, store.state(), unix_ms) == (1, 63)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_gap_stays_one_if_the_time_of_its_end_is_taken_back(*, has_ended: bool) -> None:
+    story = Story()
+    world = story.world
+    story.write(1)
+    story.true_ms += HOUR_MS
+    story.write(1)
+    world.apply(EntryKind.NOOP, b"")
+    world.unix_ms = story.true_ms = story.true_ms + 1000
+    world.apply(EntryKind.COMMANDS, EMPTY_BATCH)
+    world.store.begin_gap(world.store.revision)
+    story.true_ms += 60_000
+    world.unix_ms, world.is_doubtful = story.true_ms - 30_000, not has_ended
+    world.apply(EntryKind.COMMANDS, EMPTY_BATCH)
+    lost_ms = story.true_ms - 10_000
+    story.jump()
+    for _ in range(2):
+        assert revisions_at(world.store.engine, world.store.state(), lost_ms) == (4, 5)
+        story.write(1)
+
+
+def test_a_jump_after_a_restore_to_an_earlier_moment_leaves_the_times_of_the_parent() -> None:
+    story = Story()
+    world, parent = story.world, story.world.generation
+    world.describe(HOUR_MS)
+    story.write(2)
+    with mock.patch.object(world, "describe"), mock.patch.object(world, "copy"):
+        world.branch(Origin.RECOVERY, HOUR_MS)
+    child, world.generation = world.generation, parent
+    story.write(4)
+    world.generation = child
+    world.describe(HOUR_MS)
+    world.copy()
+    story.jump()
+    assert world.replay().restore("restored", parent, Target(unix_ms=story.made_ms[5] + 500)).revision == 5
+
+
+def test_a_store_from_a_snapshot_doubts_the_times_before_its_last_one() -> None:
+    story = Story()
+    world = story.world
+    world.store.engine.write([(LINEAGE_KEY, b"\x90")])
+    story.write(3)
+    file = BoltFile(b"".join(etcd_file(world.store.engine).pieces()))
+    engine = SimEngine(world.disk, "from a file")
+    StoreBuilder(engine, world.term, world.store.applied).build(file)
+    world.store = MvccStore(engine, CLUSTER, MEMBER)
+    for error_ms in (-50_000, -50_000, 0):
+        story.write(1, error_ms)
+    assert revisions_at(engine, world.store.state(), story.made_ms[2]) == (5, 7)
+    assert revisions_at(engine, world.store.state(), story.true_ms) == (8, 8)
+
+
+def test_the_moments_between_a_skipped_entry_and_the_next_copy_are_a_gap() -> None:
+    world = World()
+    skipped = world.seconds(3)[1].last
+    with mock.patch.object(world.archive, "write_copy", partial(world.archive.write_copy, skipped=skipped.index)):
+        world.copy()
+    world.seconds(1)
+    assert [(each.first.revision, each.last.revision) for each in world.history().spans] == [(2, 3), (5, 6)]
