@@ -29,7 +29,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import structlog
 
 from actors.runtime.actor import ActorMetrics
-from actors.tls.trust import trusted_part
+from actors.tls.trust import ends_in, trusted_part
 from config.tls import OPENSSL_SUITES, PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
 
@@ -72,21 +72,21 @@ def load_certificate(context: ssl.SSLContext, cert_file: Path, key_file: Path) -
         raise ConfigError(f"certificate {cert_file} with key {key_file}: {_describe_error(error)}") from error
 
 
-def load_cas(context: ssl.SSLContext, config: TlsConfig, purpose: ssl.Purpose) -> None:
-    """Load the CAs that are trusted to issue certificates of the other side."""
+def load_cas(context: ssl.SSLContext, config: TlsConfig, purpose: ssl.Purpose, unix_s: float) -> None:
+    """Load the CAs that are trusted at this time to issue certificates of the other side."""
     # As in Go, every certificate in the file is trusted, also intermediate ones.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if config.trusted_ca_file:
-        _load_file("trusted_ca_file", config.trusted_ca_file, partial(_load_trusted, context))
+        _load_file("trusted_ca_file", config.trusted_ca_file, partial(_load_trusted, context, unix_s))
         for pem in own_namesakes(config) if isinstance(config, PeerTlsConfig) else ():
             context.load_verify_locations(cadata=pem)
     else:
         context.load_default_certs(purpose)
 
 
-def _load_trusted(context: ssl.SSLContext, path: str) -> None:
+def _load_trusted(context: ssl.SSLContext, unix_s: float, path: str) -> None:
     pem = Path(path).read_bytes()
-    if (trusted := trusted_part(pem)[0]) == pem:
+    if (trusted := trusted_part(pem, unix_s)) == pem:
         context.load_verify_locations(path)  # OpenSSL takes more kinds of PEM from a file
     else:
         context.load_verify_locations(cadata=trusted.decode("ascii"))
@@ -159,7 +159,7 @@ class Reloaded(Generic[Loaded]):
     """Something, such as a TLS context, that is replaced when a file changes or a CA ends. Threads can share it.
 
     Args:
-        make: returns a new one.
+        make: returns a new one for a Unix time. Those for the ends of CAs are made ahead, so no end needs the disk.
         files: the names of the files that `make` reads; empty names are ignored.
         count: increases a counter by one.
         listener: the name of the port or the links, for the log.
@@ -169,15 +169,15 @@ class Reloaded(Generic[Loaded]):
     """
 
     def __init__(
-        self, make: Callable[[], Loaded], files: Iterable[str], count: Callable[[str], None], listener: str
+        self, make: Callable[[float], Loaded], files: Iterable[str], count: Callable[[str], None], listener: str
     ) -> None:
         self._make = make
         self._count = count
         self._log = structlog.get_logger().bind(listener=listener)
         self._files = tuple(Path(name) for name in files if name)
         self._lock = threading.Lock()
-        self._loaded_versions, self._next_end_s = self._file_versions(), self._read_next_end()
-        self._loaded = make()
+        self._loaded_versions = self._file_versions()
+        self._loaded = self._load()
         self._retry_at_s = math.inf
 
     def _file_versions(self) -> FileVersions:
@@ -190,26 +190,27 @@ class Reloaded(Generic[Loaded]):
             file_versions.append(entry)
         return tuple(file_versions)
 
-    def _read_next_end(self) -> float:
-        ends = [math.inf]
+    def _load(self) -> list[tuple[float, Loaded]]:
+        """Return each with the time from which it is used, the latest first."""
+        ends = {0.0}
         for path in self._files:
             with suppress(OSError):  # `make` reports it
-                ends.append(trusted_part(path.read_bytes())[1])
-        return min(ends)
+                ends.update(ends_in(path.read_bytes()))
+        return [(end_s, self._make(end_s)) for end_s in sorted(ends, reverse=True)]
 
     def current(self) -> Loaded:
         """Return the one for new connections; reload files that have changed."""
         with self._lock:
             file_versions = self._file_versions()
-            is_new = file_versions != self._loaded_versions or time.time() >= self._next_end_s
+            is_new = file_versions != self._loaded_versions
             if is_new or time.monotonic() >= self._retry_at_s:
-                self._loaded_versions, self._next_end_s = file_versions, self._read_next_end()
+                self._loaded_versions = file_versions
                 self._reload(is_new=is_new)
-            return self._loaded
+            return next(each for since_s, each in self._loaded if since_s <= max(time.time(), 0))
 
     def _reload(self, *, is_new: bool) -> None:
         try:
-            self._loaded = self._make()
+            self._loaded = self._load()
         except ConfigError as error:
             # Usually only one file of a pair has been replaced. But a fault that passes must not keep a CA trusted.
             self._retry_at_s = time.monotonic() + RELOAD_RETRY_S
@@ -287,7 +288,7 @@ class Revocations:
         self._warned_at = -math.inf
         self._lists = Reloaded(self._load, (crl_file,), metrics.count, listener) if crl_file else None
 
-    def _load(self) -> RevocationLists:
+    def _load(self, _unix_s: float) -> RevocationLists:
         lists = load_revocation_lists(self._file)
         gauge = f'actd_tls_crl_next_update_timestamp_seconds{{listener="{self._listener}"}}'
         self._metrics.gauge(gauge, lists.next_update_s)
@@ -311,7 +312,7 @@ class Revocations:
             raise CertificateRefused(f"certificate revoked: serial {certificate['serialNumber']}", "bad_certificate")
 
 
-def make_context(config: TlsConfig, cert_file: Path, key_file: Path) -> ssl.SSLContext:
+def make_context(config: TlsConfig, cert_file: Path, key_file: Path, unix_s: float = 0) -> ssl.SSLContext:
     """Return a context for connections that this node accepts.
 
     Raises:
@@ -322,11 +323,13 @@ def make_context(config: TlsConfig, cert_file: Path, key_file: Path) -> ssl.SSLC
     load_certificate(context, cert_file, key_file)
     if config.requires_client_certificates:
         context.verify_mode = ssl.CERT_REQUIRED
-        load_cas(context, config, ssl.Purpose.CLIENT_AUTH)
+        load_cas(context, config, ssl.Purpose.CLIENT_AUTH, unix_s)
     return context
 
 
-def make_client_context(config: TlsConfig, certificate_files: tuple[Path, Path] | None) -> ssl.SSLContext:
+def make_client_context(
+    config: TlsConfig, certificate_files: tuple[Path, Path] | None, unix_s: float = 0
+) -> ssl.SSLContext:
     """Return a context for connections that this node opens, with the certificate and the key for the other side.
 
     The caller must check the host with `covers_host`, because OpenSSL refuses names that Go accepts, such as one with a
@@ -340,7 +343,7 @@ def make_client_context(config: TlsConfig, certificate_files: tuple[Path, Path] 
     if certificate_files is not None:
         load_certificate(context, *certificate_files)
     if config.cert_file or not config.auto_tls:
-        load_cas(context, config, ssl.Purpose.SERVER_AUTH)
+        load_cas(context, config, ssl.Purpose.SERVER_AUTH, unix_s)
     else:
         context.verify_mode = ssl.CERT_NONE
     return context

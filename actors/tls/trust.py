@@ -12,7 +12,6 @@ import re
 import secrets
 import ssl
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
@@ -32,14 +31,13 @@ def end_line(unix_s: float) -> bytes:
     return b"# The following CAs are trusted until Unix time %.3f\n" % unix_s if unix_s < math.inf else b""
 
 
-def trusted_part(pem: bytes) -> tuple[bytes, float]:
-    """Return the part of a PEM file that is trusted now, and the Unix time at which it becomes shorter."""
-    now, next_end_s = time.time(), math.inf
-    for line in _END.finditer(pem):
-        if float(line[1]) <= now:
-            return pem[: line.start()], next_end_s
-        next_end_s = min(next_end_s, float(line[1]))
-    return pem, next_end_s
+def ends_in(pem: bytes) -> list[float]:
+    """Return the Unix times at which a PEM file trusts less than before."""
+    return [float(line[1]) for line in _END.finditer(pem)]
+
+
+def trusted_part(pem: bytes, unix_s: float) -> bytes:
+    return next((pem[: line.start()] for line in _END.finditer(pem) if float(line[1]) <= unix_s), pem)
 
 
 @lru_cache(maxsize=8)
