@@ -114,11 +114,13 @@ def _check_own_address(
 ) -> None:
     """Raise `StartRefused` if a fork can get the clients of its original. Another network can have the same names."""
     node, cluster = config.node(name), directory.founding.cluster
-    if not any(url in node.peer_urls for each in members for url in each.peer_urls):
-        for url in {url for each in members for url in each.client_urls}.intersection(node.client_urls):
-            if parse_url(url).host != "localhost":  # the default
+    ports = {address.port for address in node.peer_listeners}
+    for each in members:
+        # Only where its peer port is that of the member, a call can show whether this is the member's network.
+        is_callable = any(url in node.peer_urls and parse_url(url).port in ports for url in each.peer_urls)
+        for url in set(each.client_urls).intersection(node.client_urls):
+            if not is_callable and parse_url(url).host != "localhost":  # the default
                 raise StartRefused(f"{url} is the client URL of a member of its original; give the fork its own URLs")
-        return
 
     def listen() -> bytes:
         tls = PeerTls(node.peer_transport_security, directory.path, ActorMetrics())
@@ -142,9 +144,9 @@ def _is_forked(
     if is_only_member:
         return has_its_url
     if not directory.is_fork:  # other members of a fork have its lineage, but were not forked
-        if not (is_copy or is_elsewhere):
+        if not is_copy:
             raise StartRefused(
-                f"{directory.path}: seems to be the member itself, at its own address; fork a copy of it"
+                f"{directory.path}: seems to be the member itself; fork a copy of it (`cp -aL`), also on a cloned disk"
             )
         return False
     if is_copy != is_elsewhere and not has_its_url:

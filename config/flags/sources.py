@@ -223,7 +223,13 @@ def read_settings(
     """
     command_line = read_command_line(arguments, FLAGS)
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
-    return _from_file(path, read_text) if path else _from_command_line(command_line, environment)
+    if not path:
+        return _from_command_line(command_line, environment)
+    # As in etcd a file hides all flags. But without this one a drill would act as its original.
+    settings = _from_file(path, read_text)
+    if ("fork" in command_line or FLAGS["fork"].environment in environment) and "fork" not in settings.given:
+        raise ConfigError(f"--fork: no flag or variable counts beside {path}; write `fork: true` into that file")
+    return settings
 
 
 def _from_command_line(command_line: Mapping[str, str], environment: Mapping[str, str]) -> Settings:

@@ -104,12 +104,17 @@ def test_copy_of_a_later_member_of_a_fork_is_forked_once(tmp_path: Path, monkeyp
             wal.append(HardState(entry.term, NO_MEMBER, entry.index), (entry,))
     with pytest.raises(StartRefused, match="the member itself"):
         force_new_cluster(directory.path, config, "n1", config.founding(), fork=True)
+    back = config.model_copy(update={"nodes": (config.nodes[1].model_copy(update={"name": "n1"}),)})
+    with pytest.raises(StartRefused, match="the member itself"):
+        force_new_cluster(directory.path, back, "n1", config.founding(), fork=True)
     copy = shutil.copytree(directory.path, tmp_path / "copy")
+    elsewhere = config.nodes[0].model_copy(update={"peer": "127.0.0.1:9"})
+    with pytest.raises(StartRefused, match="is the client URL of a member"):
+        force_new_cluster(copy, config.model_copy(update={"nodes": (elsewhere,)}), "n1", config.founding(), fork=True)
     assert len(force_new_cluster(copy, config, "n1", config.founding(), fork=True)) == 2
     timeline = read_timeline(copy)
     force_new_cluster(copy, config, "n1", config.founding(), fork=True)
     assert forked.lineage[-1].id != timeline == read_timeline(copy)
-    back = config.model_copy(update={"nodes": (config.nodes[1].model_copy(update={"name": "n1"}),)})
     with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()
         with pytest.raises(StartRefused, match="is a fork"):
