@@ -141,14 +141,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
-    if not renews_itself(settings.text("cert-file")):
+    # An operator can have replaced some of the files by others.
+    files = [settings.text("cert-file"), settings.text("peer-cert-file")]
+    files += [str(config_file.parent / "pki/server.pem")] * (config_file.name == "actd.yaml")
+    if (own := next(filter(renews_itself, files), None)) is None:
         return None
     from tools.pki.directory import NodeDirectory
     from tools.pki.keeper import Keeper  # other nodes do without its memory
 
     if (node := NodeDirectory(config_file.parent)).config == config_file.absolute() and node.pki.exists():
         node.settings()  # refuses a copy that names the files of its original
-    return Keeper(Path(settings.text("cert-file")).absolute().parents[1])
+    return Keeper(Path(own).absolute().parents[1])
 
 
 def summary_of(module: str) -> str:

@@ -111,6 +111,8 @@ class Rotation:
         for member in self._recipients:
             before_s = time.time()
             reply = self._ask(member, Hello(), self._authorities.bundle("members"))
+            if reply.obstacle:
+                raise ConfigError(f"nothing was changed, because of {address_of(member)}: {printable(reply.obstacle)}")
             if reply.time_s is None:
                 typer.echo(f"{address_of(member)} runs release 0.3, so its clock cannot be compared.")
                 continue

@@ -72,7 +72,8 @@ class CertificateExpiry:
             _File("peers", "ca", peers.trusted_ca_file),
         )
         self._files = [each for each in dict.fromkeys(files) if each.file]
-        self._rotating = Path(clients.cert_file).with_name(ROTATING_FILE) if renews_itself(clients.cert_file) else None
+        rotating = (Path(each.file).with_name(ROTATING_FILE) for each in self._files if renews_itself(each.file))
+        self._rotating = next(rotating, None)
 
     def _ends(self) -> Iterator[tuple[_File, _End, bool]]:
         """Yield each file that can be read, its end, and whether it renews itself."""

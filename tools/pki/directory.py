@@ -157,6 +157,8 @@ class NodeDirectory:
         self.root = self.credentials(ROOT)
         self.running: Settings | None = None
         """The flags with which the node was started, if they are known. The file may be changed for the next start."""
+        self._confirmed: list[str] = []
+        """Endpoints that have shown to be of this node's cluster."""
 
     def credentials(self, user: str) -> Credentials:
         return Credentials(self.path / "users" / user)
@@ -204,6 +206,13 @@ class NodeDirectory:
                     f"{self.path}: is a copy of {other}, and would use its files; replace that path in {self.config}"
                 )
         return settings
+
+    def foreign_trust(self) -> str:
+        """Return why a rotation would not end the old certificates at this node; nothing if it would."""
+        for side, flag in zip(SIDES, ("trusted-ca-file", "peer-trusted-ca-file"), strict=True):
+            if (file := Path(self.settings().text(flag))).resolve() != self.ca(side).resolve():
+                return f"its node trusts {file}, which no rotation changes; restart it with {flag} {self.ca(side)}"
+        return ""
 
     def member(self) -> Member:
         """Return the name and the URLs of this node."""
@@ -265,9 +274,11 @@ class NodeDirectory:
     def client(self, timeout_s: float) -> Client:
         """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
         own, known = self.member().client_urls[0], self.root.endpoints()
-        if self.settings().boolean("fork") or (own not in known and not self._is_member_at(known)):
-            known = []  # they can be of the cluster from which it was copied, and have the same CAs
-        return self._connect([*sorted(known, key=lambda url: url != own), own], timeout_s)
+        others = [] if self.settings().boolean("fork") else [url for url in known if url != own]
+        # They can be of the cluster from which it was copied, and have the same CAs.
+        if others and others != self._confirmed:
+            self._confirmed = others = others if self._is_member_at(others) else []
+        return self._connect([own, *others] if own in known else [*others, own], timeout_s)
 
     def _is_member_at(self, urls: Sequence[str]) -> bool:
         with suppress(ActdError), self._connect(urls, ASKING_S) as client:

@@ -97,6 +97,9 @@ class Keeper:
         """Raise `ConfigError` unless the files of this keeper belong to the data that is to be forked."""
         if self._node.data.resolve() != data_dir.resolve():
             raise ConfigError(f"it would use the keys of the node in {self._node.path}; copy that whole directory")
+        for folder in (self._node.pki, self._node.root.path.parent, self._node.root.path):
+            if folder.is_symlink():
+                raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
 
     def on_forked(self) -> None:
         """Make authorities of its own, once for each fork: whatever those of its original sign is valid there."""
@@ -195,7 +198,8 @@ class Keeper:
             match request:
                 case port.Hello():
                     own = self._node.authorities()
-                    return port.Reply(certificates=own.certificates(), generations=own.generations, time_s=time.time())
+                    reply = port.Reply(certificates=own.certificates(), generations=own.generations, time_s=time.time())
+                    return reply.model_copy(update={"obstacle": self._node.foreign_trust() if caller.name else ""})
                 case port.Join():
                     return self._admit(request, caller)
                 case port.Merge() if caller.name and caller.side == "members":

@@ -75,6 +75,8 @@ class Reply(BaseModel):
     """To `Hello` and `Merge`: of both signers. Release 0.3 sends neither this nor the time."""
     time_s: float | None = None
     """To `Hello`: the keeper's Unix time."""
+    obstacle: str = ""
+    """To `Hello`: why a rotation would have no effect there."""
 
 
 def keeper_address(url: str, above: int = ABOVE_PEER_PORT) -> Address:

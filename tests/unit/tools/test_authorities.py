@@ -5,6 +5,7 @@ import shutil
 import ssl
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -21,6 +22,7 @@ from actors.tls.x509 import issue, write_file
 from config.tls import TlsConfig
 from protocol.errors import ConfigError
 from tools import init, join, start, user
+from tools.actd import keeper_of
 from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Side
@@ -94,14 +96,15 @@ def test_old_credentials_work_during_the_grace_which_a_later_rotation_can_only_s
     assert accept_each_other(node, "clients", node.root.ca, node.root.certificate)
 
 
-def test_grace_ends_also_if_nobody_writes_the_files_again(tmp_path: Path) -> None:
+def test_grace_ends_also_if_the_files_are_gone(tmp_path: Path) -> None:
     now = time.time()
     second = rotated(Authorities.make(HOUR_S), "clients", now + 100)
     node = make_node(tmp_path, rotated(second, "clients", now + 200))
     pem, ca = node.certificate("clients"), str(node.ca("clients"))
     config = TlsConfig(cert_file=str(pem), key_file=str(pem), trusted_ca_file=ca)
-    context = Reloaded(lambda: make_context(config, pem, pem), [ca], lambda _: None, "tls")
-    for later_s, trusted in ((99, 3), (101, 2), (201, 1)):
+    context = Reloaded(partial(make_context, config, pem, pem), [ca], lambda _: None, "tls")
+    shutil.rmtree(node.pki)
+    for later_s, trusted in ((99, 3), (101, 2), (201, 1), (0, 3)):
         with mock.patch("time.time", return_value=now + later_s):
             assert len(cas_of(context.current())) == trusted
 
@@ -310,3 +313,17 @@ def test_keeper_ignores_settings_that_are_for_the_next_start(tmp_path: Path) -> 
     node.config.write_text(node.config.read_text().replace("10.0.0.1", "10.0.0.9") + "quota-backend-bytes: 8GB\n")
     keeper._renew()
     assert node.certificate("clients").read_bytes() == before
+
+
+def test_rotation_is_refused_by_a_node_that_trusts_a_file_of_its_own(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S))
+    assert not node.foreign_trust()
+    both = shutil.copy(node.ca("clients"), tmp_path / "both.pem")
+    node.config.write_text(node.config.read_text().replace(str(node.ca("clients")), str(both)))
+    assert f"trusts {both}" in node.foreign_trust()
+
+
+def test_node_with_a_server_certificate_of_its_own_has_its_keeper(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S))
+    node.config.write_text(node.config.read_text().replace(str(node.certificate("clients")), "/etc/own.pem"))
+    assert keeper_of(node.settings(), node.config) is not None
