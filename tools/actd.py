@@ -141,17 +141,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
-    # An operator can have replaced some of the files by others.
-    files = [settings.text("cert-file"), settings.text("peer-cert-file")]
-    files += [str(config_file.parent / "pki/server.pem")] * (config_file.name == "actd.yaml")
-    if (own := next(filter(renews_itself, files), None)) is None:
+    if not renews_itself(settings.text("cert-file")):
+        for file in filter(renews_itself, map(settings.text, ("peer-cert-file", "trusted-ca-file"))):
+            reason = f"cert-file is not in {Path(file).parent}, so nothing there is renewed, rotated or replaced"
+            if settings.boolean("fork"):
+                raise ConfigError(f"--fork: {reason}, and it would have the keys of its original; name server.pem")
+            settings.warn("certificate_problem", reason=reason)
+            break
         return None
     from tools.pki.directory import NodeDirectory
     from tools.pki.keeper import Keeper  # other nodes do without its memory
 
     if (node := NodeDirectory(config_file.parent)).config == config_file.absolute() and node.pki.exists():
         node.settings()  # refuses a copy that names the files of its original
-    return Keeper(Path(own).absolute().parents[1])
+    return Keeper(Path(settings.text("cert-file")).absolute().parents[1], settings)
 
 
 def summary_of(module: str) -> str:

@@ -72,14 +72,15 @@ class CertificateExpiry:
             _File("peers", "ca", peers.trusted_ca_file),
         )
         self._files = [each for each in dict.fromkeys(files) if each.file]
-        rotating = (Path(each.file).with_name(ROTATING_FILE) for each in self._files if renews_itself(each.file))
-        self._rotating = next(rotating, None)
+        self._cert_file = clients.cert_file
+        """It decides whether the node has a keeper."""
+        self._rotating = Path(clients.cert_file).with_name(ROTATING_FILE) if renews_itself(clients.cert_file) else None
 
     def _ends(self) -> Iterator[tuple[_File, _End, bool]]:
         """Yield each file that can be read, its end, and whether it renews itself."""
         for file in self._files:
             if (end := _read_end(file)) is not None:
-                yield file, end, file.use == "certificate" and renews_itself(file.file)
+                yield file, end, file.use == "certificate" and all(map(renews_itself, (file.file, self._cert_file)))
 
     def samples(self) -> list[Sample]:
         ends, name = list(self._ends()), "actd_tls_certificate_expiry_timestamp_seconds"
@@ -96,6 +97,7 @@ class CertificateExpiry:
         for file, end, renews in self._ends():
             days_left = (end.unix_s - time.time()) / DAY_S
             if days_left < WARNING_DAYS and not renews:
-                remedy = "run `actd rotate`" if renews_itself(file.file) else "replace the file; no restart is needed"
+                can_rotate = self._rotating is not None and renews_itself(file.file)
+                remedy = "run `actd rotate`" if can_rotate else "replace the file; no restart is needed"
                 log = structlog.get_logger()
                 log.warning("certificate_expires", file=file.file, days_left=round(days_left, 1), remedy=remedy)

@@ -23,12 +23,12 @@ TRUST_CHECK_S: Final = 1.0
 Connection = TypeVar("Connection")
 Cas = frozenset[bytes]
 """Certificates in DER."""
-_END: Final = re.compile(rb"(?m)^# The following CAs are trusted until Unix time (\d{1,12}\.\d+)$")
+_END: Final = re.compile(rb"(?ms)^# The next CA is trusted until Unix time (\d{1,12}\.\d+)$.*?END CERTIFICATE-----\n?")
 
 
 def end_line(unix_s: float) -> bytes:
-    """Return the line of a PEM file that ends the trust in all certificates after it; nothing for infinity."""
-    return b"# The following CAs are trusted until Unix time %.3f\n" % unix_s if unix_s < math.inf else b""
+    """Return the line of a PEM file that ends the trust in the next certificate; nothing for infinity."""
+    return b"# The next CA is trusted until Unix time %.3f\n" % unix_s if unix_s < math.inf else b""
 
 
 def ends_in(pem: bytes) -> list[float]:
@@ -37,7 +37,7 @@ def ends_in(pem: bytes) -> list[float]:
 
 
 def trusted_part(pem: bytes, unix_s: float) -> bytes:
-    return next((pem[: line.start()] for line in _END.finditer(pem) if float(line[1]) <= unix_s), pem)
+    return _END.sub(lambda found: found[0] * (float(found[1]) > unix_s), pem)
 
 
 @lru_cache(maxsize=8)

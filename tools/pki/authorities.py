@@ -13,6 +13,7 @@ import secrets
 import ssl
 import time
 from collections.abc import Iterable
+from itertools import accumulate
 from typing import Final, Literal, NamedTuple, Self
 
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -169,8 +170,9 @@ class Authorities(BaseModel):
 
     def bundle(self, side: Side) -> bytes:
         """Return the content of a file of trusted CAs."""
-        *newer, oldest = self._trusted(side)
-        return b"".join(each.certificate + end_line(each.predecessors_end) for each in newer) + oldest.certificate
+        trusted = self._trusted(side)
+        ends = accumulate((each.predecessors_end for each in trusted), min, initial=math.inf)
+        return b"".join(end_line(end_s) + each.certificate for each, end_s in zip(trusted, ends, strict=False))
 
     def chain(self, side: Side, certificate: Certificate) -> bytes:
         """Return a certificate of the signer, with what is needed to verify it by any trusted authority."""

@@ -207,11 +207,14 @@ class NodeDirectory:
                 )
         return settings
 
-    def foreign_trust(self) -> str:
-        """Return why a rotation would not end the old certificates at this node; nothing if it would."""
-        for side, flag in zip(SIDES, ("trusted-ca-file", "peer-trusted-ca-file"), strict=True):
-            if (file := Path(self.settings().text(flag))).resolve() != self.ca(side).resolve():
-                return f"its node trusts {file}, which no rotation changes; restart it with {flag} {self.ca(side)}"
+    def obstacle_to_rotation(self, settings: Settings) -> str:
+        """Return why a node with these settings would not follow a rotation; nothing if it uses only these files."""
+        for side, prefix in zip(SIDES, ("", "peer-"), strict=True):
+            own = dict.fromkeys(("cert-file", "key-file", "client-cert-file"), self.certificate(side))
+            for name, path in (own | {"trusted-ca-file": self.ca(side)}).items():
+                file = settings.text(prefix + name)
+                if Path(file).resolve() != path.resolve() and (file or name != "client-cert-file"):
+                    return f"no rotation changes its {prefix}{name} {file!r}; restart it with {path}"
         return ""
 
     def member(self) -> Member:

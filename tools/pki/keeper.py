@@ -31,6 +31,7 @@ from actors.tls.expiry import DAY_S
 from actors.tls.peers import plain_host
 from actors.tls.trust import cas_of
 from actors.tls.x509 import issue_for_request, write_file
+from config.flags.values import Settings
 from protocol.errors import ActdError, ConfigError, DiskFailed, StartRefused
 from protocol.timeline import timeline_text
 from protocol.urls import Address, parse_url
@@ -66,9 +67,11 @@ def listen(address: Address) -> socket.socket:
 class Keeper:
     """Renews what is due when it is created. Then it has a thread for renewals, the member list and each connection."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, settings: Settings) -> None:
+        """`settings` are those with which the node runs. They need not come from the file in `directory`."""
         self._node = NodeDirectory(directory)
         self._node.running = self._node.settings()
+        self._obstacle = self._node.obstacle_to_rotation(settings)
         with suppress(OSError, DiskFailed):  # the old certificates may still do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
@@ -95,9 +98,10 @@ class Keeper:
 
     def check_fork(self, data_dir: Path) -> None:
         """Raise `ConfigError` unless the files of this keeper belong to the data that is to be forked."""
-        if self._node.data.resolve() != data_dir.resolve():
+        usual = self._node.path / "data"
+        if any(each.resolve() != data_dir.resolve() for each in (self._node.data, *[usual] * usual.exists())):
             raise ConfigError(f"it would use the keys of the node in {self._node.path}; copy that whole directory")
-        for folder in (self._node.pki, self._node.root.path.parent, self._node.root.path):
+        for folder in (self._node.pki, self._node.root.path.parent, *self._node.root.path.parent.glob("*")):
             if folder.is_symlink():
                 raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
 
@@ -199,7 +203,7 @@ class Keeper:
                 case port.Hello():
                     own = self._node.authorities()
                     reply = port.Reply(certificates=own.certificates(), generations=own.generations, time_s=time.time())
-                    return reply.model_copy(update={"obstacle": self._node.foreign_trust() if caller.name else ""})
+                    return reply.model_copy(update={"obstacle": self._obstacle if caller.name else ""})
                 case port.Join():
                     return self._admit(request, caller)
                 case port.Merge() if caller.name and caller.side == "members":

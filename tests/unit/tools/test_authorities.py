@@ -17,7 +17,7 @@ from actd import Member
 from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.certificates import _shake_hands
 from actors.tls.contexts import Reloaded, make_context
-from actors.tls.trust import cas_of, is_still_trusted
+from actors.tls.trust import cas_of, is_still_trusted, trusted_part
 from actors.tls.x509 import issue, write_file
 from config.tls import TlsConfig
 from protocol.errors import ConfigError
@@ -296,7 +296,7 @@ def test_commands_of_a_copy_do_not_reach_its_original(tmp_path: Path, timeline: 
 
 def test_each_fork_gets_authorities_of_its_own_once_and_only_in_its_own_directory(tmp_path: Path) -> None:
     node = make_node(tmp_path, Authorities.make(HOUR_S))
-    keeper, found = Keeper(node.path), [node.root.ca.read_bytes()]
+    keeper, found = Keeper(node.path, node.settings()), [node.root.ca.read_bytes()]
     for timeline in (1, 1, 2):
         with mock.patch("tools.pki.keeper.read_timeline", return_value=timeline):
             keeper.on_forked()
@@ -309,21 +309,33 @@ def test_each_fork_gets_authorities_of_its_own_once_and_only_in_its_own_director
 
 def test_keeper_ignores_settings_that_are_for_the_next_start(tmp_path: Path) -> None:
     node = make_node(tmp_path, Authorities.make(HOUR_S))
-    keeper, before = Keeper(node.path), node.certificate("clients").read_bytes()
+    keeper, before = Keeper(node.path, node.settings()), node.certificate("clients").read_bytes()
     node.config.write_text(node.config.read_text().replace("10.0.0.1", "10.0.0.9") + "quota-backend-bytes: 8GB\n")
     keeper._renew()
     assert node.certificate("clients").read_bytes() == before
 
 
-def test_rotation_is_refused_by_a_node_that_trusts_a_file_of_its_own(tmp_path: Path) -> None:
+@pytest.mark.parametrize("prefix", ["", "peer-"])
+@pytest.mark.parametrize("flag", ["cert-file", "key-file", "client-cert-file", "trusted-ca-file"])
+def test_rotation_is_refused_by_a_node_that_runs_with_a_file_of_its_own(tmp_path: Path, prefix: str, flag: str) -> None:
     node = make_node(tmp_path, Authorities.make(HOUR_S))
-    assert not node.foreign_trust()
-    both = shutil.copy(node.ca("clients"), tmp_path / "both.pem")
-    node.config.write_text(node.config.read_text().replace(str(node.ca("clients")), str(both)))
-    assert f"trusts {both}" in node.foreign_trust()
+    settings = node.settings()
+    assert not node.obstacle_to_rotation(settings)
+    settings.given[prefix + flag] = "/etc/own.pem"
+    assert f"its {prefix}{flag} '/etc/own.pem'" in node.obstacle_to_rotation(settings)
 
 
-def test_node_with_a_server_certificate_of_its_own_has_its_keeper(tmp_path: Path) -> None:
+def test_node_with_a_server_certificate_of_its_own_says_that_it_has_no_keeper_and_is_not_forked(tmp_path: Path) -> None:
     node = make_node(tmp_path, Authorities.make(HOUR_S))
-    node.config.write_text(node.config.read_text().replace(str(node.certificate("clients")), "/etc/own.pem"))
-    assert keeper_of(node.settings(), node.config) is not None
+    settings = node.settings()
+    settings.given["cert-file"] = "/etc/own.pem"
+    assert (keeper_of(settings, node.config), settings.warnings[-1][0]) == (None, "certificate_problem")
+    settings.given["fork"] = "true"
+    with pytest.raises(ConfigError, match="keys of its original"):
+        keeper_of(settings, node.config)
+
+
+def test_end_of_a_ca_spares_one_that_is_appended_to_the_file() -> None:
+    second, other = rotated(Authorities.make(HOUR_S), "clients", time.time() + 100), Authority.make("clients")
+    trusted = trusted_part(second.bundle("clients") + other.certificate, time.time() + 101)
+    assert trusted == second.signer("clients").certificate + other.certificate
