@@ -114,10 +114,12 @@ def _check_own_address(
 ) -> None:
     """Raise `StartRefused` if a fork can get the clients of its original. Another network can have the same names."""
     node, cluster = config.node(name), directory.founding.cluster
-    ports = {address.port for address in node.peer_listeners}
     for each in members:
         # Only where its peer port is that of the member, a call can show whether this is the member's network.
-        is_callable = any(url in node.peer_urls and parse_url(url).port in ports for url in each.peer_urls)
+        shared = [parse_url(url) for url in each.peer_urls if url in node.peer_urls]
+        is_callable = any(
+            at.port == to.port and at.is_local <= to.is_local for at in node.peer_listeners for to in shared
+        )
         for url in set(each.client_urls).intersection(node.client_urls):
             if not is_callable and parse_url(url).host != "localhost":  # the default
                 raise StartRefused(f"{url} is the client URL of a member of its original; give the fork its own URLs")
@@ -141,6 +143,11 @@ def _is_forked(
     """
     is_copy, is_elsewhere = directory.memory.is_copy, moved_urls(record, own_urls) != record.peer_urls
     has_its_url = not set(own_urls).isdisjoint(record.peer_urls)
+    if directory.is_fork and is_copy and has_its_url:
+        raise StartRefused(
+            f"{directory.path}: is a copy of a fork, with the same peer URL. If it has only moved, remove the flag; "
+            "for another fork, give it its own URLs"
+        )
     if is_only_member:
         return has_its_url
     if not directory.is_fork:  # other members of a fork have its lineage, but were not forked

@@ -227,7 +227,8 @@ def read_settings(
         return _from_command_line(command_line, environment)
     # As in etcd a file hides all flags. But without this one a drill would act as its original.
     settings = _from_file(path, read_text)
-    if ("fork" in command_line or FLAGS["fork"].environment in environment) and "fork" not in settings.given:
+    asked = command_line.get("fork", environment.get(FLAGS["fork"].environment, ""))
+    if asked.lower() in ("1", "t", "true") and not settings.boolean("fork"):
         raise ConfigError(f"--fork: no flag or variable counts beside {path}; write `fork: true` into that file")
     return settings
 

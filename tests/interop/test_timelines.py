@@ -102,6 +102,9 @@ def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_b
         forked = timeline_of(copy)
         copy.stop()
         shutil.copytree(copy.data.rename(tmp_path / "former volume"), copy.data)
+        copy.start()
+        copy.await_refusal("is a copy of a fork")
+        copy.arguments.pop()
         start(copy)
         assert (timeline_of(copy), forked["origin"], copy.value()) == (forked, "fork", "drill")
         assert [member.value() for member in (first, *others)] == ["data"] * 3

@@ -153,4 +153,4 @@ def test_refusal_of_bad_value_has_one_reason(flag: Flag) -> None:
 
 def test_fork_is_refused_beside_a_file_that_would_hide_it() -> None:
     with pytest.raises(ConfigError, match="write `fork: true`"):
-        planned("--config-file=f", "--fork", files={"f": "name: copy"})
+        planned("--config-file=f", "--fork", files={"f": "fork: false"})
