@@ -50,6 +50,7 @@ from storage.engine.engine import Engine
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import taken_back
 from storage.scrub import scrub_slices
+from storage.skipped_entries import last_index_of, rows_to_skip
 from storage.snapshot_dirs import snapshot_path
 
 Result = TypeVar("Result")
@@ -85,6 +86,16 @@ class Pace(NamedTuple):
     """A copy is due after that time, or these entries, or log files of its own size and at least these bytes."""
     first_verification_ms: int = 600_000
     files_per_merge: int = FILES_PER_MERGE
+
+
+class _Checkpoint(NamedTuple):
+    """What a copy says about its store."""
+
+    point: Point
+    hash: int
+    files: list[str]
+    taken_back: list[tuple[int, int]]
+    skipped: int
 
 
 class BackupActor:
@@ -529,7 +540,7 @@ class BackupActor:
         history = self._history(catalog)
         # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
-        is_sound &= not history.hides_doubt and history.knows_skip(self._skipped)
+        is_sound &= not history.hides_doubt and (history.knows_skip(self._skipped) or self._copied > 0)
         if "log" in self._failures or self._stop_at is not None:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]
@@ -544,16 +555,14 @@ class BackupActor:
         try:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
-            point, hashed, files, doubts = yield from self._examine(path)
+            point, hashed, files, doubts, skipped = yield from self._examine(path)
             self._last = max(self._last, point)
             # Whoever asks for a copy may know of damage, so that one shares no pieces.
             catalog = Catalog((), Listing()) if wanted else (yield self._list)
             taken_ms = max(self._unix_ms, point.unix_ms)
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
             is_lasting = bool(wanted) or not is_sound
-            steps = self._archive.write_copy(
-                *arguments, is_lasting=is_lasting, taken_back=doubts, skipped=self._skipped
-            )
+            steps = self._archive.write_copy(*arguments, is_lasting=is_lasting, taken_back=doubts, skipped=skipped)
             yield from _step_by_step(steps, check_space)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
@@ -569,7 +578,7 @@ class BackupActor:
         yield partial(self._introduce, self._history(catalog))
         return catalog
 
-    def _examine(self, path: str) -> Task[tuple[Point, int, list[str], list[tuple[int, int]]]]:
+    def _examine(self, path: str) -> Task[_Checkpoint]:
         """Return what `_describe` does, unless another member contradicts this store. Silent ones prevent no copy.
 
         A wrong value with a valid checksum would stay in the backup after the cluster has repaired it.
@@ -603,13 +612,13 @@ class BackupActor:
             or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
         )
 
-    def _describe(self, path: str) -> tuple[Point, int, list[str], list[tuple[int, int]]]:
-        """Return the point, the hash and the files of a checkpoint, and the times that it has taken back."""
+    def _describe(self, path: str) -> _Checkpoint:
         for _ in scrub_slices(self._open_engine, path):  # the hash alone would not read all blocks
             pass
         with closing(self._open_engine(path)) as engine:
             point = Point.of(unpack_state(engine.get(STATE_KEY)))
-            return point, finish(store_hash_slices(engine)), engine.files(), taken_back(engine)
+            hashed, skipped = finish(store_hash_slices(engine)), last_index_of(rows_to_skip(engine))
+            return _Checkpoint(point, hashed, engine.files(), taken_back(engine), skipped)
 
     def _space_check(self) -> Callable[..., None]:
         """Return a function that fails if half of the space that is free now is gone."""

@@ -18,6 +18,7 @@ from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import ActdError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers
 from protocol.types import Count, Index, Term
+from storage.mvcc.stamps import JUMP_MS
 
 NOWHERE: Final = Point(0, 0, 0, 0)
 ENTRY_PREFIX: Final = "entry:"
@@ -281,7 +282,9 @@ class History:
             continues = child.continues(self)
             told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
         if is_contradicted and branch.unix_ms - began_ms <= ZONES_MS:
-            told[self.end.doubts + 1] = min(began_ms, told.get(self.end.doubts + 1, began_ms))
+            # Without the child's doubts, any start of the day before can be what explains a large error.
+            since_ms = began_ms if told or branch.unix_ms - began_ms <= JUMP_MS else branch.unix_ms - ZONES_MS
+            told[self.end.doubts + 1] = min(since_ms, told.get(self.end.doubts + 1, since_ms))
         for doubts, unix_ms in told.items():
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
 
@@ -396,7 +399,10 @@ def _has_all(later: Lineage, end: Point) -> bool:
     # A restore adds an entry of its own, and one from a file begins a new log.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]
     return all(
-        end.index < each.branch.index if each.origin == Origin.RESTORE else covers(each, last) for each in same_log
+        end.index < each.branch.index + (each.first != each.branch.index)
+        if each.origin == Origin.RESTORE
+        else covers(each, last)
+        for each in same_log
     )
 
 

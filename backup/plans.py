@@ -33,8 +33,10 @@ LOG_BYTES_MAX: Final = 16 << 20
 def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator[list[LogFile]]:
     """Yield the groups of consecutive log files that are to become one file each."""
     group: list[LogFile] = []
+    skips = {manifest.skipped for manifest in history.manifests.values()}
     for before, log in pairwise([*history.logs[:1], *history.logs]):
-        if group and (log.level != group[-1].level or log.first > group[-1].last.index + 1):
+        has_skip = any(log.first <= index <= log.last.index for index in skips)  # a chain ends before that file
+        if group and (log.level != group[-1].level or log.first > group[-1].last.index + 1 or has_skip):
             group = []
         if log.last.doubts != before.last.doubts:  # only its name shows the time that was taken back
             group = []

@@ -56,6 +56,8 @@ class PeerProbes:
         self._links: dict[MemberId, _Link] = {}
         self.due = FAR_FUTURE
         self._is_started = False
+        self._own_origin_ms = 0
+        """This machine's wall clock less its monotonic one."""
         self._origin_ms: int | None = None
         """The members' time less the monotonic clock, when that was last trusted."""
         self._jump = (0, Millis(0))
@@ -80,7 +82,10 @@ class PeerProbes:
         return _agreed(own, clocks) if 2 * len(clocks) > len(core.configuration.voters) else None
 
     def _clocks(self, core: Raft, now: Millis, own: int) -> list[int]:
-        voters = core.configuration.voters
+        if abs(own - now - self._own_origin_ms) > STEP_MS_MAX:  # it may be the monotonic clock that has stood still
+            for link in self._links.values():
+                link.origins.clear()
+        self._own_origin_ms, voters = own - now, core.configuration.voters
         clocks = [now + max(link.origins) for member, link in self._links.items() if link.origins and member in voters]
         clocks.append(own)
         clocks.sort()

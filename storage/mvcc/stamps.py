@@ -135,6 +135,8 @@ class StampWriter:
                 self.doubts |= 1
                 self._note_taken_back(self.doubts + 1, leap.from_ms)
                 self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
+                # The clock that is believed now can be the wrong one, as after each boot without a battery.
+                self._write_steps(JUMP_KEY, [Leap(leap.first, leap.from_ms, unix_ms)])
                 self.unix_ms = unix_ms
                 return True
         for leap in leaps:
@@ -299,8 +301,8 @@ def closed_gap(revision: int, after_ms: int, until_ms: int) -> tuple[bytes, byte
 
 
 def doubt_until(revision: int, unix_ms: int) -> tuple[bytes, bytes]:
-    """Return the row of an open doubt for a store from a snapshot: no time before the snapshot's last one is sure."""
-    return _doubt_key(OPEN), _DOUBT.pack(revision + 1, 0, unix_ms & ~_GAP)
+    """Return the row of an open gap for a store from a snapshot. No time before the snapshot's last one ends it."""
+    return _doubt_key(OPEN), _DOUBT.pack(revision + 1, unix_ms, unix_ms | _GAP)
 
 
 def doubt_of(engine: Engine, revision: int) -> Doubt | None:
@@ -347,7 +349,8 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     low = _last_by(engine, unix_ms, oldest - 1, state.revision)
     doubt = doubt_of(engine, low) if low >= oldest else None
     # Revision 1 is the empty store, and nothing has changed the current revision since the time of the last entry.
-    is_certain = low == 1 or (low == state.revision and 0 < state.unix_ms <= unix_ms)
+    is_unchanged = low == state.revision and 0 < state.unix_ms <= unix_ms
+    is_certain = low == 1 or (is_unchanged and (state.doubts % 2 == 0 or is_in_gap(engine, low, unix_ms)))
     if low < oldest or not (is_certain or stamp_of(engine, low)):
         raise ClientError(ErrorCode.COMPACTED)
     first = doubt.first - 1 if doubt is not None and unix_ms < doubt.until_ms else low

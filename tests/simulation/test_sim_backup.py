@@ -111,7 +111,7 @@ def test_clusters_that_share_a_bucket_break_no_rule() -> None:
 
 
 def believes_a_clock_that_jumps(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(probes, "SETTLE_MS", 0)
+    patch.setattr(probes.PeerProbes, "_is_steady", lambda *_: True)
     patch.setattr("backup.replay.ASKER_SKEW_MS", 1 << 60)
 
 

@@ -122,3 +122,14 @@ def test_a_late_reply_is_no_witness_of_the_time(delay_ms: int, reading: tuple[in
     assert driver.actor.core is not None
     unix_ms, is_sure = driver.actor.probes.read_clock(driver.actor.core, driver.now) or (0, False)
     assert (unix_ms - EPOCH_MS - driver.now, is_sure) == reading
+
+
+def test_replies_from_before_a_suspension_are_no_witnesses() -> None:
+    driver = pinging_driver()
+    probes, core = driver.actor.probes, driver.actor.core
+    assert core is not None
+    for sender in (N2, N3):
+        driver.turn(peer.PingReply(sent_at=driver.now, unix_ms=EPOCH_MS + driver.now), sender=sender)
+    assert probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now, True)
+    probes.unix_ms = lambda: EPOCH_MS + driver.now + 3_600_000
+    assert probes.read_clock(core, driver.now) == (probes.unix_ms(), False)

@@ -14,6 +14,7 @@ from backup.names import Point
 from backup.replay import begin_new_cluster
 from protocol.commands import EMPTY_BATCH
 from protocol.entries import LOG_START, EntryKind, with_time
+from protocol.errors import ClientError
 from protocol.timeline import Origin
 from protocol.versions import V0_3
 from raft.configuration import Configuration
@@ -451,7 +452,9 @@ def test_a_store_from_a_snapshot_doubts_the_times_before_its_last_one() -> None:
     world.store = MvccStore(engine, CLUSTER, MEMBER)
     for error_ms in (-50_000, -50_000, 0):
         story.write(1, error_ms)
-    assert revisions_at(engine, world.store.state(), story.made_ms[2]) == (5, 7)
+    assert revisions_at(engine, world.store.state(), story.made_ms[6]) == (5, 7)
+    with pytest.raises(ClientError):
+        revisions_at(engine, world.store.state(), story.made_ms[2])
     assert revisions_at(engine, world.store.state(), story.true_ms) == (8, 8)
 
 
@@ -461,4 +464,19 @@ def test_the_moments_between_a_skipped_entry_and_the_next_copy_are_a_gap() -> No
     with mock.patch.object(world.archive, "write_copy", partial(world.archive.write_copy, skipped=skipped.index)):
         world.copy()
     world.seconds(1)
+    assert all(
+        group[0].first >= skipped.index or group[-1].last < skipped for group in plans.merges(world.history(), 3)
+    )
     assert [(each.first.revision, each.last.revision) for each in world.history().spans] == [(2, 3), (5, 6)]
+
+
+def test_a_second_boot_at_the_same_old_time_leaves_the_first_run_doubtful() -> None:
+    story = Story()
+    image_ms = story.true_ms
+    story.true_ms += 40 * 24 * HOUR_MS
+    story.write(3)
+    story.write(1, image_ms + 1000 - story.true_ms)
+    story.jump()
+    story.true_ms += 60_000
+    story.write(1)
+    assert story.check() == []
