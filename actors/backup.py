@@ -540,7 +540,8 @@ class BackupActor:
         history = self._history(catalog)
         # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
-        is_sound &= not history.hides_doubt and (history.knows_skip(self._skipped) or self._copied > 0)
+        is_sound &= not history.hides_doubt
+        is_sound &= history.knows_skip(self._skipped) or self._copied > 0  # raft can have that of a replaced store
         if "log" in self._failures or self._stop_at is not None:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]

@@ -89,7 +89,7 @@ def _load_trusted(context: ssl.SSLContext, unix_s: float, path: str) -> None:
     if (trusted := trusted_part(pem, unix_s)) == pem:
         context.load_verify_locations(path)  # OpenSSL takes more kinds of PEM from a file
     else:
-        context.load_verify_locations(cadata=trusted.decode("ascii"))
+        context.load_verify_locations(cadata=trusted.decode("ascii", "ignore"))  # comments can have any text
 
 
 def own_namesakes(config: PeerTlsConfig) -> list[str]:

@@ -136,7 +136,8 @@ class StampWriter:
                 self._note_taken_back(self.doubts + 1, leap.from_ms)
                 self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)
                 # The clock that is believed now can be the wrong one, as after each boot without a battery.
-                self._write_steps(JUMP_KEY, [Leap(leap.first, leap.from_ms, unix_ms)])
+                earlier = [each for each in self._steps(JUMP_KEY) if each.to_ms <= leap.from_ms]
+                self._write_steps(JUMP_KEY, [*earlier, Leap(leap.first, leap.from_ms, unix_ms)])
                 self.unix_ms = unix_ms
                 return True
         for leap in leaps:
