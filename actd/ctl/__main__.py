@@ -15,6 +15,7 @@ def run() -> None:
     if not all(map(find_spec, ("typer", "rich"))):
         sys.stderr.write("actdctl: typer or rich is missing: pip install 'actd[cli]'\n")
         sys.exit(Exit.USAGE)
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # for a refused certificate it prints "Corruption detected"
     from actd.ctl.main import main
 
     main(sys.argv[1:])
