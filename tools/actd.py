@@ -230,8 +230,6 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper |
                 raise ConfigError(
                     f"{node.data_dir}: has no data; for a new fork copy a member's directory there, else drop --fork"
                 )
-            if fork and keeper is not None:
-                keeper.check_fork(node.data_dir)
             force_new_cluster(node.data_dir, node.config, node.node.name, node.founding, fork=fork)
             if fork and keeper is not None:
                 keeper.on_forked()

@@ -228,7 +228,7 @@ def read_settings(
     # As in etcd a file hides all flags. But without this one a drill would act as its original.
     settings = _from_file(path, read_text)
     asked = command_line.get("fork", environment.get(FLAGS["fork"].environment, ""))
-    if asked.lower() in ("1", "t", "true") and not settings.boolean("fork"):
+    if asked.lower() not in ("", "0", "f", "false") and not settings.boolean("fork"):
         raise ConfigError(f"--fork: no flag or variable counts beside {path}; write `fork: true` into that file")
     return settings
 

@@ -213,8 +213,9 @@ class NodeDirectory:
             own = dict.fromkeys(("cert-file", "key-file", "client-cert-file"), self.certificate(side))
             for name, path in (own | {"trusted-ca-file": self.ca(side)}).items():
                 file = settings.text(prefix + name)
-                if Path(file).resolve() != path.resolve() and (file or name != "client-cert-file"):
-                    return f"no rotation changes its {prefix}{name} {file!r}; restart it with {path}"
+                is_own = Path(file).resolve() == path.resolve() and not path.is_symlink()  # a renewal replaces a link
+                if not is_own and (file or name != "client-cert-file"):
+                    return f"no rotation changes its {prefix}{name} {file!r}; restart it with the plain file {path}"
         return ""
 
     def member(self) -> Member:

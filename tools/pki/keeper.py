@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 import structlog
+from cryptography.x509 import load_der_x509_certificate
 from pydantic import ValidationError
 from setproctitle import setproctitle
 
@@ -26,12 +27,12 @@ import actd
 from actors.links.sockets import bind_tcp
 from actors.supervisor.data_dir import read_timeline
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, run_in_child_process
-from actors.tls.contexts import common_name_of
+from actors.tls.contexts import common_name_of, load_revocation_lists
 from actors.tls.expiry import DAY_S
 from actors.tls.peers import plain_host
 from actors.tls.trust import cas_of
 from actors.tls.x509 import issue_for_request, write_file
-from config.flags.values import Settings
+from config.flags.values import Settings, data_dir_of
 from protocol.errors import ActdError, ConfigError, DiskFailed, StartRefused
 from protocol.timeline import timeline_text
 from protocol.urls import Address, parse_url
@@ -71,7 +72,9 @@ class Keeper:
         """`settings` are those with which the node runs. They need not come from the file in `directory`."""
         self._node = NodeDirectory(directory)
         self._node.running = self._node.settings()
-        self._obstacle = self._node.obstacle_to_rotation(settings)
+        self._settings = settings
+        if settings.boolean("fork"):
+            self.check_fork(data_dir_of(settings))  # before the first write
         with suppress(OSError, DiskFailed):  # the old certificates may still do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
@@ -100,7 +103,7 @@ class Keeper:
         """Raise `ConfigError` unless the files of this keeper belong to the data that is to be forked."""
         usual = self._node.path / "data"
         if any(each.resolve() != data_dir.resolve() for each in (self._node.data, *[usual] * usual.exists())):
-            raise ConfigError(f"it would use the keys of the node in {self._node.path}; copy that whole directory")
+            raise ConfigError(f"a fork would use the keys of the node in {self._node.path}; copy that whole directory")
         for folder in (self._node.pki, self._node.root.path.parent, *self._node.root.path.parent.glob("*")):
             if folder.is_symlink():
                 raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
@@ -199,11 +202,13 @@ class Keeper:
 
     def _reply(self, request: port.Request, caller: Caller) -> port.Reply:
         try:
+            self._check_revocation(caller)
             match request:
                 case port.Hello():
                     own = self._node.authorities()
                     reply = port.Reply(certificates=own.certificates(), generations=own.generations, time_s=time.time())
-                    return reply.model_copy(update={"obstacle": self._obstacle if caller.name else ""})
+                    obstacle = self._node.obstacle_to_rotation(self._settings) if caller.name else ""
+                    return reply.model_copy(update={"obstacle": obstacle})
                 case port.Join():
                     return self._admit(request, caller)
                 case port.Merge() if caller.name and caller.side == "members":
@@ -215,6 +220,14 @@ class Keeper:
             return port.Reply(refusal=str(error), is_temporary=True)
         except (ActdError, OSError, ValueError) as error:
             return port.Reply(refusal=str(error))
+
+    def _check_revocation(self, caller: Caller) -> None:
+        """Raise `ConfigError` if the node's port refuses the certificate, or a thief would get a new one for it."""
+        file = self._settings.text("client-crl-file" if caller.side == "clients" else "peer-crl-file")
+        if file and caller.certificate:
+            serial = load_der_x509_certificate(caller.certificate).serial_number
+            if serial in load_revocation_lists(file).serials:
+                raise ConfigError("this certificate is revoked")
 
     def _merge(self, request: port.Merge, caller: Caller) -> port.Reply:
         merged = self._node.merge(request.authorities, caller)

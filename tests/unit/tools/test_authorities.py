@@ -11,12 +11,14 @@ from unittest import mock
 
 import pytest
 from clusters import accessible_to_others
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509 import load_pem_x509_certificate
 from typer.testing import CliRunner
 
 from actd import Member
 from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.certificates import _shake_hands
-from actors.tls.contexts import Reloaded, make_context
+from actors.tls.contexts import Reloaded, RevocationLists, make_context
 from actors.tls.trust import cas_of, is_still_trusted, trusted_part
 from actors.tls.x509 import issue, write_file
 from config.tls import TlsConfig
@@ -25,10 +27,10 @@ from tools import init, join, start, user
 from tools.actd import keeper_of
 from tools.command import Command
 from tools.pki import console
-from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Side
+from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Caller, Side
 from tools.pki.directory import NodeDirectory, new_member
 from tools.pki.keeper import Keeper
-from tools.pki.port import MESSAGE_BYTES_MAX, tls_context
+from tools.pki.port import MESSAGE_BYTES_MAX, Renew, tls_context
 
 HOUR_S = 3600
 
@@ -339,3 +341,13 @@ def test_end_of_a_ca_spares_one_that_is_appended_to_the_file() -> None:
     second, other = rotated(Authorities.make(HOUR_S), "clients", time.time() + 100), Authority.make("clients")
     trusted = trusted_part(second.bundle("clients") + other.certificate, time.time() + 101)
     assert trusted == second.signer("clients").certificate + other.certificate
+
+
+def test_revoked_certificate_is_not_renewed(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S))
+    settings, certificate = node.settings(), load_pem_x509_certificate(node.root.certificate.read_bytes())
+    settings.given["client-crl-file"] = "revoked.crl"
+    caller = Caller("thief", "root", "clients", certificate.public_bytes(Encoding.DER), frozenset())
+    lists = RevocationLists(frozenset([certificate.serial_number]), 0)
+    with mock.patch("tools.pki.keeper.load_revocation_lists", return_value=lists):
+        assert "revoked" in Keeper(node.path, settings)._reply(Renew(signing_request=b""), caller).refusal

@@ -35,7 +35,7 @@ def kept_node(path: Path, authorities: Authorities) -> Iterator[NodeDirectory]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         node, own = NodeDirectory(path), new_member("127.0.0.1", listener.getsockname()[1] - port.ABOVE_CLIENT_PORT)
         node.create(own, [own], authorities.model_copy(deep=True))
-        serving = keeper.Keeper(path)
+        serving = keeper.Keeper(path, NodeDirectory(path).settings())
 
         def serve() -> None:
             with suppress(OSError):
