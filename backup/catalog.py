@@ -275,7 +275,7 @@ class History:
         later = child.timelines_after(self)
         if not later or self.about is None or child.generation.began_ms in self.about.branches:
             return
-        branch = next((point for point in self.points if point.index + 1 >= later[0].branch.index), self.end)
+        branch = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
         began_ms, told = min(later[0].unix_ms or branch.unix_ms, child.generation.began_ms), {}
         is_contradicted = branch.unix_ms - began_ms > STEP_MS_MAX
         if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
@@ -283,7 +283,8 @@ class History:
             told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
         if is_contradicted and branch.unix_ms - began_ms <= ZONES_MS:
             # Without the child's doubts, any start of the day before can be what explains a large error.
-            since_ms = began_ms if told or branch.unix_ms - began_ms <= JUMP_MS else branch.unix_ms - ZONES_MS
+            is_told = any(unix_ms < began_ms for unix_ms in told.values())
+            since_ms = began_ms if is_told or branch.unix_ms - began_ms <= JUMP_MS else branch.unix_ms - ZONES_MS
             told[self.end.doubts + 1] = min(since_ms, told.get(self.end.doubts + 1, since_ms))
         for doubts, unix_ms in told.items():
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
@@ -399,7 +400,7 @@ def _has_all(later: Lineage, end: Point) -> bool:
     # A restore adds an entry of its own, and one from a file begins a new log.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]
     return all(
-        end.index < each.branch.index + (each.first != each.branch.index)
+        end.index < each.branch.index or (each.first != each.branch.index and last == each.branch)
         if each.origin == Origin.RESTORE
         else covers(each, last)
         for each in same_log

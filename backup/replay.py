@@ -216,7 +216,9 @@ class _Stop:
         self._store, self.to = store, to
         self.latest_ms = 0
         """The earliest time of a point from the present file on. An entry that is later has a wrong time."""
-        self._sure_revision = store.revision if store.unix_ms <= (to.unix_ms or 0) else 1
+        doubt = last_doubt(store.engine) if store.doubts % 2 else None
+        sure = store.revision if doubt is None else min(store.revision, doubt.first - 1)
+        self._sure_revision = sure if store.unix_ms <= (to.unix_ms or 0) else 1
 
     def is_before(self, entry: Entry) -> bool:
         """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""

@@ -111,6 +111,8 @@ class StampWriter:
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
         if back_ms <= ZONES_MS and (starts := self._starts_before_jump(entry)):
             self._take_back(min(unix_ms, *starts), compacted)  # the jump can be what has set the clock
+        elif -back_ms > ZONES_MS and is_sure and (starts := self._starts_that_ended_doubts()):
+            self._take_back(min(starts), compacted)  # the clock that was believed then was the wrong one
         elif back_ms <= 0 and is_sure:
             if not self.doubts % 2 or unix_ms >= _floor_ms(self._unwritten.engine):
                 self._go_on(unix_ms)
@@ -125,6 +127,12 @@ class StampWriter:
         if not has_jumped_time(entry):
             return []
         return [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
+
+    def _starts_that_ended_doubts(self) -> list[int]:
+        """Return the last time before each start of the last minutes with which doubtful revisions have ended."""
+        recent = [each for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
+        ended = [(each, doubt_of(self._unwritten.engine, each.first)) for each in recent if not self.doubts % 2]
+        return [each.from_ms for each, doubt in ended if doubt is not None and doubt.until_ms == each.to_ms]
 
     def _undo_leap(self, unix_ms: int, compacted: int) -> bool:
         """Doubt all since a leap that explains why the time has gone back so far; return whether there is one."""

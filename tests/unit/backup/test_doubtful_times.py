@@ -470,13 +470,15 @@ def test_the_moments_between_a_skipped_entry_and_the_next_copy_are_a_gap() -> No
     assert [(each.first.revision, each.last.revision) for each in world.history().spans] == [(2, 3), (5, 6)]
 
 
-def test_a_second_boot_at_the_same_old_time_leaves_the_first_run_doubtful() -> None:
+@pytest.mark.parametrize("is_stepped", [True, False])
+def test_a_second_boot_at_the_same_old_time_leaves_the_first_run_doubtful(*, is_stepped: bool) -> None:
     story = Story()
     image_ms = story.true_ms
     story.true_ms += 40 * 24 * HOUR_MS
     story.write(3)
     story.write(1, image_ms + 1000 - story.true_ms)
-    story.jump()
+    if is_stepped:
+        story.jump()
     story.true_ms += 60_000
     story.write(1)
     assert story.check() == []
