@@ -75,6 +75,12 @@ class Ages:
     def of(self, unix_ms: int, stored_ms: int) -> int:
         return min(self._now_ms - unix_ms, self._stored_ms - stored_ms)
 
+    def of_copy(self, copy: Copy, history: History) -> int:
+        """A copy is no older than what precedes it in the log. Its clock and a directory's can have been behind."""
+        earlier = [point.unix_ms for point in history.points if point.index <= copy.point.index]
+        past = [unix_ms for unix_ms in earlier if unix_ms <= history.end.unix_ms]
+        return self.of(max([copy.taken_ms, *past]), history.stored_ms[copy.name])
+
 
 def with_keep(about: About, history: History, keep_ms: int) -> About:
     """Return `about` for the setting `keep_ms`. A shorter one counts when the moments of the longer one are gone.
@@ -100,7 +106,7 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
     if history is None:
         return []
     ages = Ages(history, catalog.ancestors(history), now_ms)
-    age_ms = {copy: ages.of(copy.taken_ms, history.stored_ms[copy.name]) for copy in history.copies}
+    age_ms = {copy: ages.of_copy(copy, history) for copy in history.copies}
     needless = _needless(history, age_ms, keep_ms)
     line = {each: each.about for each in (*catalog.ancestors(history), history) if each.about and history.copies}
     kept: list[About] = []

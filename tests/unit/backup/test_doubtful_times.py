@@ -482,3 +482,20 @@ def test_a_second_boot_at_the_same_old_time_leaves_the_first_run_doubtful(*, is_
     story.true_ms += 60_000
     story.write(1)
     assert story.check() == []
+
+
+def test_a_copy_of_a_boot_at_an_old_time_makes_no_earlier_moment_old() -> None:
+    story, day_ms = Story(), 24 * HOUR_MS
+    world = story.world
+    world.describe(30 * day_ms)
+    story.true_ms += 40 * day_ms
+    story.write(2)
+    world.copy()
+    with mock.patch.object(story, "true_ms", story.true_ms - 40 * day_ms):
+        story.write(1)
+        world.copy()
+    for _ in range(60):
+        story.true_ms += HOUR_MS
+        story.write(1)
+    world.tidy(30 * day_ms)
+    assert world.restore(revision=3).revision == 3
