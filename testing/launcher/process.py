@@ -93,8 +93,15 @@ class Process(subprocess.Popen[bytes]):
         return [process for *_, process in sorted(found)]
 
     def pause(self) -> None:
-        """Suspend all processes."""
-        send_signal(self.tree(), signal.SIGSTOP)
+        """Suspend all processes; return when none of them runs."""
+
+        def none_runs() -> bool:
+            running = list(filter(_runs, self.tree()))
+            # The signal goes to one thread. Until that one has got a core, the others go on answering.
+            send_signal(running, signal.SIGSTOP)
+            return not running
+
+        wait_for(none_runs, f"SIGSTOP suspends {self.args!r}")
 
     def resume(self) -> None:
         """Continue all processes, children first: a supervisor must not find its actors suspended."""
@@ -112,6 +119,12 @@ class Process(subprocess.Popen[bytes]):
 
         wait_for(none_left, f"SIGKILL ends {self.args!r}")
         self.wait()
+
+
+def _runs(process: psutil.Process) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return process.status() not in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+    return False
 
 
 def _holds_files(process: psutil.Process) -> bool:
