@@ -12,12 +12,14 @@ import random
 import socket
 import time
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Final
 
 CORES_PER_CLUSTER: Final = 2
 SLOT_POLL_S: Final = 0.2
+_HAS_SLOT: Final = ContextVar("has_slot", default=False)
 PORTS: Final = (15_000, 32_000)
 _PORT_CLAIMS: Final[dict[int, int]] = {}
 """The descriptor of the claim, by port."""
@@ -28,7 +30,11 @@ def cluster_slot() -> Iterator[None]:
     """Wait for a cluster slot: the machine runs at most one cluster for `CORES_PER_CLUSTER` cores.
 
     Slots are given in the order of arrival: only the first process in the queue looks for a free slot.
+    A thread that has one, such as by a fixture of its module, does not wait for itself.
     """
+    if _HAS_SLOT.get():
+        yield
+        return
     directory = Path(gettempdir()) / f"actd-chaos-turns-{os.getuid()}"
     directory.mkdir(exist_ok=True)
     queue = _open_lock(directory / "queue")
@@ -37,9 +43,11 @@ def cluster_slot() -> Iterator[None]:
         claim = _acquire_slot(directory)
     finally:
         os.close(queue)
+    _HAS_SLOT.set(True)
     try:
         yield
     finally:
+        _HAS_SLOT.set(False)
         os.close(claim)
 
 
