@@ -277,14 +277,16 @@ class History:
             return
         branch = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
         began_ms, told = min(later[0].unix_ms or branch.unix_ms, child.generation.began_ms), {}
-        is_contradicted = branch.unix_ms - began_ms > STEP_MS_MAX
+        error_ms = branch.unix_ms - began_ms
+        is_contradicted = error_ms > STEP_MS_MAX
         if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
             continues = child.continues(self)
             told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
-        if is_contradicted and branch.unix_ms - began_ms <= ZONES_MS:
-            # Without the child's doubts, any start of the day before can be what explains a large error.
-            is_told = any(unix_ms < began_ms for unix_ms in told.values())
-            since_ms = began_ms if is_told or branch.unix_ms - began_ms <= JUMP_MS else branch.unix_ms - ZONES_MS
+        if is_contradicted:
+            since_ms = began_ms
+            if error_ms > JUMP_MS and all(unix_ms >= began_ms for unix_ms in told.values()):
+                # Without the child's doubts, any start of the day before can explain it; and any at all a larger error.
+                since_ms = branch.unix_ms - ZONES_MS if error_ms <= ZONES_MS else 1
             told[self.end.doubts + 1] = min(since_ms, told.get(self.end.doubts + 1, since_ms))
         for doubts, unix_ms in told.items():
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))

@@ -425,6 +425,23 @@ def test_a_gap_stays_one_if_the_time_of_its_end_is_taken_back(*, has_ended: bool
         story.write(1)
 
 
+@pytest.mark.parametrize("error_ms", [HOUR_MS, 48 * HOUR_MS, YEAR_MS])
+def test_a_child_that_begins_before_its_branch_point_doubts_the_times_that_can_be_wrong(error_ms: int) -> None:
+    """It comes from a snapshot file, so it does not know since when its parent was ahead."""
+    story = Story()
+    world, parent = story.world, story.world.generation
+    world.describe(HOUR_MS)
+    story.write(2)
+    story.write(3, error_ms)
+    history = world.history()
+    branch = mock.Mock(branch=mock.Mock(index=history.end.index), unix_ms=story.true_ms)
+    history.learn_times(
+        mock.Mock(generation=parent._replace(began_ms=story.true_ms), timelines_after=lambda _: [branch])
+    )
+    with pytest.raises(ArchiveError):
+        history.base(Target(unix_ms=story.made_ms[4] + 500))
+
+
 def test_a_jump_after_a_restore_to_an_earlier_moment_leaves_the_times_of_the_parent() -> None:
     story = Story()
     world, parent = story.world, story.world.generation
