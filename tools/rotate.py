@@ -10,6 +10,8 @@ import sys
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Annotated, Final
 
 import typer
@@ -23,9 +25,10 @@ from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import OTHER_ROTATION, SIDES, Authorities, Authority, Side
 from tools.pki.directory import CLIENT_PORT, NodeDirectory
-from tools.pki.port import Hello, Merge, Reply, Request, ask, keeper_address, tls_context
+from tools.pki.port import Hello, Merge, Reply, Request, ask, is_accepted, keeper_address, tls_context
 
 CALL_S_MAX: Final = 15.0
+RETRY_S: Final = 0.5
 CLOCK_DIFFERENCE_S_MAX: Final = 60.0
 """Between this machine and a member. Twice as much is less than `CLOCK_SKEW`, by which certificates are backdated."""
 REMEDY: Final = "start it, or run `etcdctl member remove {}`, and then this command again"
@@ -105,6 +108,7 @@ class Rotation:
         self._sides = sides
         self._authorities: Authorities = node.authorities()
         self._generations = self._authorities.generations
+        self._earlier = {side: self._probing_context(side) for side in sides}
 
     def check(self) -> None:
         """Raise `ConfigError` unless all recipients answer and have this machine's time. It sends no key."""
@@ -146,6 +150,32 @@ class Rotation:
         for member in self._recipients:
             self._merge(member, Merge(authorities=self._authorities), trusted)
 
+    def verify(self) -> None:
+        """Raise `ConfigError` unless handshakes show that each recipient's ports follow the files of its keeper."""
+        for side in self._sides:
+            new, has_ended = self._probing_context(side), self._authorities.signer(side).predecessors_end == 0
+            urls = [url for each in self._recipients for url in _urls_of(each, side) if url.startswith("https://")]
+            for url in urls:
+                give_up_at = time.monotonic() + CALL_S_MAX
+                while fault := _fault_of(url, new, self._earlier[side] if has_ended else None):
+                    if time.monotonic() > give_up_at:
+                        raise ConfigError(
+                            f"all members have the new keys, but {printable(url)} {fault}; restart that member with "
+                            "the files in its folder pki, and run this command again"
+                        )
+                    time.sleep(RETRY_S)
+
+    def _probing_context(self, side: Side) -> ssl.SSLContext:
+        """Return a context whose certificate only the present signer vouches for. It accepts any server."""
+        own = self._node.certificate(side) if side == "members" else self._node.root.certificate
+        key_and_certificates = own.read_bytes()
+        for authority in self._authorities.sides[side]:
+            key_and_certificates = key_and_certificates.replace(authority.cross_certificate, b"")
+        with NamedTemporaryFile(dir=self._node.pki) as file:
+            file.write(key_and_certificates)
+            file.flush()
+            return tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", Path(file.name))
+
     def _merge(self, member: Member, request: Merge, trusted: bytes) -> None:
         reply = self._ask(member, request, trusted)
         for side in self._sides:
@@ -161,6 +191,20 @@ class Rotation:
             return ask(keeper_address(member.peer_urls[0]), context, request)
         except ConnectionError as error:
             raise ConfigError(f"all members must be up, but {error}; {REMEDY.format(f'{member.id:x}')}") from error
+
+
+def _urls_of(member: Member, side: Side) -> tuple[str, ...]:
+    return member.client_urls if side == "clients" else member.peer_urls
+
+
+def _fault_of(url: str, new: ssl.SSLContext, ended: ssl.SSLContext | None) -> str:
+    """Return what is wrong with a port's answers to a new certificate and an ended one; nothing if all is right."""
+    try:
+        if ended is not None and is_accepted(parse_url(url), ended):
+            return "STILL ACCEPTS THE OLD CERTIFICATES"
+        return "" if is_accepted(parse_url(url), new) else "refuses the new certificates"
+    except OSError as error:
+        return f"does not show which certificates it accepts: {error.strerror or error}"
 
 
 def check_all_have_keys(node: NodeDirectory, recipients: Sequence[Member]) -> None:
@@ -189,7 +233,7 @@ def main(
 ) -> None:
     """Replace both authorities, or only the one for members.
 
-    Exit status: 0 done, 1 not confirmed, 2 refused or failed, or a member is left without the new keys.
+    Exit status: 0 done, 1 not confirmed, 2 refused or failed, or a member does not show that it uses the new keys.
     """
     if only not in ("", "members", "clients"):  # release 0.3 has the last one
         raise ConfigError(f"{only!r}: give members, or nothing for both authorities")
@@ -207,6 +251,7 @@ def main(
     rotation.finish(ends_s)
     if not all(ends_s.values()):
         time.sleep(2 * TRUST_CHECK_S)  # what the operator writes next must not reach a watch of the thief
+    rotation.verify()
     for side, end_s in ends_s.items():
         until = f"until {datetime.fromtimestamp(end_s, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_s else "no longer"
         typer.echo(f"Older certificates of {side} are accepted {until}.")

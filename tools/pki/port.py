@@ -7,6 +7,7 @@ the side: with `MEMBERS_NAME` both ends use the members' authority, otherwise th
 import socket
 import ssl
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -24,6 +25,8 @@ ABOVE_CLIENT_PORT: Final = 4
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """Enough for 300 rotations of both authorities."""
 EXCHANGE_S_MAX: Final = 30.0
+HANDSHAKE_S_MAX: Final = 5.0
+TICKET_POLL_S: Final = 0.02
 
 
 class Hello(BaseModel):
@@ -143,3 +146,30 @@ def ask(keeper: Address, context: ssl.SSLContext, request: Request) -> Reply:
     if reply.refusal:
         raise (ConnectionError if reply.is_temporary else ConfigError)(f"{keeper.host_port}: {reply.refusal}")
     return reply
+
+
+def is_accepted(server: Address, context: ssl.SSLContext) -> bool:
+    """Return whether a TLS port accepts the certificate of `context`. Raise `OSError` if it shows neither.
+
+    In TLS 1.3 the client finishes its handshake first. Then the server sends a session ticket, or closes.
+    """
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # the node's ports can be limited to it
+    give_up_at = time.monotonic() + HANDSHAKE_S_MAX
+    with (
+        socket.create_connection((server.host, server.port), HANDSHAKE_S_MAX) as plain,
+        context.wrap_socket(plain, do_handshake_on_connect=False) as connection,
+    ):
+
+        def has_ticket() -> bool:
+            return connection.session is not None and connection.session.has_ticket
+
+        with suppress(ssl.SSLError, ConnectionError):
+            connection.do_handshake()
+            connection.settimeout(TICKET_POLL_S)
+            while not has_ticket():
+                if time.monotonic() > give_up_at:
+                    raise TimeoutError("no answer")
+                with suppress(TimeoutError):
+                    if not connection.recv(1):
+                        break
+        return has_ticket()
