@@ -97,13 +97,13 @@ def is_named(number: int) -> bool:
 
 
 def is_forked_from(lineage: Lineage, other: Lineage) -> bool:
-    """Return whether a history has left `other` by `--fork`, and no restore has made an ordinary cluster of it."""
+    """Return whether a history has left `other` by a fork, and no restore has made an ordinary cluster of it."""
     origins = [each.origin for each in lineage if each not in other and each.origin in (Origin.FORK, Origin.RESTORE)]
     return origins[-1:] == [Origin.FORK]
 
 
 def have_parted_by_fork(one: Lineage, other: Lineage) -> bool:
-    """Return whether one history has left the other by `--fork`. To a stranger, a fork is an ordinary cluster."""
+    """Return whether one history has left the other by a fork. To a stranger, a fork is an ordinary cluster."""
     return not set(one).isdisjoint(other) and (is_forked_from(one, other) or is_forked_from(other, one))
 
 

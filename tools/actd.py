@@ -45,6 +45,7 @@ from tools.takeover.new_directory import TakeoverOptions, needs_takeover, node_d
 from tools.takeover.process import take_over_in_child
 
 if TYPE_CHECKING:
+    from tools.pki.directory import NodeDirectory
     from tools.pki.keeper import Keeper
 
 EXIT_REFUSED: Final = 1
@@ -62,6 +63,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "renew": "tools.renew",
         "rotate": "tools.rotate",
         "backup": "tools.backup",
+        "fork": "tools.fork",
         "import-v2": "tools.import_v2",
         "dashboard": "tools.dashboard",
         "inspect": "tools.inspect.__main__",
@@ -96,7 +98,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if command_line.get("version", "false") in ("true", "1", "t", "T", "True", "TRUE"):
             sys.stdout.write(version_text())
             return 0
-        settings = read_settings(arguments, os.environ, lambda path: Path(path).read_text())
+        settings = settings_of(arguments)
         etcd_directory = data_dir_of(settings)
         takes_over = needs_takeover(
             etcd_directory, settings.text("wal-dir"), force=settings.boolean("force-new-cluster")
@@ -104,7 +106,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         directory = node_directory(etcd_directory)
         settings.given["data-dir"] = str(directory)
         has_data = takes_over or has_identity(directory)
-        advertise_own_address(settings, own_address())
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)
         node = plan(settings, resolve, has_data=has_data)
@@ -136,25 +137,40 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options = TakeoverOptions(node.force_new_cluster, with_v2)
         if failure := take_over_in_child(etcd_directory, node.config, options, systemd):
             return refuse(failure, EXIT_REFUSED)
-    return run(node, settings, systemd, keeper)
+    return run(node, settings, systemd)
+
+
+def settings_of(arguments: Sequence[str]) -> Settings:
+    """Return a node's flags, from its command line, its variables or its file. Raises as `read_settings`."""
+    settings = read_settings(arguments, os.environ, lambda path: Path(path).read_text())
+    advertise_own_address(settings, own_address())
+    return settings
+
+
+def directory_with_keys(settings: Settings) -> "NodeDirectory | None":
+    """Return the directory of `actd init` or `actd join` whose certificates a node uses, if it has the CAs' keys."""
+    names = (prefix + name for name in ("cert-file", "trusted-ca-file") for prefix in ("", "peer-"))
+    for file in filter(renews_itself, map(settings.text, names)):
+        from tools.pki.directory import NodeDirectory  # other nodes do without its memory
+
+        return NodeDirectory(Path(file).absolute().parents[1])
+    return None
 
 
 def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
+    if (node := directory_with_keys(settings)) is None:
+        return None
     if not renews_itself(settings.text("cert-file")):
-        for file in filter(renews_itself, map(settings.text, ("peer-cert-file", "trusted-ca-file"))):
-            reason = f"cert-file is not in {Path(file).parent}, so nothing there is renewed, rotated or replaced"
-            if settings.boolean("fork"):
-                raise ConfigError(f"--fork: {reason}, and it would have the keys of its original; name server.pem")
-            settings.warn("certificate_problem", reason=reason)
-            break
+        reason = f"cert-file is not in {node.pki}, so nothing there is renewed, rotated or replaced"
+        settings.warn("certificate_problem", reason=reason)
         return None
     from tools.pki.directory import NodeDirectory
-    from tools.pki.keeper import Keeper  # other nodes do without its memory
+    from tools.pki.keeper import Keeper
 
-    if (node := NodeDirectory(config_file.parent)).config == config_file.absolute() and node.pki.exists():
-        node.settings()  # refuses a copy that names the files of its original
-    return Keeper(Path(settings.text("cert-file")).absolute().parents[1], settings)
+    if (named := NodeDirectory(config_file.parent)).config == config_file.absolute() and named.pki.exists():
+        named.settings()  # refuses a copy that names the files of its original
+    return Keeper(node.path, settings)
 
 
 def summary_of(module: str) -> str:
@@ -217,24 +233,17 @@ def open_outputs(log: LogPlan) -> list[TextIO]:
     return outputs
 
 
-def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper | None") -> int:
+def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
     """Run the node until it is stopped or fails. Return the exit status."""
     log = get_logger()
     for event, fields in settings.warnings:
         log.warning(event, **fields)
     preload()
-    fork = settings.boolean("fork")
-    if fork or (node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists()):
+    if node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists():
         try:
-            if not has_identity(node.data_dir):
-                raise ConfigError(
-                    f"{node.data_dir}: has no data; for a new fork copy a member's directory there, else drop --fork"
-                )
-            force_new_cluster(node.data_dir, node.config, node.node.name, node.founding, fork=fork)
-            if fork and keeper is not None:
-                keeper.on_forked()
+            force_new_cluster(node.data_dir, node.config, node.node.name, node.founding)
         except ActdError as error:
-            log.error("node_failed", reason=f"{'--fork' if fork else '--force-new-cluster'}: {error}")
+            log.error("node_failed", reason=f"--force-new-cluster: {error}")
             return EXIT_REFUSED
     ready_notifier = ReadyNotifier(node.node, systemd)
     roles = dict(PRODUCTION_ROLES)
@@ -243,8 +252,10 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper |
     )
     supervisor.restore = restore_at_start
     status = supervisor.run()
-    if keeper is not None and supervisor.was_removed:
-        keeper.on_removed()
+    if supervisor.was_removed and (keys := directory_with_keys(settings)) is not None:
+        keys.authorities_file.unlink()
+        remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
+        log.warning("authorities_erased", remedy=remedy)
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
     return status

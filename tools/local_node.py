@@ -79,7 +79,7 @@ class Node:
         if elsewhere != state.peer_urls:
             raise ActdError(
                 f"{state.name} is at {elsewhere[0]}, but answers from {state.peer_urls[0]}, so one may be a copy; stop "
-                "the wrong one, or start a drill with --fork"
+                "the wrong one, or run `actd fork` on a drill"
             )
 
     def survey(self, wait_s: float) -> States:

@@ -98,7 +98,7 @@ def print_doubts(known: Circumstances, states: States) -> None:
     if running and (known.is_copy or known.is_elsewhere):
         raise RecoveryRefused(
             "nothing was changed, because the cluster runs without this node. To make a cluster of its own of this "
-            "directory, stop the node and start it with --fork"
+            "directory, stop the node and run `actd fork`"
         )
 
 

@@ -12,7 +12,6 @@ from typing import Annotated, Final
 import typer
 
 from actd import Client
-from actors.tls.expiry import renews_itself
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
 from tools.command import Command
@@ -60,8 +59,7 @@ def main(
         raise ConfigError("--prefix is empty, which would allow all keys; give one such as /app/")
     node, role = console.open_directory(node_dir), f"user:{name}"
     node.authorities()  # before the cluster is changed
-    if not renews_itself(node.settings().text("cert-file")):
-        raise ConfigError("this node has its own cert-file, and this would replace its CAs; use `etcdctl user add`")
+    node.check_renewable()
     with node.client(CALL_S_MAX) as client:
         is_new = make_user(client, name, role)
         for each in prefix:

@@ -56,7 +56,7 @@ _OWN_STATES: Final = {
     "copy": (
         "is not at its member's address",
         "It can be a copy whose original still runs, so it takes no part.",
-        "For a drill, start it with --fork. If the member has moved here (without a quorum: `actd recover`):",
+        "For a drill, run `actd fork` on it. If the member has moved here (without a quorum: `actd recover`):",
         ("etcdctl member update ID --peer-urls URL",),
     ),
     "replaced": (

@@ -137,7 +137,7 @@ class Timelines:
         if self._actor.is_mute:
             self._echo = self._random_bits(63) | 1
             self._hurry(core, now)
-            remedy = "if it has moved: `etcdctl member update`, or without a quorum `actd recover`; else --fork"
+            remedy = "if it has moved: `etcdctl member update`, or without a quorum `actd recover`; else `actd fork`"
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         self.on_committed(core)

@@ -299,7 +299,7 @@ class DataDirectory:
         """The ids of those that vote."""
         self.memory = Memory()
         self.is_fork = False
-        """`--fork` has made it a cluster of its own, so the members in its flags are those of another one."""
+        """`actd fork` has made it a cluster of its own, so the members in its flags are those of another one."""
         self._origin_urls: list[str] = []
         """The peer URLs of the members of that one."""
         self._loss: Damaged | None = None
@@ -368,7 +368,7 @@ class DataDirectory:
         if set(self._own_urls) & set(self._origin_urls):
             raise StartRefused(
                 f"{self.path}: is a fork, and this is the address of a member of the cluster from which it was "
-                "copied. Move it away, and that member repairs itself; to serve this data here, add --fork"
+                "copied. Move it away, and that member repairs itself; to serve it here, `actd fork` a copy"
             )
 
     def check_locked(self) -> None:
@@ -618,7 +618,7 @@ class DataDirectory:
         self._write()
 
     def become_alone(self, own: InitialMember, timeline: TimelineId, origin_urls: Iterable[str]) -> None:
-        """Forget all other members and their timelines, after `--fork`. Raises as `write_timeline`."""
+        """Forget all other members and their timelines, for `actd fork`. Raises as `write_timeline`."""
         self.founding, self.peers = InitialCluster(self.founding.cluster, (own,)), ()
         self._origin_urls = sorted({*self._origin_urls, *origin_urls} - set(own.peer_urls))
         self.memory, self.is_fork, self._was_replaced = Memory(timeline), True, True

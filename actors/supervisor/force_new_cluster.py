@@ -2,8 +2,8 @@
 
 import secrets
 import time
-from collections.abc import Collection
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,11 +18,11 @@ from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogPosition
 from protocol.errors import StartRefused
 from protocol.node import InitialCluster, InitialMember, Memory
-from protocol.timeline import Origin, timeline_text
+from protocol.timeline import Origin
 from protocol.types import Index, MemberId, Term
 from protocol.urls import parse_url
 from protocol.versions import V0_4
-from raft.configuration import LoggedConfigurations, MemberRecord, founding_configuration
+from raft.configuration import Configuration, LoggedConfigurations, MemberRecord, founding_configuration
 from raft.recovery import moved_urls
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -32,75 +32,93 @@ from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 
 
-def force_new_cluster(
-    path: Path, config: ClusterConfig, name: str, founding: InitialCluster, *, fork: bool = False
-) -> tuple[MemberId, ...]:
+def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: InitialCluster) -> tuple[MemberId, ...]:
     """Remove all other members in the log of the member at `path`. Return the removed members.
 
     A configuration is in force as soon as it is in the log (Raft thesis, section 4.1), so this member then elects
     itself. It keeps all its entries: those without a known commit can have been acknowledged to a client.
-    It begins a timeline, unless an earlier start with the same flag has begun the present one. A `fork` also takes the
-    node's own addresses, and forgets all others.
+    It begins a timeline, unless an earlier start with the same flag has begun the present one.
 
     Raises:
         StartRefused: the data directory is in use, belongs to another node, or has an unsupported version; or its
-            store does not belong to its log; or a fork is at an address of its original. No entry was written.
+            store does not belong to its log. No entry was written.
         Corruption: the log or the store is damaged.
         DiskFailed: the log cannot be written.
     """
     directory = DataDirectory(path, config, name, founding)
-    directory.open(is_forced=not fork)
-    is_outdated = known_loss(path) is not None
-    owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
-    with closing(directory), closing(Wal.open(PosixDisk(path), owner, config.storage.wal_segment_bytes)) as wal:
-        _check_store(path, wal, config.storage)
-        first = founding_configuration(directory.founding.initial_members)
-        _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
-        # `first` describes the member if it was removed.
-        alone = latest.alone(directory.member, (first.members | latest.members)[directory.member])
-        origin = Origin.FORK if fork else Origin.FORCE
-        if fork and (wal.last_index == 0 or latest.version < V0_4):
-            raise StartRefused(f"{path}: has no timeline yet; copy a member of a cluster that has version 0.4 or later")
-        own_urls, record = config.node(name).peer_urls, alone.members[directory.member]
-        is_elsewhere = moved_urls(record, own_urls) != record.peer_urls
+    with _opened(directory, config.storage, is_forced=True) as (wal, latest, record):
+        is_outdated = known_loss(path) is not None
         # New inodes at the same address are a move to another volume, and must not split the cluster.
-        is_new_copy = directory.memory.is_copy and is_elsewhere
-        is_repeated = latest.lineage[-1].origin == origin and len(latest.members) == 1 and not is_outdated
-        if fork:
-            is_repeated = _is_forked(directory, record, own_urls, is_only_member=is_repeated)
-        if wal.last_index == 0 or (is_repeated and not is_new_copy):
-            alone = latest  # without data it would serve an empty store
-        else:
-            if fork:
-                _check_own_log(path / WAL_DIR)
-                _check_own_address(directory, config, name, latest.members.values())
-                record = record._replace(peer_urls=own_urls, client_urls=config.node(name).client_urls)
-                alone = replace(alone, members={directory.member: record}, returning={})
-            last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
-            commit = Index(max(wal.hard_state.commit, wal.mark.index))
-            alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000)
-        if alone != latest:
-            term = Term(wal.hard_state.term + 1)
-            entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
-            # Committed at once, for the reason in `raft.core.Raft.continue_alone`.
-            wal.append(HardState(term, directory.member, entry.index), (entry,))
-        if fork and (alone != latest or not directory.is_fork):
-            own = alone.members[directory.member]
-            urls = [url for each in latest.members.values() for url in each.peer_urls]
-            directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), alone.lineage[-1].id, urls)
-        directory.remember(Memory(alone.lineage[-1].id) if alone != latest else directory.memory)
+        is_new_copy = directory.memory.is_copy and moved_urls(record, config.node(name).peer_urls) != record.peer_urls
+        is_repeated = latest.lineage[-1].origin == Origin.FORCE and len(latest.members) == 1 and not is_outdated
+        alone = latest  # without data it would serve an empty store
+        if wal.last_index and (is_new_copy or not is_repeated):
+            alone = _branch(wal, latest.alone(directory.member, record), Origin.FORCE)
+            directory.remember(Memory(alone.lineage[-1].id))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
     removed = tuple(member for member in latest.all_members() if member not in alone.members)
-    if fork:
-        structlog.get_logger().info("forked", timeline=timeline_text(alone.lineage[-1].id), is_new=alone != latest)
-        return removed
     structlog.get_logger().warning(
         "this member is now the only one of its cluster; remove the flag before you add members",
         flag="--force-new-cluster",
         removed=[f"{member:x}" for member in removed],
     )
     return removed
+
+
+def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster, prepare: Callable[[], None]) -> None:
+    """Make the copy at `path` the only member of a new timeline, at the node's own addresses, and forget all others.
+
+    `prepare` is called when nothing refuses the fork, and before the data changes. The directory counts as a copy until
+    the last step, so an interrupted fork can be repeated.
+
+    Raises:
+        StartRefused: it is no copy, or is at an address of its original. And as `force_new_cluster`.
+    """
+    directory, node = DataDirectory(path, config, name, founding), config.node(name)
+    with _opened(directory, config.storage, is_forced=False) as (wal, latest, record):
+        if not directory.memory.is_copy:
+            raise StartRefused(
+                f"{path}: is the directory in which its member runs, or the clone of that whole disk; nothing was "
+                "changed. Fork a copy of it (`cp -aL`)"
+            )
+        if wal.last_index == 0 or latest.version < V0_4:
+            raise StartRefused(f"{path}: has no timeline yet; copy a member of a cluster that has version 0.4 or later")
+        _check_own_log(path / WAL_DIR)
+        _check_own_address(directory, config, name, latest.members.values())
+        prepare()
+        own = record._replace(peer_urls=node.peer_urls, client_urls=node.client_urls)
+        alone = replace(latest.alone(directory.member, own), members={directory.member: own}, returning={})
+        timeline = _branch(wal, alone, Origin.FORK).lineage[-1].id
+        urls = [*directory.peers, *(url for each in latest.members.values() for url in each.peer_urls)]
+        directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), timeline, urls)
+
+
+@contextmanager
+def _opened(
+    directory: DataDirectory, config: StorageConfig, *, is_forced: bool
+) -> Iterator[tuple[Wal, Configuration, MemberRecord]]:
+    """Return a context with the member's log, its latest configuration, and its own record."""
+    with closing(directory):
+        directory.open(is_forced=is_forced)
+        owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+        with closing(Wal.open(PosixDisk(directory.path), owner, config.wal_segment_bytes)) as wal:
+            _check_store(directory.path, wal, config)
+            first = founding_configuration(directory.founding.initial_members)
+            _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
+            yield wal, latest, (first.members | latest.members)[directory.member]  # `first` if it was removed
+
+
+def _branch(wal: Wal, alone: Configuration, origin: Origin) -> Configuration:
+    """Begin a timeline with the one member of `alone`, and return the configuration that is logged."""
+    last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
+    commit = Index(max(wal.hard_state.commit, wal.mark.index))
+    alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000)
+    term, (member,) = Term(wal.hard_state.term + 1), alone.members
+    entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
+    # Committed at once, for the reason in `raft.core.Raft.continue_alone`.
+    wal.append(HardState(term, member, entry.index), (entry,))
+    return alone
 
 
 def _check_own_log(log: Path) -> None:
@@ -131,37 +149,6 @@ def _check_own_address(
         return b""
 
     run_in_child_process(listen, lambda: False)
-
-
-def _is_forked(
-    directory: DataDirectory, record: MemberRecord, own_urls: tuple[str, ...], *, is_only_member: bool
-) -> bool:
-    """Return whether `--fork` was left on from an earlier start. `is_only_member`: of a timeline that a fork began.
-
-    Raises:
-        StartRefused: the directory can be that of a member whose cluster the fork would split.
-    """
-    is_copy, is_elsewhere = directory.memory.is_copy, moved_urls(record, own_urls) != record.peer_urls
-    has_its_url = not set(own_urls).isdisjoint(record.peer_urls)
-    if directory.is_fork and is_copy and has_its_url:
-        raise StartRefused(
-            f"{directory.path}: is a copy of a fork, with the same peer URL. If it has only moved, remove the flag; "
-            "for another fork, give it its own URLs"
-        )
-    if is_only_member:
-        return has_its_url
-    if not directory.is_fork:  # other members of a fork have its lineage, but were not forked
-        if not is_copy:
-            raise StartRefused(
-                f"{directory.path}: seems to be the member itself; fork a copy of it (`cp -aL`), also on a cloned disk"
-            )
-        return False
-    if is_copy != is_elsewhere and not has_its_url:
-        raise StartRefused(
-            f"{directory.path}: is a fork already, with other peer URLs. If its member has moved, remove the flag; for "
-            "another fork, copy the directory (`cp -aL`) and give the copy its own --initial-advertise-peer-urls"
-        )
-    return True
 
 
 def _check_store(path: Path, wal: Wal, config: StorageConfig) -> None:

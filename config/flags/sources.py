@@ -225,12 +225,7 @@ def read_settings(
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
     if not path:
         return _from_command_line(command_line, environment)
-    # As in etcd a file hides all flags. But without this one a drill would act as its original.
-    settings = _from_file(path, read_text)
-    asked = command_line.get("fork", environment.get(FLAGS["fork"].environment, ""))
-    if asked.lower() not in ("", "0", "f", "false") and not settings.boolean("fork"):
-        raise ConfigError(f"--fork: no flag or variable counts beside {path}; write `fork: true` into that file")
-    return settings
+    return _from_file(path, read_text)
 
 
 def _from_command_line(command_line: Mapping[str, str], environment: Mapping[str, str]) -> Settings:

@@ -612,14 +612,6 @@ MAINTENANCE_FLAGS: Final = (
         "NAME=true|false, separated by commas; only SetMemberLocalAddr can be changed, other changes cause a warning",
     ),
     Flag(
-        "fork",
-        Kind.BOOLEAN,
-        "false",
-        _S,
-        "make a copied data directory a cluster of its own, which leaves the original members and their backup alone",
-        is_actd_only=True,
-    ),
-    Flag(
         "force-new-cluster",
         Kind.BOOLEAN,
         "false",

@@ -507,3 +507,54 @@ def test_certificates_of_a_minute_are_renewed_five_times_and_both_authorities_ro
         machines.run(1, "start")
         machines.wait_until_ready()
         assert not [each.log for each in machines.processes.values() if "bad_certificate" in each.log]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("grace", "fault"), [("0s", "STILL ACCEPTS THE OLD"), ("1h", "refuses the new")])
+def test_rotation_fails_if_a_port_does_not_follow_its_files(tmp_path: Path, grace: str, fault: str) -> None:
+    """The link leads to the right file only while the keeper is asked."""
+    with founded(tmp_path, "365d") as machines:
+        node, link, stale = machines.nodes[2], tmp_path / "link.pem", tmp_path / "stale.pem"
+        stale.write_bytes(node.ca("clients").read_bytes())
+        link.symlink_to(node.ca("clients"))
+        machines.processes[2].kill_tree()
+        node.config.write_text(node.config.read_text().replace(str(node.ca("clients")), str(link)))
+        machines.run(2, "start")
+        machines.wait_until_ready()
+        begin = rotate.Rotation.begin
+
+        def replace_and_begin(rotation: rotate.Rotation) -> None:
+            stale.rename(link)
+            begin(rotation)
+
+        with patch.object(rotate.Rotation, "begin", replace_and_begin), patch.object(rotate, "CALL_S_MAX", 5):
+            said = command(
+                rotate.app, f"--grace={grace}", machines.recipients(), f"--dir={machines.nodes[0].path}", status=2
+            )
+        assert f"{node.member().client_urls[0]} {fault}" in said
+        assert "are accepted" not in said
+
+
+@pytest.mark.long
+def test_fork_of_a_node_has_its_data_and_other_keys(tmp_path: Path) -> None:
+    with founded(tmp_path, "365d") as machines:
+        node = machines.nodes[2]
+        with client_of(node.root, node.member().client_urls[0]) as client:
+            client.put("key", "of production")
+        machines.processes.pop(2).kill_tree()
+        copy = NodeDirectory(shutil.copytree(node.path, tmp_path / "copy"))
+
+        def fork() -> str:
+            return subprocess.run([ACTD, "fork", "--dir", copy.path], capture_output=True, text=True).stderr
+
+        assert "would replace the keys" in fork()
+        text = copy.config.read_text().replace(f"{node.path}/", f"{copy.path}/")
+        copy.config.write_text(text.replace(machines.hosts[2], machines.hosts[3]))
+        assert fork() == ""
+        machines.nodes[2] = copy
+        machines.run(2, "start")
+        machines.wait_until_ready()
+        with client_of(copy.root) as client:
+            assert (client.get("key").value, len(client.members())) == (b"of production", 1)
+        with pytest.raises(ssl.SSLError):
+            handshake(copy.root, machines.nodes[0].member().client_urls[0])

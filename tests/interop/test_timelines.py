@@ -68,6 +68,10 @@ def await_backup(url: str) -> None:
     wait_until(lambda: "restorable from" in actd("backup", "list", url)[1], 120)
 
 
+def fork(member: Member) -> str:
+    return actd("fork", *member.arguments)[1]
+
+
 @pytest.mark.long
 def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_backup(
     running: Running, tmp_path: Path
@@ -78,16 +82,12 @@ def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_b
     copy = Member(tmp_path, "drill", {"drill": f"http://127.0.0.1:{free_ports(1)[0]}"}, backup, *QUICK)
     first.stop()
     shutil.copytree(first.data, copy.data)
-    first.arguments.append("--fork")
-    first.start()
-    first.await_refusal("seems to be the member itself")
+    assert "in which its member runs" in fork(first)
     original = first.data.rename(tmp_path / "original")
     shutil.copytree(original, first.data)
-    first.start()
-    first.await_refusal("its original runs, and has a member at this address")
+    assert "its original runs, and has a member at this address" in fork(first)
     shutil.rmtree(first.data)
     original.rename(first.data)
-    first.arguments.pop()
     start(first)
     try:
         copy.start()
@@ -95,16 +95,13 @@ def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_b
         status, output = actd("recover", copy.data, "--wait-s=2", "--yes")
         assert (status, "is a copy" in output, "do not answer this one" in output) == (2, True, True), output
         copy.stop()
-        copy.arguments.append("--fork")
+        assert "is a cluster of its own" in fork(copy)
         start(copy)
         etcdctl(copy.endpoint, "put", "precious", "drill")
         copy.await_line("this cluster is a fork")
         forked = timeline_of(copy)
         copy.stop()
         shutil.copytree(copy.data.rename(tmp_path / "former volume"), copy.data)
-        copy.start()
-        copy.await_refusal("is a copy of a fork")
-        copy.arguments.pop()
         start(copy)
         assert (timeline_of(copy), forked["origin"], copy.value()) == (forked, "fork", "drill")
         assert [member.value() for member in (first, *others)] == ["data"] * 3
@@ -381,17 +378,15 @@ def test_copy_of_an_only_member_shares_neither_its_log_nor_its_timeline(running:
     (original,) = running(1, f"--wal-dir={tmp_path}/logs")
     timeline = timeline_of(original)["timeline"]
     original.stop()
-    with closing(Member(tmp_path, "drill", {"drill": f"http://127.0.0.1:{free_ports(1)[0]}"}, "--fork")) as copy:
+    with closing(Member(tmp_path, "drill", {"drill": f"http://127.0.0.1:{free_ports(1)[0]}"})) as copy:
         hidden = original.data.with_name("hidden")
         for options, is_hidden in product(("-a", "-alL"), (False, True)):
             subprocess.run(["cp", options, original.data, copy.data], check=True)
             place = original.data.rename(hidden if is_hidden else original.data)
-            copy.start()
-            copy.await_refusal("can change its original" if is_hidden else "would write to its")
+            assert ("can change its original" if is_hidden else "would write to its") in fork(copy)
             place.rename(original.data)
             shutil.rmtree(copy.data)
         subprocess.run(["cp", "-aL", original.data, copy.data], check=True)
-        copy.arguments.pop()
         start(copy)
         assert (copy.value(), timeline_of(copy)["timeline"] == timeline) == ("data", False)
         copy.stop()

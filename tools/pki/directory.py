@@ -207,16 +207,29 @@ class NodeDirectory:
                 )
         return settings
 
-    def obstacle_to_rotation(self, settings: Settings) -> str:
-        """Return why a node with these settings would not follow a rotation; nothing if it uses only these files."""
+    def _foreign_file(self, settings: Settings) -> str:
+        """Return the first flag for TLS that does not name the plain file of this directory, if there is one."""
         for side, prefix in zip(SIDES, ("", "peer-"), strict=True):
             own = dict.fromkeys(("cert-file", "key-file", "client-cert-file"), self.certificate(side))
             for name, path in (own | {"trusted-ca-file": self.ca(side)}).items():
                 file = settings.text(prefix + name)
                 is_own = Path(file).resolve() == path.resolve() and not path.is_symlink()  # a renewal replaces a link
                 if not is_own and (file or name != "client-cert-file"):
-                    return f"no rotation changes its {prefix}{name} {file!r}; restart it with the plain file {path}"
+                    return prefix + name
         return ""
+
+    def obstacle_to_rotation(self, settings: Settings) -> str:
+        """Return why a node with these settings would not follow a rotation; nothing if it uses only these files."""
+        flag = self._foreign_file(settings)
+        return flag and f"no rotation changes its {flag}; restart it with the plain file in its folder pki"
+
+    def check_renewable(self) -> None:
+        """Raise `ConfigError` if the node has no keeper. Its files of CAs can then have those of the operator."""
+        if Path(self.settings().text("cert-file")).absolute().parent.resolve() != self.pki.resolve():
+            raise ConfigError(
+                f"this node has its own cert-file, and this would replace its CAs; manage its certificates and users "
+                f"yourself, or name {self.certificate('clients')} in {self.config}"
+            )
 
     def member(self) -> Member:
         """Return the name and the URLs of this node."""
@@ -261,6 +274,7 @@ class NodeDirectory:
             write_file(self.config, "".join([CONFIG.format_map(quoted), *more]).encode(), 0o644)
         self.merge(authorities)
         self.remember(members)
+        self.note_place()
 
     def remember(self, members: Sequence[Member]) -> None:
         """Write the member list to the configuration, and its endpoints to the users' variables."""
@@ -278,7 +292,7 @@ class NodeDirectory:
     def client(self, timeout_s: float) -> Client:
         """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
         own, known = self.member().client_urls[0], self.root.endpoints()
-        others = [] if self.settings().boolean("fork") else [url for url in known if url != own]
+        others = [url for url in known if url != own]
         # They can be of the cluster from which it was copied, and have the same CAs.
         if others and others != self._confirmed:
             self._confirmed = others = others if self._is_member_at(others) else []
@@ -312,6 +326,7 @@ class NodeDirectory:
 
     def replace_authorities(self, authorities: Authorities) -> None:
         """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
+        self.check_renewable()
         with self._locked():
             for path in (*map(self.certificate, SIDES), *(user.certificate for user in self._users())):
                 path.unlink(missing_ok=True)
@@ -332,6 +347,7 @@ class NodeDirectory:
 
     def renew(self) -> list[Path]:
         """Update the trusted CAs, and issue the certificates of node and users that are due. Return their files."""
+        self.check_renewable()
         with self._locked():
             authorities, own = self.authorities(), self.member()
             urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
@@ -348,3 +364,38 @@ class NodeDirectory:
                 write_if_changed(user.ca, authorities.bundle("clients"))
                 holders.append(_Holder(user.certificate, "clients", user.path.name, []))
             return [holder.issue(authorities) for holder in holders if holder.is_due(authorities)]
+
+    # --- forks --------------------------------------------------------------------------------------
+
+    def _place(self) -> bytes:
+        """A copy has other inodes."""
+        return b" ".join(b"%d" % path.stat().st_ino for path in (self.pki, self.pki / "lock") if path.exists())
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether these are other files than those with which the node was made, or has last had a leader."""
+        return not (self.pki / "place").exists() or (self.pki / "place").read_bytes() != self._place()
+
+    def note_place(self) -> None:
+        write_if_changed(self.pki / "place", self._place())
+
+    def check_fork(self, settings: Settings) -> None:
+        """Raise `ConfigError` unless this is a copy that belongs to the node with these settings alone."""
+        is_copy = self.is_copy and (self.pki / "place").exists()  # release 0.3 has noted none
+        if not is_copy or self.data.resolve() != data_dir_of(settings).resolve():
+            raise ConfigError(
+                f"a fork would replace the keys of the node in {self.path}; copy that whole directory (`cp -aL`), and "
+                "replace its path in the copy's actd.yaml"
+            )
+        for folder in (self.root.path.parent, *self.root.path.parent.glob("*")):
+            if folder.is_symlink():
+                raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
+        if flag := self._foreign_file(settings):
+            raise ConfigError(f"a fork would share its {flag} with its original; name the files in {self.pki}")
+
+    def fork(self) -> None:
+        """Make authorities of its own, because whatever those of its original sign is valid there."""
+        self.replace_authorities(Authorities.make(self.authorities().lifetime_s))
+        shutil.rmtree(self.retired, ignore_errors=True)
+        self.renew()
+        self.remember([self.member()])

@@ -7,7 +7,6 @@ most one handshake per `ACCEPT_PAUSE_S`, and `STRANGER_BYTES_MAX` bytes are read
 """
 
 import os
-import shutil
 import signal
 import socket
 import ssl
@@ -25,16 +24,14 @@ from setproctitle import setproctitle
 
 import actd
 from actors.links.sockets import bind_tcp
-from actors.supervisor.data_dir import read_timeline
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, run_in_child_process
 from actors.tls.contexts import common_name_of, load_revocation_lists
 from actors.tls.expiry import DAY_S
 from actors.tls.peers import plain_host
 from actors.tls.trust import cas_of
-from actors.tls.x509 import issue_for_request, write_file
-from config.flags.values import Settings, data_dir_of
+from actors.tls.x509 import issue_for_request
+from config.flags.values import Settings
 from protocol.errors import ActdError, ConfigError, DiskFailed, StartRefused
-from protocol.timeline import timeline_text
 from protocol.urls import Address, parse_url
 from tools.pki import port
 from tools.pki.authorities import SIDES, Authorities, Caller, Side
@@ -73,8 +70,6 @@ class Keeper:
         self._node = NodeDirectory(directory)
         self._node.running = self._node.settings()
         self._settings = settings
-        if settings.boolean("fork"):
-            self.check_fork(data_dir_of(settings))  # before the first write
         with suppress(OSError, DiskFailed):  # the old certificates may still do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
@@ -98,33 +93,6 @@ class Keeper:
                 time.sleep(INTERVAL_S)
         finally:
             os._exit(EXIT_FAILED)
-
-    def check_fork(self, data_dir: Path) -> None:
-        """Raise `ConfigError` unless the files of this keeper belong to the data that is to be forked."""
-        usual = self._node.path / "data"
-        if any(each.resolve() != data_dir.resolve() for each in (self._node.data, *[usual] * usual.exists())):
-            raise ConfigError(f"a fork would use the keys of the node in {self._node.path}; copy that whole directory")
-        for folder in (self._node.pki, self._node.root.path.parent, *self._node.root.path.parent.glob("*")):
-            if folder.is_symlink():
-                raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
-
-    def on_forked(self) -> None:
-        """Make authorities of its own, once for each fork: whatever those of its original sign is valid there."""
-        node = self._node
-        note, timeline = node.pki / "fork", timeline_text(read_timeline(node.data)).encode()
-        if not note.exists() or note.read_bytes() != timeline:
-            node.replace_authorities(Authorities.make(node.authorities().lifetime_s))
-            shutil.rmtree(node.retired, ignore_errors=True)
-            node.renew()
-            node.remember([node.member()])
-            write_file(note, timeline, 0o644)
-            self._log.info("authorities_made", reason="this is a fork")
-
-    def on_removed(self) -> None:
-        """Give up the authorities' keys, because an operator has removed this member."""
-        self._node.authorities_file.unlink()
-        remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
-        self._log.warning("authorities_erased", remedy=remedy)
 
     def _run(self) -> NoReturn:
         node = self._node
@@ -166,6 +134,8 @@ class Keeper:
             self._node.remember(client.members(linearizable=False))
             for user in self._node.retire_users(client.auth.users):
                 self._log.warning("credentials_retired", user=user, reason="the user was deleted")
+            if self._node.is_copy and client.members():  # with a leader it is no copy that waits for its fork
+                self._node.note_place()
 
     # --- requests -----------------------------------------------------------------------------------
 

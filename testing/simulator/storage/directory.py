@@ -48,7 +48,7 @@ class Directory:
             return b"".join([*images, *(entry.data for entry in wal.recovered)])
 
     def forced(self, bits: int, unix_ms: int, fork_urls: tuple[str, ...] = ()) -> "Directory":
-        """Return the directory after `--force-new-cluster`, or after `--fork` at these peer URLs."""
+        """Return the directory after `--force-new-cluster`, or after `actd fork` at these peer URLs."""
         disk = self.disk()
         with self.open_log(disk) as wal:
             first = founding_configuration(self.initial_members)

@@ -4,11 +4,12 @@ import shutil
 from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from actors.supervisor.data_dir import DataDirectory, known_loss, read_timeline
-from actors.supervisor.force_new_cluster import force_new_cluster
+from actors.supervisor.force_new_cluster import force_new_cluster, fork
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark
@@ -90,30 +91,38 @@ def test_outdated_member_begins_a_timeline_each_time_it_is_forced(tmp_path: Path
     assert len(timelines) == 2
 
 
-def test_copy_of_a_later_member_of_a_fork_is_forked_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its lineage has a fork, but not this directory."""
+def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its lineage has a fork already."""
     monkeypatch.setattr("actors.supervisor.force_new_cluster.is_called", lambda *_: False)
     config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
     forked = founding_configuration(config.founding().initial_members).branched(Origin.FORK, LOG_START, Index(0), 1, 1)
     with closing(DataDirectory(tmp_path / "n1", config, "n1")) as directory:
         directory.open()
         directory.next_incarnation()
+        directory.remember_peers(config.nodes[1].peer_urls, ())
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
         with closing(Wal.open(PosixDisk(directory.path), owner, 1 << 16)) as wal:
             entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, forked.encode())
             wal.append(HardState(entry.term, NO_MEMBER, entry.index), (entry,))
-    with pytest.raises(StartRefused, match="the member itself"):
-        force_new_cluster(directory.path, config, "n1", config.founding(), fork=True)
+    prepare = mock.Mock()
+
+    def refusal(path: Path, config: ClusterConfig, **changes: object) -> str:
+        changed = config.model_copy(update={"nodes": (config.nodes[0].model_copy(update=changes),)})
+        with pytest.raises(StartRefused) as raised:
+            fork(path, changed, "n1", founding, prepare)
+        return str(raised.value)
+
+    founding = config.founding()
     back = config.model_copy(update={"nodes": (config.nodes[1].model_copy(update={"name": "n1"}),)})
-    with pytest.raises(StartRefused, match="the member itself"):
-        force_new_cluster(directory.path, back, "n1", config.founding(), fork=True)
+    assert all("in which its member runs" in refusal(directory.path, each) for each in (config, back))
     copy = shutil.copytree(directory.path, tmp_path / "copy")
-    elsewhere = config.nodes[0].model_copy(update={"peer": "127.0.0.1:9"})
-    with pytest.raises(StartRefused, match="is the client URL of a member"):
-        force_new_cluster(copy, config.model_copy(update={"nodes": (elsewhere,)}), "n1", config.founding(), fork=True)
-    assert len(force_new_cluster(copy, config, "n1", config.founding(), fork=True)) == 2
+    assert "is the client URL of a member" in refusal(copy, config, peer="127.0.0.1:9")
+    assert not prepare.called
+    with mock.patch.object(DataDirectory, "become_alone", side_effect=StartRefused("killed")):
+        assert refusal(copy, config) == "killed"
+    fork(copy, config, "n1", founding, prepare)
     timeline = read_timeline(copy)
-    force_new_cluster(copy, config, "n1", config.founding(), fork=True)
+    assert "in which its member runs" in refusal(copy, config)
     assert forked.lineage[-1].id != timeline == read_timeline(copy)
     with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()

@@ -149,8 +149,3 @@ def test_refusal_of_bad_value_has_one_reason(flag: Flag) -> None:
             assert flag.name in text.lower().replace("_", "-") or "initial cluster" in text
             assert not re.search(r"(Input|String|Tuple|Value) (should|error)|\n.", text.replace(value, ""))
             assert text.count(flag.environment) < 3, "each problem is named once"
-
-
-def test_fork_is_refused_beside_a_file_that_would_hide_it() -> None:
-    with pytest.raises(ConfigError, match="write `fork: true`"):
-        planned("--config-file=f", "--fork", files={"f": "fork: false"})

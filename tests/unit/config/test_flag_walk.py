@@ -107,7 +107,7 @@ COUNTERPARTS = {
 }
 """Flags that are refused without the other one. The node to compare with has neither, and no https URL without them."""
 GATE_OF_FLAG = dict(GATE_FLAGS)
-TESTED_ELSEWHERE = {"version", "config-file", "initial-cluster-state", "allow-insecure-listen", "fork"} | {
+TESTED_ELSEWHERE = {"version", "config-file", "initial-cluster-state", "allow-insecure-listen"} | {
     name for name in FLAGS if name.startswith("discovery")
 }
 """Flags without an effect on the plan. They have their own tests."""

@@ -296,17 +296,24 @@ def test_commands_of_a_copy_do_not_reach_its_original(tmp_path: Path, timeline: 
     assert connect.call_args.args[0] == [*original.client_urls * is_learner, *node.member().client_urls]
 
 
-def test_each_fork_gets_authorities_of_its_own_once_and_only_in_its_own_directory(tmp_path: Path) -> None:
-    node = make_node(tmp_path, Authorities.make(HOUR_S))
-    keeper, found = Keeper(node.path, node.settings()), [node.root.ca.read_bytes()]
-    for timeline in (1, 1, 2):
-        with mock.patch("tools.pki.keeper.read_timeline", return_value=timeline):
-            keeper.on_forked()
-        found.append(node.root.ca.read_bytes())
-    assert [found.index(each) for each in found] == [0, 1, 1, 3]
-    keeper.check_fork(node.data)
+def test_only_the_copy_of_a_whole_node_gets_authorities_of_its_own(tmp_path: Path) -> None:
+    node = make_node(tmp_path / "node", Authorities.make(HOUR_S))
     with pytest.raises(ConfigError, match="whole directory"):
-        keeper.check_fork(tmp_path / "drill")
+        node.check_fork(node.settings())
+    copy = NodeDirectory(shutil.copytree(node.path, tmp_path / "copy"))
+    copy.config.write_text(copy.config.read_text().replace(f"{node.path}/", f"{copy.path}/"))
+    copy.check_fork(copy.settings())
+    for flag, reason in (("data-dir", "whole directory"), ("cert-file", "would share its cert-file")):
+        settings = copy.settings()
+        settings.given[flag] = "/other"
+        with pytest.raises(ConfigError, match=reason):
+            copy.check_fork(settings)
+    copy.fork()
+    assert set(copy.authorities().certificates()).isdisjoint(node.authorities().certificates())
+    assert copy.root.ca.read_bytes() != node.root.ca.read_bytes()
+    copy.credentials("app").path.symlink_to(node.root.path)
+    with pytest.raises(ConfigError, match="is a link"):
+        copy.check_fork(copy.settings())
 
 
 def test_keeper_ignores_settings_that_are_for_the_next_start(tmp_path: Path) -> None:
@@ -324,17 +331,17 @@ def test_rotation_is_refused_by_a_node_that_runs_with_a_file_of_its_own(tmp_path
     settings = node.settings()
     assert not node.obstacle_to_rotation(settings)
     settings.given[prefix + flag] = "/etc/own.pem"
-    assert f"its {prefix}{flag} '/etc/own.pem'" in node.obstacle_to_rotation(settings)
+    assert f"its {prefix}{flag};" in node.obstacle_to_rotation(settings)
 
 
-def test_node_with_a_server_certificate_of_its_own_says_that_it_has_no_keeper_and_is_not_forked(tmp_path: Path) -> None:
+def test_node_with_a_server_certificate_of_its_own_has_no_keeper_and_keeps_its_cas(tmp_path: Path) -> None:
     node = make_node(tmp_path, Authorities.make(HOUR_S))
+    node.config.write_text(node.config.read_text().replace(str(node.certificate("clients")), "/etc/own.pem"))
     settings = node.settings()
-    settings.given["cert-file"] = "/etc/own.pem"
     assert (keeper_of(settings, node.config), settings.warnings[-1][0]) == (None, "certificate_problem")
-    settings.given["fork"] = "true"
-    with pytest.raises(ConfigError, match="keys of its original"):
-        keeper_of(settings, node.config)
+    for change in (node.renew, lambda: node.replace_authorities(Authorities.make(HOUR_S))):
+        with pytest.raises(ConfigError, match="would replace its CAs"):
+            change()
 
 
 def test_end_of_a_ca_spares_one_that_is_appended_to_the_file() -> None:

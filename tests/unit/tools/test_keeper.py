@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 import typer
@@ -194,16 +193,6 @@ def test_list_is_confirmed_only_at_a_terminal(monkeypatch: pytest.MonkeyPatch) -
         with suppress(typer.Exit):
             recipients = rotate.choose_recipients(MEMBERS, "")
         assert recipients == (MEMBERS if is_terminal and answer else None)
-
-
-def test_fork_asks_no_member_of_the_cluster_from_which_it_was_copied(nodes: list[NodeDirectory]) -> None:
-    original, fork = nodes
-    fork.root.write_variables(original.member().client_urls)
-    with fork.config.open("a") as file:
-        file.write("fork: true\n")
-    with mock.patch("tools.pki.directory.Client") as client:
-        fork.client(1)
-    assert client.call_args.args == (list(fork.member().client_urls),)
 
 
 def test_copy_of_a_node_does_not_use_the_files_of_its_original(nodes: list[NodeDirectory], tmp_path: Path) -> None:
