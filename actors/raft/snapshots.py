@@ -26,6 +26,8 @@ RETRY_ELECTION_TIMEOUTS: Final = 2
 """Election timeouts until the next snapshot for a follower after a failed transfer."""
 SILENT_ELECTION_TIMEOUTS: Final = 10
 """Election timeouts after which the transfer to a silent follower gives way to that for another one."""
+FAILED_BUILDS_MAX: Final = 5
+"""After so many failed checkpoints in a row, another member is to lead and to send its store."""
 INSTALLING_METRIC: Final = "etcd_server_snapshot_apply_in_progress_total"
 INSTALL_ELECTION_TIMEOUTS: Final = 10
 """Election timeouts until the next snapshot after a successful transfer: the follower needs time to install it."""
@@ -64,6 +66,7 @@ class SnapshotScheduler:
         self._cut_ticket = 0
         self._install_ticket = 0
         self._snapshots_named = 0
+        self._failed_builds = 0
 
     @property
     def waiting(self) -> bool:
@@ -167,6 +170,10 @@ class SnapshotScheduler:
             self._actor.emit(Send("applier", raft_applier.DropSnapshot(name=message.name)))
             return
         index = message.index
+        self._failed_builds = 0 if index is not None else self._failed_builds + 1
+        if self._failed_builds >= FAILED_BUILDS_MAX and core.transfer.start_to_whole():
+            self._failed_builds = 0
+            self._actor.log("stalled_leader_transfers", {"stalled": "checkpoints"})
         configuration = None if index is None else snapshot.configuration_for(core, index, message.term)
         if index is None or configuration is None or core.leading is None:
             self._end_sending(core, now, delivered=False)
