@@ -30,7 +30,6 @@ from actors.supervisor.ports import check_ports, wait_for_previous_process
 from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.systemd import Notifier, ReadyNotifier
 from actors.tls.certificates import check_tls
-from actors.tls.expiry import renews_itself
 from config.discovery import find_initial_members
 from config.flags.help import help_text, version_text
 from config.flags.sources import CONFIG_FILE_VARIABLE, CommandLineError, HelpRequested, read_command_line, read_settings
@@ -147,22 +146,26 @@ def settings_of(arguments: Sequence[str]) -> Settings:
     return settings
 
 
-def directory_with_keys(settings: Settings) -> "NodeDirectory | None":
-    """Return the directory of `actd init` or `actd join` whose certificates a node uses, if it has the CAs' keys."""
+def directory_of(settings: Settings, *places: Path) -> "NodeDirectory | None":
+    """Return the directory of `actd init` or `actd join` whose certificates a node uses, or else one of `places`."""
     names = (prefix + name for name in ("cert-file", "trusted-ca-file") for prefix in ("", "peer-"))
-    for file in filter(renews_itself, map(settings.text, names)):
-        from tools.pki.directory import NodeDirectory  # other nodes do without its memory
+    for path in (*(Path(file).absolute().parent.parent for file in map(settings.text, names) if file), *places):
+        if (path / "actd.yaml").exists() and (path / "pki/clients-ca.pem").exists():
+            from tools.pki.directory import NodeDirectory  # other nodes do without its memory
 
-        return NodeDirectory(Path(file).absolute().parents[1])
+            return NodeDirectory(path)
     return None
 
 
 def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
-    if (node := directory_with_keys(settings)) is None:
+    if (node := directory_of(settings)) is None:
         return None
-    if not renews_itself(settings.text("cert-file")):
-        reason = f"cert-file is not in {node.pki}, so nothing there is renewed, rotated or replaced"
+    node.check_forked(data_dir_of(settings))
+    if not node.authorities_file.exists():
+        return None
+    if not node.is_kept(settings):
+        reason = f"cert-file is not {node.certificate('clients')}, so nothing there is renewed, rotated or replaced"
         settings.warn("certificate_problem", reason=reason)
         return None
     from tools.pki.directory import NodeDirectory
@@ -252,8 +255,7 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
     )
     supervisor.restore = restore_at_start
     status = supervisor.run()
-    if supervisor.was_removed and (keys := directory_with_keys(settings)) is not None:
-        keys.authorities_file.unlink()
+    if supervisor.was_removed and (keys := directory_of(settings)) and keys.erase_authorities(node.data_dir):
         remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
         log.warning("authorities_erased", remedy=remedy)
     for stream in (sys.stdout, sys.stderr):

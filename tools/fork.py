@@ -43,7 +43,7 @@ def main(
     if not has_identity(path):
         raise ConfigError(f"{path}: has no data of actd; name the copy of a member's directory with --data-dir")
     settings.given["data-dir"] = str(path)
-    node, keys = plan(settings, actd.resolve, has_data=True), actd.directory_with_keys(settings)
+    node, keys = plan(settings, actd.resolve, has_data=True), actd.directory_of(settings, path.absolute().parent)
     if keys is not None:
         keys.check_fork(settings)
     fork(node.data_dir, node.config, node.node.name, node.founding, keys.fork if keys else lambda: None)

@@ -154,15 +154,12 @@ class Rotation:
         """Raise `ConfigError` unless handshakes show that each recipient's ports follow the files of its keeper."""
         for side in self._sides:
             new, has_ended = self._probing_context(side), self._authorities.signer(side).predecessors_end == 0
-            urls = [url for each in self._recipients for url in _urls_of(each, side) if url.startswith("https://")]
-            for url in urls:
+            for member in self._recipients:
+                urls = [url for url in _urls_of(member, side) if url.startswith("https://")]
                 give_up_at = time.monotonic() + CALL_S_MAX
-                while fault := _fault_of(url, new, self._earlier[side] if has_ended else None):
+                while fault := _fault_of(urls, new, self._earlier[side] if has_ended else None):
                     if time.monotonic() > give_up_at:
-                        raise ConfigError(
-                            f"all members have the new keys, but {printable(url)} {fault}; restart that member with "
-                            "the files in its folder pki, and run this command again"
-                        )
+                        raise ConfigError(f"the new keys were sent, but {printable(fault)}, and run this command again")
                     time.sleep(RETRY_S)
 
     def _probing_context(self, side: Side) -> ssl.SSLContext:
@@ -197,14 +194,23 @@ def _urls_of(member: Member, side: Side) -> tuple[str, ...]:
     return member.client_urls if side == "clients" else member.peer_urls
 
 
-def _fault_of(url: str, new: ssl.SSLContext, ended: ssl.SSLContext | None) -> str:
-    """Return what is wrong with a port's answers to a new certificate and an ended one; nothing if all is right."""
-    try:
-        if ended is not None and is_accepted(parse_url(url), ended):
-            return "STILL ACCEPTS THE OLD CERTIFICATES"
-        return "" if is_accepted(parse_url(url), new) else "refuses the new certificates"
-    except OSError as error:
-        return f"does not show which certificates it accepts: {error.strerror or error}"
+def _fault_of(urls: Sequence[str], new: ssl.SSLContext, ended: ssl.SSLContext | None) -> str:
+    """Return what is wrong with a member's answers to a new and an ended certificate, with the remedy; or nothing.
+
+    One of its URLs must answer. The others can be for another network.
+    """
+    silent, restart = [], "restart that member with the files in its folder pki"
+    for url in urls:
+        try:
+            if ended is not None and is_accepted(parse_url(url), ended):
+                return f"{url} STILL ACCEPTS THE OLD CERTIFICATES; {restart}"
+            if not is_accepted(parse_url(url), new):
+                return f"{url} refuses the new certificates; {restart}"
+        except OSError as error:
+            silent.append(
+                f"{url} does not show which it accepts ({error.strerror or error}); let this machine reach it"
+            )
+    return silent[0] if silent and len(silent) == len(urls) else ""
 
 
 def check_all_have_keys(node: NodeDirectory, recipients: Sequence[Member]) -> None:

@@ -22,8 +22,8 @@ import secrets
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final
@@ -73,6 +73,7 @@ NODE_FILE_NAMES: Final = frozenset(
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
 _REMEMBERED: Final = ("met", "kept", "withdrawn_for")
+FS_IOC_GETVERSION: Final = 0x80087601
 PRIVATE_UMASK: Final = 0o077
 INCARNATION_EPOCH_S: Final = 1_767_225_600
 """The year 2026. The seconds since then fit an incarnation until 2060."""
@@ -247,8 +248,30 @@ def has_identity(data_dir: Path) -> bool:
         return False
 
 
+def is_fork(data_dir: Path) -> bool:
+    """Return whether `actd fork` has made a directory."""
+    with suppress(OSError, ValueError, AttributeError):
+        return bool(json.loads((data_dir / IDENTITY_FILE).read_bytes()).get("is_fork"))
+    return False
+
+
 def new_store_id() -> StoreId:
     return StoreId(secrets.randbits(62) | 1)
+
+
+def place_of(directory: Path) -> list[int]:
+    """Return what tells a directory with a lock file from its copies; see `is_other_place`."""
+    # Not the device, whose number can change with each mount. Two new file systems give the same inode numbers, but
+    # each its own random generations.
+    generation = 0
+    with (directory / LOCK_FILE).open("rb") as lock, suppress(OSError):
+        generation = int.from_bytes(fcntl.ioctl(lock, FS_IOC_GETVERSION, bytes(8)), "little")
+    return [directory.stat().st_ino, (directory / LOCK_FILE).stat().st_ino, generation]
+
+
+def is_other_place(noted: Sequence[int], directory: Path) -> bool:
+    """Return whether a directory differs from an earlier `place_of`. What one of them lacks does not count."""
+    return any(0 != old != new != 0 for old, new in zip(noted, place_of(directory), strict=False))
 
 
 def _file_id(path: Path) -> str:
@@ -304,7 +327,7 @@ class DataDirectory:
         """The peer URLs of the members of that one."""
         self._loss: Damaged | None = None
         self._place: list[int] = []
-        """The inodes that the directory had when it was made, or last had a leader. A copy has others."""
+        """`place_of` the directory when it was made, or last had a leader."""
         self._led_urls: list[str] = []
         """Likewise the node's peer URLs."""
         self._was_replaced = False
@@ -314,6 +337,7 @@ class DataDirectory:
         self._incarnation = 0
         self._member_path = MemberPath.NOTHING
         self._lock: int | None = None
+        self._log_lock = ExitStack()
         self.sockets = Path(RUN_DIR)
         """After `open`: the directory of the sockets between the node's processes, which run in the data directory."""
         self.umask = PRIVATE_UMASK
@@ -338,6 +362,7 @@ class DataDirectory:
         self.memory = Memory(read_timeline(self.path))
         if identity.exists():
             self._read(identity)
+            self._lock_log()
             self._check_complete(is_forced=is_forced)
             if not self._is_version_checked:
                 self._check_version()
@@ -357,6 +382,7 @@ class DataDirectory:
             self._write()
         if not (self.path / WAL_DIR).exists():
             self._create_log()
+            self._lock_log()
         if (self.path / PARTIAL_DIR).is_symlink():
             (self.path / PARTIAL_DIR).unlink()  # it leads nowhere now, and programs that copy would fail on it
         self.last_repair = next(reversed(read_stories(PosixDisk(self.path))), None)
@@ -392,6 +418,20 @@ class DataDirectory:
             ) from None
         except OSError as error:
             raise StartRefused(f"{self.path}: cannot be used: {error.strerror}") from error
+
+    def _lock_log(self) -> None:
+        """A copy can link to the log of its original, which is out of sight in a container."""
+        self._log_lock.close()
+        try:
+            descriptor = os.open(self.path / WAL_DIR, os.O_RDONLY)
+            self._log_lock.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StartRefused(
+                f"{(self.path / WAL_DIR).resolve()}: is the log of another running node; copy a directory with `cp -aL`"
+            ) from None
+        except OSError:
+            pass  # a missing log is reported later, and NFS locks no directory
 
     def _check_empty(self) -> None:
         """Refuse a directory without an identity if it has other parts of a member."""
@@ -553,7 +593,7 @@ class DataDirectory:
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
             self._origin_urls = list(map(str, known.get("origin_urls", ())))
             met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
-            is_copy = self._place not in ([], self._inodes())
+            is_copy = is_other_place(self._place, self.path)
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
             facts = (is_copy, bool(known.get("has_caught_up")), self._led_urls not in ([], self._own_urls))
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
@@ -625,16 +665,12 @@ class DataDirectory:
         write_timeline(self.path, timeline)
         self._write()
 
-    def _inodes(self) -> list[int]:
-        # Not the device, whose number can change with each mount.
-        return [path.stat().st_ino for path in (self.path, self.path / LOCK_FILE)]
-
     def _write(self) -> None:
         self.check_locked()
         memory = self.memory
         # A directory that has never run is no original yet: a takeover builds it elsewhere.
         if not memory.is_copy and self._incarnation:
-            self._place = self._inodes()
+            self._place = place_of(self.path)
         if not memory.has_moved and self._incarnation:
             self._led_urls = self._own_urls
         remembered = (memory.met, memory.kept, filter(None, [memory.withdrawn_for]))
@@ -706,6 +742,7 @@ class DataDirectory:
         self._unlock()
 
     def _unlock(self) -> None:
+        self._log_lock.close()
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None

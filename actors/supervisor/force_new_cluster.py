@@ -76,15 +76,16 @@ def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster,
         StartRefused: it is no copy, or is at an address of its original. And as `force_new_cluster`.
     """
     directory, node = DataDirectory(path, config, name, founding), config.node(name)
+    _check_own_log(path / WAL_DIR)  # first, because to open a log repairs its end
     with _opened(directory, config.storage, is_forced=False) as (wal, latest, record):
         if not directory.memory.is_copy:
+            what = "a fork already" if directory.is_fork else "the directory in which its member runs"
             raise StartRefused(
-                f"{path}: is the directory in which its member runs, or the clone of that whole disk; nothing was "
-                "changed. Fork a copy of it (`cp -aL`)"
+                f"{path}: is {what}, or the clone of that whole disk; nothing was changed. For a new fork, copy it "
+                "(`cp -aL`)"
             )
         if wal.last_index == 0 or latest.version < V0_4:
             raise StartRefused(f"{path}: has no timeline yet; copy a member of a cluster that has version 0.4 or later")
-        _check_own_log(path / WAL_DIR)
         _check_own_address(directory, config, name, latest.members.values())
         prepare()
         own = record._replace(peer_urls=node.peer_urls, client_urls=node.client_urls)
@@ -123,7 +124,7 @@ def _branch(wal: Wal, alone: Configuration, origin: Origin) -> Configuration:
 
 def _check_own_log(log: Path) -> None:
     """Raise `StartRefused` if the original can share the log. In a container it is out of sight."""
-    if log.is_symlink() or any(each.stat().st_nlink > 1 for each in log.iterdir() if each.is_file()):
+    if log.is_symlink() or any(each.stat().st_nlink > 1 for each in log.glob("*") if each.is_file()):
         raise StartRefused(f"{log}: has links, so the fork can change its original; copy it with `cp -aL`")
 
 

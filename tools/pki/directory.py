@@ -26,7 +26,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from pydantic import ValidationError
 
 from actd import ActdError, Client, Member
-from actors.supervisor.data_dir import IDENTITY_FILE, read_timeline
+from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.tls.expiry import AUTHORITIES_FILE, DAY_S, ROTATING_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
 from config.flags.sources import read_settings
@@ -38,6 +38,7 @@ from protocol.urls import Address, parse_listen_url, parse_url
 from tools.pki.authorities import SIDES, Authorities, Caller, Side
 
 CLIENT_PORT: Final = 2379
+YEAR_S: Final = 365 * DAY_S
 ASKING_S: Final = 5.0
 RENEWAL_LIFE_LEFT: Final = 1 / 3
 SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-interval", "backup-recipients")
@@ -223,9 +224,14 @@ class NodeDirectory:
         flag = self._foreign_file(settings)
         return flag and f"no rotation changes its {flag}; restart it with the plain file in its folder pki"
 
+    def is_kept(self, settings: Settings) -> bool:
+        """Return whether a node with these settings has the server certificate that its keeper makes."""
+        file = Path(settings.text("cert-file")).absolute()
+        return file.parent.resolve() / file.name == self.pki.resolve() / self.certificate("clients").name
+
     def check_renewable(self) -> None:
         """Raise `ConfigError` if the node has no keeper. Its files of CAs can then have those of the operator."""
-        if Path(self.settings().text("cert-file")).absolute().parent.resolve() != self.pki.resolve():
+        if not self.is_kept(self.settings()):
             raise ConfigError(
                 f"this node has its own cert-file, and this would replace its CAs; manage its certificates and users "
                 f"yourself, or name {self.certificate('clients')} in {self.config}"
@@ -332,6 +338,14 @@ class NodeDirectory:
                 path.unlink(missing_ok=True)
             write_file(self.authorities_file, authorities.model_dump_json(indent=2).encode(), 0o600)
 
+    def erase_authorities(self, data_dir: Path) -> bool:
+        """Give up the keys if the removed member at `data_dir` is this node; return whether they were there."""
+        with suppress(ConfigError, FileNotFoundError):
+            if self.data.resolve() == data_dir.resolve():
+                self.authorities_file.unlink()
+                return True
+        return False
+
     def merge(self, authorities: Authorities, sender: Caller | None = None) -> Authorities:
         """Add authorities to those of this node, and use them. Return all of them.
 
@@ -367,22 +381,20 @@ class NodeDirectory:
 
     # --- forks --------------------------------------------------------------------------------------
 
-    def _place(self) -> bytes:
-        """A copy has other inodes."""
-        return b" ".join(b"%d" % path.stat().st_ino for path in (self.pki, self.pki / "lock") if path.exists())
-
     @property
-    def is_copy(self) -> bool:
-        """Whether these are other files than those with which the node was made, or has last had a leader."""
-        return not (self.pki / "place").exists() or (self.pki / "place").read_bytes() != self._place()
+    def is_copy(self) -> bool | None:
+        """Whether these are other files than when the node was made, or last had a leader; None if that is unknown."""
+        with suppress(OSError, ValueError):
+            return is_other_place(json.loads((self.pki / "place").read_bytes()), self.pki)
+        return None
 
     def note_place(self) -> None:
-        write_if_changed(self.pki / "place", self._place())
+        with self._locked():
+            write_if_changed(self.pki / "place", json.dumps(place_of(self.pki)).encode())
 
     def check_fork(self, settings: Settings) -> None:
         """Raise `ConfigError` unless this is a copy that belongs to the node with these settings alone."""
-        is_copy = self.is_copy and (self.pki / "place").exists()  # release 0.3 has noted none
-        if not is_copy or self.data.resolve() != data_dir_of(settings).resolve():
+        if not self.is_copy or self.data.resolve() != data_dir_of(settings).resolve():
             raise ConfigError(
                 f"a fork would replace the keys of the node in {self.path}; copy that whole directory (`cp -aL`), and "
                 "replace its path in the copy's actd.yaml"
@@ -391,11 +403,25 @@ class NodeDirectory:
             if folder.is_symlink():
                 raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
         if flag := self._foreign_file(settings):
-            raise ConfigError(f"a fork would share its {flag} with its original; name the files in {self.pki}")
+            raise ConfigError(
+                f"a fork would keep the keys of its original, because its {flag} is not the one in {self.pki}; "
+                f"give --dir, and name that file in {self.config.name}"
+            )
 
     def fork(self) -> None:
         """Make authorities of its own, because whatever those of its original sign is valid there."""
-        self.replace_authorities(Authorities.make(self.authorities().lifetime_s))
+        # A removed member has none. The old certificates stay until they are replaced, so that this can be repeated.
+        new = Authorities.make(self.authorities().lifetime_s if self.authorities_file.exists() else YEAR_S)
+        write_file(self.authorities_file, new.model_dump_json(indent=2).encode(), 0o600)
         shutil.rmtree(self.retired, ignore_errors=True)
         self.renew()
         self.remember([self.member()])
+        write_file(self.pki / "forked", b"", 0o644)
+
+    def check_forked(self, data_dir: Path) -> None:
+        """Raise `ConfigError` for data that was forked without this directory."""
+        if is_fork(data_dir) and not (self.pki / "forked").exists():
+            raise ConfigError(
+                f"{data_dir}: is a fork, but {self.pki} has the keys of its original; copy the node's whole directory, "
+                "and run `actd fork --dir` on that"
+            )

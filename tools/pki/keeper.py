@@ -134,7 +134,9 @@ class Keeper:
             self._node.remember(client.members(linearizable=False))
             for user in self._node.retire_users(client.auth.users):
                 self._log.warning("credentials_retired", user=user, reason="the user was deleted")
-            if self._node.is_copy and client.members():  # with a leader it is no copy that waits for its fork
+            if (
+                self._node.is_copy is not False and client.members()
+            ):  # with a leader it is no copy that waits for its fork
                 self._node.note_place()
 
     # --- requests -----------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from actors.supervisor.data_dir import DataDirectory, known_loss, read_timeline
+from actors.supervisor.data_dir import DataDirectory, is_other_place, known_loss, place_of, read_timeline
 from actors.supervisor.force_new_cluster import force_new_cluster, fork
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged
@@ -122,7 +122,7 @@ def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkey
         assert refusal(copy, config) == "killed"
     fork(copy, config, "n1", founding, prepare)
     timeline = read_timeline(copy)
-    assert "in which its member runs" in refusal(copy, config)
+    assert "a fork already" in refusal(copy, config)
     assert forked.lineage[-1].id != timeline == read_timeline(copy)
     with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()
@@ -165,3 +165,22 @@ def test_store_that_the_log_does_not_continue_is_refused(tmp_path: Path, applied
         force_new_cluster(tmp_path, config, "n1", config.founding())
     with closing(Wal.open(PosixDisk(tmp_path), owner, 1 << 16)) as wal:
         assert wal.last_index == (6 if is_refused else 7)
+
+
+def test_log_of_a_running_node_is_opened_by_no_copy(tmp_path: Path) -> None:
+    """The original is out of sight, as in a container."""
+    config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
+    with closing(DataDirectory(tmp_path / "n1", config, "n1")) as directory:
+        directory.open()
+        copy = shutil.copytree(directory.path, tmp_path / "copy", ignore=shutil.ignore_patterns("wal"))
+        (copy / "wal").symlink_to(directory.path.rename(tmp_path / "hidden") / "wal")
+        with pytest.raises(StartRefused, match="the log of another running node"):
+            force_new_cluster(copy, config, "n1", config.founding())
+        (tmp_path / "hidden").rename(directory.path)
+
+
+def test_equal_inodes_of_another_generation_are_another_place(tmp_path: Path) -> None:
+    (tmp_path / "lock").touch()
+    *inodes, generation = place_of(tmp_path)
+    assert [is_other_place(noted, tmp_path) for noted in ([], inodes, [*inodes, generation])] == [False] * 3
+    assert is_other_place([*inodes, generation + 1], tmp_path) == bool(generation), "some file systems have none"

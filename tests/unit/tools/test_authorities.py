@@ -303,12 +303,21 @@ def test_only_the_copy_of_a_whole_node_gets_authorities_of_its_own(tmp_path: Pat
     copy = NodeDirectory(shutil.copytree(node.path, tmp_path / "copy"))
     copy.config.write_text(copy.config.read_text().replace(f"{node.path}/", f"{copy.path}/"))
     copy.check_fork(copy.settings())
-    for flag, reason in (("data-dir", "whole directory"), ("cert-file", "would share its cert-file")):
+    for flag, reason in (("data-dir", "whole directory"), ("cert-file", "because its cert-file")):
         settings = copy.settings()
         settings.given[flag] = "/other"
         with pytest.raises(ConfigError, match=reason):
             copy.check_fork(settings)
+    copy.data.mkdir()
+    (copy.data / "identity.json").write_text('{"is_fork": true}')
+    with pytest.raises(ConfigError, match="has the keys of its original"):
+        keeper_of(copy.settings(), copy.config)
+    assert (copy.erase_authorities(node.data), copy.erase_authorities(copy.data)) == (False, True)
+    with mock.patch.object(copy, "renew", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        copy.fork()
+    assert copy.certificate("members").exists(), "the repetition listens with it"
     copy.fork()
+    assert keeper_of(copy.settings(), copy.config)
     assert set(copy.authorities().certificates()).isdisjoint(node.authorities().certificates())
     assert copy.root.ca.read_bytes() != node.root.ca.read_bytes()
     copy.credentials("app").path.symlink_to(node.root.path)
