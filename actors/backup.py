@@ -42,7 +42,7 @@ from protocol.messages.raft_backup import (
     LogRead,
     ReadLog,
 )
-from protocol.timeline import is_forked_from
+from protocol.timeline import Origin, is_forked_from
 from protocol.types import NO_STORE, ClusterId, MemberId, Millis
 from raft.configuration import Configuration
 from storage.engine.disk import Disk
@@ -122,6 +122,8 @@ class BackupActor:
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see = int(str(arguments.get("revision", 0)))
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start)
+        self._is_relieved = bool(self._generation.began_ms)
+        """Another actor is to archive the log, as for one that only checks."""
         self._rivals = 0
         """Other generations for which a restore would ask."""
         self._has_listed = self._has_compared = False
@@ -191,9 +193,10 @@ class BackupActor:
             self._reported = report
             effects.append(Send("raft", report))
         has_ended = "log" not in self._tasks or (self._stop_at is not None and now >= self._stop_at)
-        if has_ended and "log" in self._tasks and self._last.revision > self._end.revision:
-            revisions: dict[str, object] = {"archived": self._end.revision, "revision": self._last.revision}
-            effects.append(Log("error", "backup_left_behind", revisions))
+        archived = self._restorable.revision
+        if has_ended and not self._is_relieved and (self._last == NOWHERE or self._last.revision > archived):
+            revisions = {"archived": archived, "revision": self._last.revision} if self._last != NOWHERE else {}
+            effects.append(Log("error", "backup_left_behind", dict(revisions)))
         return [*effects, Halt("stopped")] if has_ended else effects
 
     def measure(self) -> None:
@@ -294,15 +297,17 @@ class BackupActor:
         entries: list[Entry] = []
         last, has_writes, write_at = self._end, False, self._now
         while True:
-            began = self._now
+            began, is_last = self._now, self._stop_at is not None  # a read from before the stop can lack entries
             read, more = yield from self._read_to_point(last)
             if read.is_foreign or read.generation != self._generation.began_ms:
+                self._is_relieved = True
                 return  # the next actor chooses anew
             last = Point(*read.end or last)
             self._last = max(self._last, last)
             if read.is_cut:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
+                self._about = self._about.model_copy(update={"resumed": last.revision})
             entries += map(_without_secrets, more)
             if self._hashes is not None:
                 self._hashes += _complete_hashes(more)
@@ -322,7 +327,7 @@ class BackupActor:
                 entries, self._end, has_writes = [], last, False
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
-            if self._stop_at is not None and last.index >= read.commit:
+            if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
                 return
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
@@ -341,9 +346,12 @@ class BackupActor:
     def _list_before_writing(self) -> Task[Catalog]:
         catalog: Catalog = yield self._list
         read = yield from self._read(NOWHERE)
-        is_fork = is_forked_from(read.lineage, ())
+        forks = [each.id for each in read.lineage if each.origin == Origin.FORK]
         others = catalog.with_data()
-        if is_fork and others and all(each.began_ms != read.generation for each in catalog.histories):
+        is_own = any(each.began_ms == read.generation for each in catalog.histories) or all(
+            each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
+        )
+        if is_forked_from(read.lineage, ()) and not is_own:
             raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
         if any(history.recipients for history in others) and not self._archive.recipients:
             raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
@@ -437,6 +445,11 @@ class BackupActor:
         """Whether a copy and the log after it lead to `_end`."""
         return bool(self._spans) and self._spans[-1].last.index >= self._resumed
 
+    @property
+    def _restorable(self) -> Point:
+        last = self._spans[-1].last if self._spans else NOWHERE
+        return max(last, self._end) if self._is_whole else last
+
     def _upkeep(self) -> Task[None]:
         pace, every_ms = self._pace, self._config.verify_every_ms
         verify_at = self._now + min(every_ms or 0, pace.first_verification_ms)
@@ -467,15 +480,16 @@ class BackupActor:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
         is_ahead = history.end.index > self._last.index or history.end.term > self._last.term > 0
-        if is_ahead:  # of a later leader, or of a copy
-            self._on_stop(StopActor())  # the next actor compares them with its log
+        if is_ahead or history.is_forked:  # by a later leader, or by a copy
+            self._is_relieved = True
+            self._on_stop(StopActor())  # the next actor compares the files with its log, or begins a generation
         if history.is_forked:
-            self._on_stop(StopActor())  # the next actor begins a generation
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
         others = [(each.generation.began_ms, each.about) for each in catalog.with_data() if each is not history]
         branches = {began_ms: about for began_ms, about in others if about and about.follows(self._about)}
-        vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
-        self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
+        noted = history.about or self._about
+        highest = {name: max(getattr(self._about, name), getattr(noted, name)) for name in ("vanished_ms", "resumed")}
+        self._about = self._about.model_copy(update={"branches": tuple(branches), **highest})
         # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
@@ -505,7 +519,7 @@ class BackupActor:
             or (not is_aged(each.end, about.keep_ms) and has_lost(each, about, about.keep_ms))
         )
         ends = tuple(
-            (each.generation.began_ms, span.last.index, each.latest_ms(span.last) + about.keep_ms)
+            (each.generation.began_ms, span.last.index, each.ended_ms(span.last, self._unix_ms) + about.keep_ms)
             for each, about in earlier.items()
             for span in each.spans[-1:]
         )[-STARTS_MAX:]
@@ -542,7 +556,7 @@ class BackupActor:
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
         is_sound &= not history.hides_doubt
         is_sound &= history.knows_skip(self._skipped) or self._copied > 0  # raft can have that of a replaced store
-        if "log" in self._failures or self._stop_at is not None:
+        if "log" in self._failures or self._is_relieved or (self._stop_at is not None and self._is_whole):
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]
         wanted = [note for note in requests if note.number not in self._about.served]
@@ -661,8 +675,7 @@ class BackupActor:
         gauges |= {name: value for name, value in optional.items() if value}
         if not self._spans:
             return BackupReported(restorable=0, gauges=gauges)
-        *earlier, (first, last) = self._spans
-        last = max(last, self._end) if self._is_whole else last
+        (*earlier, (first, _)), last = self._spans, self._restorable
         for end, point in (("from", first), ("to", last)):
             gauges[f'actd_backup_restorable_revision{{end="{end}"}}'] = point.revision
             unix_ms = max(point.unix_ms, first.unix_ms)

@@ -8,7 +8,8 @@ is unpacked only up to a bound.
 import hashlib
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from io import BytesIO
 from pathlib import Path
@@ -37,6 +38,8 @@ TABLE_TAIL_BYTES: Final = 64 << 10
 """The end of a table file of RocksDB has its properties, with the random id of the session that has written it."""
 JSON_BYTES_MAX: Final = 4 << 20
 """Enough for the manifest of 200 GB. Parsed, it can take twenty times as much."""
+THREADS: Final = 32
+SMALL_BYTES_MAX: Final = 256 << 10
 WITNESSES_MAX: Final = 3
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
@@ -69,9 +72,14 @@ class Archive:
     `write_log` can run in one thread while another thread makes the other calls.
     """
 
-    def __init__(self, bucket: Bucket, recipients: Sequence[str] = (), identities: Sequence[Any] = ()) -> None:
-        """Files are encrypted for `recipients`, if there are any, and decrypted with `identities`."""
-        self._bucket = bucket
+    def __init__(
+        self, bucket: Bucket, recipients: Sequence[str] = (), identities: Sequence[Any] = (), threads: int = 1
+    ) -> None:
+        """Files are encrypted for `recipients`, if there are any, and decrypted with `identities`.
+
+        A catalog reads so many small files at once as there are `threads`.
+        """
+        self._bucket, self._threads = bucket, threads
         self._recipients = [pyrage.x25519.Recipient.from_str(each) for each in recipients]
         self._identities = list(identities)
         self.recipients = sorted(set(recipients))
@@ -106,7 +114,7 @@ class Archive:
         has_newer = any(names.is_of_later_format(name, each.size) for name, each in stored.items())
         while True:
             catalog = Catalog(files, listing, has_newer=has_newer)
-            if self._are_intact([name for history in catalog.histories.values() for name in history.decisive]):
+            if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
                 return catalog
 
     def _of_relatives(
@@ -121,29 +129,42 @@ class Archive:
             (generation, file) for generation, file in files if generation.cluster == cluster or generation in related
         ]
 
+    def _each(self, read: Callable[[str], None], sizes: Mapping[str, int]) -> None:
+        """Call `read` for each name. A leader uploads nothing before its first catalog, however many generations."""
+        small = [name for name, size in sizes.items() if size <= SMALL_BYTES_MAX and self._threads > 1]
+        if small:
+            with ThreadPoolExecutor(self._threads) as pool:
+                list(pool.map(read, small))
+        for name in sorted(sizes.keys() - small):
+            read(name)
+
     def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
+        wanted = {}
         for file in files:
             if file.size != stored[file.name].size:
                 self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
             elif isinstance(file, Copy | Note) and file.size > JSON_BYTES_MAX:
                 self.damaged[file.name] = "is larger than a file of its kind can be"
             elif isinstance(file, Copy) or (isinstance(file, Note) and file.kind == "about"):
-                self._read_json(file.name, Manifest if isinstance(file, Copy) else About)
+                wanted[file.name] = file
+        new = wanted.keys() - self._contents.keys() - self.damaged.keys()
+        self._each(lambda name: self._read_json(wanted[name]), {name: wanted[name].size for name in new})
 
-    def _read_json(self, name: str, model: type[Manifest | About]) -> None:
-        if name not in self._contents and name not in self.damaged:
-            try:
-                self._contents[name] = model.model_validate_json(self.get(name))
-            except ValidationError:
-                self.damaged[name] = "has no valid content"
-            except FileDamaged:
-                self._unread.add(name)
+    def _read_json(self, file: File) -> None:
+        model = Manifest if isinstance(file, Copy) else About
+        try:
+            self._contents[file.name] = model.model_validate_json(self.get(file.name))
+        except ValidationError:
+            self.damaged[file.name] = "has no valid content"
+        except FileDamaged:
+            self._unread.add(file.name)
 
-    def _are_intact(self, wanted: Sequence[str]) -> bool:
-        for name in wanted:
-            if name not in self._intact:
-                with suppress(FileDamaged):
-                    self.get(name)
+    def _are_intact(self, wanted: Sequence[str], stored: Mapping[str, Stored]) -> bool:
+        def read(name: str) -> None:
+            with suppress(FileDamaged):
+                self.get(name)
+
+        self._each(read, {name: stored[name].size for name in wanted if name not in self._intact})
         return not any(name in self.damaged for name in wanted)
 
     # --- writing ---------------------------------------------------------------------------------

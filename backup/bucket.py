@@ -61,7 +61,7 @@ class Bucket(Protocol):
     """Files by name. A file appears whole or not at all. Each call can raise `BucketFailed`."""
 
     def list(self, prefix: str) -> dict[str, Stored]:
-        """Return the files in and below the folder `prefix`; all files if that is empty."""
+        """Return the files in and below the folder `prefix`; those of all formats, or more, if that is empty."""
         ...
 
     def get(self, name: str) -> bytes:
@@ -218,7 +218,10 @@ class Directory:
 
     def list(self, prefix: str) -> dict[str, Stored]:
         with _failing(self.root):
-            return dict(self._files(self.root / prefix))
+            # As for a member, a format's folder can be a link, and what is beside it does not matter.
+            formats = [] if prefix or not self.root.exists() else sorted(self.root.iterdir())
+            folders = [self.root / prefix] if prefix else [each for each in formats if re.fullmatch(r"v\d+", each.name)]
+            return dict(file for folder in folders for file in self._files(folder))
 
     def _files(self, folder: Path) -> Iterator[tuple[str, Stored]]:
         """Links and pipes are left out, because reading them can take for ever."""

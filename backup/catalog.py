@@ -81,6 +81,8 @@ class About(BaseModel):
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     vanished_ms: Count = 0
     """When a leader last found that restorable moments were gone."""
+    resumed: Count = 0
+    """The revision after the last cut of its log. An end before that is not the cluster's."""
     starts: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     copied: Count = 0
     """The indexes at which its last spans have begun, and that of its last copy. They show that files are gone."""
@@ -266,6 +268,10 @@ class History:
         """Return the time of a point; or, if later points show that its clock was ahead, the earliest of theirs."""
         return min([point.unix_ms, *(unix_ms for doubts, unix_ms in self._first_ms.items() if doubts > point.doubts)])
 
+    def ended_ms(self, point: Point, now_ms: int) -> int:
+        """Return the time from which the age of a point counts. Doubt makes nothing older, unless it has not come."""
+        return point.unix_ms if point.unix_ms <= now_ms else self.latest_ms(point)
+
     def learn_times(self, child: "History") -> None:
         """Take the doubts of a later generation, whose clock can show that this one was ahead.
 
@@ -275,9 +281,10 @@ class History:
         later = child.timelines_after(self)
         if not later or self.about is None or child.generation.began_ms in self.about.branches:
             return
-        branch = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
-        began_ms, told = min(later[0].unix_ms or branch.unix_ms, child.generation.began_ms), {}
-        error_ms = branch.unix_ms - began_ms
+        shared = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
+        branch_ms = later[0].branch_ms or shared.unix_ms
+        began_ms, told = min(later[0].unix_ms or branch_ms, child.generation.began_ms), {}
+        error_ms = branch_ms - began_ms
         is_contradicted = error_ms > STEP_MS_MAX
         if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
             continues = child.continues(self)
@@ -286,7 +293,7 @@ class History:
             since_ms = began_ms
             if error_ms > JUMP_MS and all(unix_ms >= began_ms for unix_ms in told.values()):
                 # Without the child's doubts, any start of the day before can explain it; and any at all a larger error.
-                since_ms = branch.unix_ms - ZONES_MS if error_ms <= ZONES_MS else 1
+                since_ms = branch_ms - ZONES_MS if error_ms <= ZONES_MS else 1
             told[self.end.doubts + 1] = min(since_ms, told.get(self.end.doubts + 1, since_ms))
         for doubts, unix_ms in told.items():
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
@@ -305,7 +312,8 @@ class History:
         """
         last = self.reach(point)
         if target.is_end:
-            return last.index == self.end.index and not self._first_damage(last.index)
+            is_cut = self.about is not None and last.revision < self.about.resumed
+            return last.index == self.end.index and not self._first_damage(last.index) and not is_cut
         return target.distance_from(self._corrected(last)) < (0 if target.unix_ms is not None else 1)
 
     def base(self, target: Target) -> Copy:

@@ -79,7 +79,11 @@ class Ages:
         """A copy is no older than what precedes it in the log. Its clock and a directory's can have been behind."""
         earlier = [point.unix_ms for point in history.points if point.index <= copy.point.index]
         past = [unix_ms for unix_ms in earlier if unix_ms <= history.end.unix_ms]
-        return self.of(max([copy.taken_ms, *past]), history.stored_ms[copy.name])
+        unix_ms = max([copy.taken_ms, *past])
+        if unix_ms > copy.taken_ms:  # then only a later time shows by when it was made
+            later = [point.unix_ms for point in history.points if point.index > copy.point.index]
+            unix_ms = next((each for each in later if each > unix_ms), history.end.unix_ms)
+        return self.of(unix_ms, history.stored_ms[copy.name])
 
 
 def with_keep(about: About, history: History, keep_ms: int) -> About:
@@ -113,7 +117,7 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
     for other, about in list(line.items())[:-1]:
         later = [each for each, its in line.items() if each is not other and its.follows(about)]
         began_ms = max([ages.of(_begun_by_ms(each), min(each.stored_ms.values())) for each in later], default=0)
-        ended_ms = ages.of(other.latest_ms(other.end), max(other.stored_ms.values()))
+        ended_ms = ages.of(other.ended_ms(other.end, history.end.unix_ms), max(other.stored_ms.values()))
         # An idle ancestor that still runs has had that long to name a later generation as its branch.
         has_run_beside = any(each.generation.began_ms in about.branches for each in later)
         is_link = any(about.follows(each) and not line[history].follows(each) for each in kept)

@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from backup.archive import Archive, read_identities
+from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
 from backup.catalog import OutOfReach, Target
 from backup.replay import Replay
@@ -25,7 +25,7 @@ DOWNLOADS_MAX: Final = 8
 
 
 def open_archive(url: str, identity_files: Sequence[Path]) -> Archive:
-    return Archive(open_bucket(url), identities=read_identities(identity_files))
+    return Archive(open_bucket(url), identities=read_identities(identity_files), threads=THREADS)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ _UNITS_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w"
 
 def url_problem(url: str) -> str:
     """Return why `url` names no place for a backup; empty if it does."""
-    if re.search(r"://[^/]*@|\?", url) or re.match(r"(s3|gs|az)://[^/]*:", url):
+    if re.search(r"://[^/]*@|\?|(?i:key|signature)=", url) or re.match(r"(s3|gs|az)://[^/]*:", url):
         return "a backup URL has no credentials or options; set them in the cloud's environment variables"
     if re.match(r"file:///|(s3|gs|az)://\w", url):
         return ""

@@ -56,6 +56,8 @@ class Timeline(NamedTuple):
     """Up to here these entries were known to be committed, so every member of the parent has the same."""
     first: Index = Index(0)
     """The index of `branch` in its own log. It differs after a restore from a file, which begins a new log."""
+    branch_ms: Count = 0
+    """The time of the moment that a restore has begun with, by the clock of its parent; 0 if it is unknown."""
 
     @property
     def is_named(self) -> bool:
@@ -137,7 +139,7 @@ def lineage_of(fields: object) -> Lineage:
     try:
         rows = [(*row[:3], *row[3], *row[4:]) for row in fields]  # type: ignore[attr-defined]  # checked by trying
         if all(type(number) is int and number >= 0 for row in rows for number in row):
-            return tuple([Timeline(r[0], int(Origin(r[1])), r[2], LogPosition(r[3], r[4]), r[5], r[6]) for r in rows])
+            return tuple([Timeline(r[0], int(Origin(r[1])), r[2], LogPosition(r[3], r[4]), r[5], *r[6:]) for r in rows])
     except (ValueError, TypeError, IndexError, KeyError):
         pass
     raise Corruption("undecodable timelines")

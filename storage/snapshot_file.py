@@ -229,6 +229,12 @@ def history_in(file: BoltFile) -> History:
     return History(unpack_lineage(file.value(b"cluster", _ACTD_LINEAGE)), last)
 
 
+def last_time_in(file: BoltFile) -> int:
+    """Return the last sure time of a snapshot in Unix milliseconds; 0 if etcd or release 0.3 has saved it."""
+    packed = file.value(b"cluster", _ACTD_TIME) if cluster_version_in(file).number >= V0_4 else None
+    return int.from_bytes((packed or b"")[-7:], "big")
+
+
 def cluster_version_in(file: BoltFile) -> ClusterVersion:
     """Return the version of a cluster that starts from a snapshot: the saved one if it was held, else the newest.
 
@@ -290,8 +296,7 @@ class StoreBuilder:
         self._revision = max(self._revision, compacted) + bump
         if mark_compacted:
             compacted = self._revision
-        last_time = file.value(b"cluster", _ACTD_TIME) if cluster_version_in(file).number >= V0_4 else None
-        self._finish(compacted, int.from_bytes((last_time or b"")[-7:], "big"))
+        self._finish(compacted, last_time_in(file))
         return RestoredStore(self._revision, compacted, self._keys, leases, users)
 
     def build_with_root(self) -> None:

@@ -24,7 +24,7 @@ import structlog
 import typer
 
 from actors.supervisor.data_dir import NODE_FILE_NAMES, PRIVATE_UMASK, RESTORING_DIR, DataDirectory
-from backup.archive import Archive
+from backup.archive import THREADS, Archive
 from backup.bucket import open_bucket
 from backup.catalog import About, History
 from backup.names import Generation, Point
@@ -48,7 +48,7 @@ from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
 from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, unpack_cluster_version, unpack_state
 from storage.snapshot_dirs import STORE_DIR
-from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file, history_in
+from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file, history_in, last_time_in
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 from tools.backup import END, Chosen, Identities, Source, To
@@ -212,7 +212,8 @@ def restore_from_backup(
         last, unix_ms = LogPosition(state.term, state.applied), time.time_ns() // 1_000_000
         configuration = configuration.branched(Origin.RESTORE, last, last.index, secrets.randbits(64), unix_ms)
         if configuration.timelines:
-            configuration = replace(configuration, timelines=(*parent, configuration.timelines[-1])[-LINEAGE_MAX:])
+            own = configuration.timelines[-1]._replace(branch_ms=state.unix_ms)
+            configuration = replace(configuration, timelines=(*parent, own)[-LINEAGE_MAX:])
         if claim is not None:
             configuration = replace(configuration, generation=_save_first_copy(node, work, configuration, claim))
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
@@ -225,7 +226,7 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
     """Write the restored store in `work` to a new generation of the node's backup, and return that."""
     backup, now_ms = node.config.backup, time.time_ns() // 1_000_000
     assert backup is not None, "it has just been restored from that"
-    archive = Archive(open_bucket(backup.url), backup.recipients)
+    archive = Archive(open_bucket(backup.url), backup.recipients, threads=THREADS)
     catalog = archive.catalog(node.founding.cluster)
     if any(each.recipients for each in catalog.with_data()) and not backup.recipients:
         raise ConfigError("the backup is encrypted, but this node has no recipients; set them")
@@ -295,7 +296,7 @@ def write_restored(
     if version.number >= V0_4:
         parent, last = history_in(file)
         source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump}".encode()
-        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, last.index, index)
+        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, last.index, index, last_time_in(file))
         configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
     mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
 

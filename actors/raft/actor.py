@@ -238,7 +238,7 @@ class RaftActor(ActorEffects):
     def deadline(self) -> Millis | None:
         """Return when `wake` has something to do."""
         core = self.core
-        if core is None or self._halted:
+        if core is None or self._halted or self.backup.is_finishing:
             return None
         snapshots = self.snapshots
         due = core.now if core.can_apply_more() and not snapshots.installing else core.deadline
@@ -270,7 +270,8 @@ class RaftActor(ActorEffects):
             if self._halted:
                 return []
             if source.member != NO_MEMBER:
-                self._on_peer(message, source, now)
+                if not self.backup.is_finishing:  # or entries that the backup never gets could be committed
+                    self._on_peer(message, source, now)
             elif self.core is not None:
                 self._handlers.of(message)(message, self.core, now)
             else:
@@ -281,7 +282,7 @@ class RaftActor(ActorEffects):
 
     def wake(self, now: Millis) -> list[Effect]:
         core = self.core
-        if core is None or self._halted:
+        if core is None or self._halted or self.backup.is_finishing:
             return []
         if now - core.deadline >= self.config.election_timeout_ms // 2:
             core.process_was_paused(now)
@@ -297,8 +298,6 @@ class RaftActor(ActorEffects):
             self.lost_disks.wake(core, now)
         if now >= self.timelines.due:
             self.timelines.wake(core, now)
-        if self._stopping_until is not None and now >= self._stopping_until:
-            self.halt(Halt("stopped"))
         return self._take_effects()
 
     def end_turn(self, now: Millis) -> list[Effect]:
@@ -332,7 +331,8 @@ class RaftActor(ActorEffects):
         if core.can_defer_persisted() != self._is_wal_muted:
             self._is_wal_muted = not self._is_wal_muted
             self.emit(Mute("wal" if self._is_wal_muted else None))
-        if self._stopping_until is not None and core.leading is None:
+        is_due = self._stopping_until is not None and (core.leading is None or now >= self._stopping_until)
+        if is_due and self.backup.finish(now):
             self.halt(Halt("stopped"))
         return self._take_effects()
 
@@ -570,10 +570,8 @@ class RaftActor(ActorEffects):
             self._end_transfer(code)
 
     def _on_stop(self, _message: lifecycle.StopActor, core: Raft, now: Millis) -> None:
-        if core.leading is not None and core.transfer.start_to_best():
-            self._stopping_until = Millis(now + self.config.election_timeout_ms)
-        else:
-            self.halt(Halt("stopped"))
+        transfers = core.leading is not None and core.transfer.start_to_best()
+        self._stopping_until = Millis(now + self.config.election_timeout_ms * transfers)
 
     # --- the end of a turn -------------------------------------------------------------------------
 

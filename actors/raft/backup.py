@@ -53,6 +53,10 @@ class BackupFeed:
         """Oldest first. Empty on a node without a backup."""
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
+        self.is_finishing = False
+        """The node is to stop, and waits only for the last upload."""
+        self._is_owed = False
+        """This member has led at a time for which no actor has started."""
         self._actor = actor
         self._name = ""
         """That of the running actor's checkpoint; empty if none runs."""
@@ -82,7 +86,10 @@ class BackupFeed:
 
     def end_turn(self, core: Raft, now: Millis) -> None:
         """Start or stop the actor. It starts when the leader has applied an entry of its own term."""
+        if self.is_finishing:
+            return
         term = core.term if core.leading is not None else None
+        self._is_owed = self._term is not None and (not self._name or self._is_check)
         if term != self._term:
             self._term, self._awaited = term, None
             self._report = BackupReported(restorable=0, gauges={})
@@ -102,13 +109,24 @@ class BackupFeed:
         elif term == self.points[-1][1] and now >= self._spawn_at:
             self._spawn(now, {})
 
+    def finish(self, now: Millis) -> bool:
+        """Have the last entries archived, because raft is to stop. Return whether that has ended."""
+        if self._name and not self.is_finishing:
+            self._actor.emit(Send(BACKUP, StopActor()))
+        self.is_finishing = True
+        if self._is_owed and not self._name:
+            self._spawn(now, {})
+        return not self._is_owed and (not self._name or self._is_check)
+
     def _spawn(self, now: Millis, arguments: dict[str, object]) -> None:
         self._spawned, self._spawned_at, self._is_check = self._spawned + 1, now, bool(arguments)
+        self._is_owed &= self._is_check
         self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
         self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, **arguments}))
 
     def on_started(self, core: Raft) -> None:
-        if (core.leading is None) != self._is_check or (self._is_check and not self._checked):  # it had no link yet
+        is_outdated = (core.leading is None) != self._is_check or (self._is_check and not self._checked)
+        if is_outdated or self.is_finishing:  # it had no link yet
             self._actor.emit(Send(BACKUP, StopActor()))
 
     def on_ended(self, failure: str, now: Millis) -> None:

@@ -239,7 +239,7 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
 
 def run_backup(context: ProcessContext) -> int:
     from actors.backup import BackupActor
-    from backup.archive import Archive, read_identities
+    from backup.archive import THREADS, Archive, read_identities
     from backup.bucket import open_bucket
     from protocol.messages.raft_backup import VERIFIED_SUFFIX
     from storage.engine.rocksdb import RocksEngine
@@ -250,7 +250,7 @@ def run_backup(context: ProcessContext) -> int:
     config = context.config.backup
     assert config is not None, "raft starts this actor only on a node with a backup"
     identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
-    archive = Archive(open_bucket(config.url, probes=True), config.recipients, identities)
+    archive = Archive(open_bucket(config.url, probes=True), config.recipients, identities, THREADS)
     cluster, member = context.identity.cluster, context.identity.member
     actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments)
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)

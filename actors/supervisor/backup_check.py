@@ -82,13 +82,13 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     With `restore_at_start` a node can go on elsewhere, and later return to the directory that it has left. An only
     voter has no other witness, so it waits for the bucket.
     """
-    from backup.archive import Archive
+    from backup.archive import THREADS, Archive
     from backup.succession import successor_of
 
     own = (directory.founding.cluster, directory.memory.timeline, directory.member)
     while True:
         try:
-            found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config)), *own))
+            found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config), threads=THREADS), *own))
             successor = found.result(LIST_TIMEOUT_S if directory.voters else None)
             break
         except (ActdError, OSError) as error:  # also a timeout

@@ -28,6 +28,8 @@ from protocol.node import NodeIdentity
 from protocol.types import Incarnation
 
 HELPERS: Final = (*HELPER_KINDS, "snapshot_exporter", "backup")
+STOP_ORDER: Final = (("gateway", *HELPER_KINDS, "snapshot_exporter"), ("raft",), ("backup", "wal", "applier"))
+"""raft itself stops the backup, when it commits nothing more."""
 """All helpers: actors that run for one task."""
 HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
 """The actor that starts a helper and receives `HelperEnded`, if it is not raft."""

@@ -38,6 +38,7 @@ from actors.supervisor.children import (
     HELPER_REQUESTERS,
     HELPERS,
     RESTART_GROUP,
+    STOP_ORDER,
     ActorProcess,
     ActorProcesses,
     RestartPolicy,
@@ -558,8 +559,8 @@ class Supervisor:
     # --- stopping ----------------------------------------------------------------------------------
 
     def _stop_all(self) -> None:
-        """Stop the gateway first, then raft, then wal and applier; kill actors that do not stop in time."""
-        for roles in (("gateway", *HELPERS), ("raft",), ("wal", "applier")):
+        """Stop the actors in `STOP_ORDER`; kill those that do not stop in time."""
+        for roles in STOP_ORDER:
             for role in roles:
                 child = self._children.find(role)
                 if child is not None:

@@ -31,6 +31,7 @@ from storage.mvcc.records import (
     STATE_KEY,
     TAKEN_BACK_KEY,
     TERM_START_KEY,
+    UNDONE_KEY,
     StoreState,
     unpack_state,
 )
@@ -111,8 +112,9 @@ class StampWriter:
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
         if back_ms <= ZONES_MS and (starts := self._starts_before_jump(entry)):
             self._take_back(min(unix_ms, *starts), compacted)  # the jump can be what has set the clock
-        elif -back_ms > ZONES_MS and is_sure and (starts := self._starts_that_ended_doubts()):
+        elif -back_ms > ZONES_MS and is_sure and (starts := self._starts_refuted_by(unix_ms)):
             self._take_back(min(starts), compacted)  # the clock that was believed then was the wrong one
+            self._write_steps(UNDONE_KEY, [each for each in self._steps(UNDONE_KEY) if each.to_ms > unix_ms])
         elif back_ms <= 0 and is_sure:
             if not self.doubts % 2 or unix_ms >= _floor_ms(self._unwritten.engine):
                 self._go_on(unix_ms)
@@ -128,11 +130,16 @@ class StampWriter:
             return []
         return [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
 
-    def _starts_that_ended_doubts(self) -> list[int]:
-        """Return the last time before each start of the last minutes with which doubtful revisions have ended."""
+    def _starts_refuted_by(self, unix_ms: int) -> list[int]:
+        """Return the last time before each doubt whose end a leap to `unix_ms` calls into question.
+
+        That is one which a start has just ended, and however late, one whose given up times the leap passes.
+        """
         recent = [each for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
         ended = [(each, doubt_of(self._unwritten.engine, each.first)) for each in recent if not self.doubts % 2]
-        return [each.from_ms for each, doubt in ended if doubt is not None and doubt.until_ms == each.to_ms]
+        steps = [each for each, doubt in ended if doubt is not None and doubt.until_ms == each.to_ms]
+        steps += [each for each in self._steps(UNDONE_KEY) if self.unix_ms < each.to_ms <= unix_ms]
+        return [each.from_ms for each in steps]
 
     def _undo_leap(self, unix_ms: int, compacted: int) -> bool:
         """Doubt all since a leap that explains why the time has gone back so far; return whether there is one."""
@@ -140,6 +147,7 @@ class StampWriter:
         for at, leap in enumerate(leaps):
             if leap.from_ms <= unix_ms < leap.to_ms:
                 self._write_steps(LEAP_KEY, leaps[:at])
+                self._write_steps(UNDONE_KEY, [*self._steps(UNDONE_KEY), leap._replace(to_ms=self.unix_ms)])
                 self.doubts |= 1
                 self._note_taken_back(self.doubts + 1, leap.from_ms)
                 self._end_doubt(Doubt(leap.first, OPEN, leap.from_ms, OPEN), unix_ms)

@@ -338,3 +338,12 @@ def test_the_interval_holds_writes_back_until_a_copy_is_made_on_command(backed: 
     assert backed.last_revisions() == [first]
     done = subprocess.run([ACTD, "backup", "copy", backed.bucket.as_uri()], capture_output=True, text=True, check=True)
     assert f"copied: revision {last} of" in done.stdout
+
+
+def test_a_stop_right_after_the_first_start_waits_for_the_first_copy(backed: Backed) -> None:
+    backed.bucket.mkdir()
+    backed.start("--backup-restore-at-start")
+    revision = backed.client.put("key", "value").revision
+    assert backed.node.stop() == 0
+    (history,) = Archive(open_bucket(backed.bucket.as_uri())).catalog().with_data()
+    assert ([span.last.revision for span in history.spans], "left_behind" in backed.node.log) == ([revision], False)

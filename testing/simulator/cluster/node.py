@@ -11,11 +11,12 @@ from typing import Final, Protocol, cast
 from actors.runtime.actor import Actor, Source
 from actors.runtime.bootstrap import JoinedCluster
 from actors.runtime.effects import Halt, SendPeer, SendToUrl, SpawnHelper
-from actors.supervisor.children import HELPER_REQUESTERS
+from actors.supervisor.children import HELPER_REQUESTERS, STOP_ORDER
 from protocol.codec import decode, encode
 from protocol.damage import Damaged, Departure, RepairStory
 from protocol.message import Message
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, SpawnRequested, StopActor
+from protocol.messages.raft_backup import BACKUP
 from protocol.node import InitialMember, Memory, NodeIdentity
 from protocol.types import NO_MEMBER, Incarnation, MemberId
 from protocol.urls import connect_urls
@@ -31,7 +32,6 @@ from testing.simulator.storage.faulty_disk import FaultyDisk
 
 RESTART_GROUP: Final = ("wal", "applier", "raft")
 """The actors that start and end together, in start order: raft is last because it sends to both others."""
-STOP_ORDER: Final = (("gateway", *HELPERS), ("raft",), ("wal", "applier"))
 """The gateway stops first because it accepts requests; wal and applier stop last because raft writes to them."""
 BACKOFF_US_MAX: Final = 200_000
 """The longest delay before a supervisor restarts the group."""
@@ -316,7 +316,7 @@ class SimNode(Host):
                 self.processes[name].slowdown_factor = slowdown_factor
 
     def on_halt(self, process: Process, halt: Halt) -> None:
-        if self._stopping and not halt.failed:
+        if self._stopping and not halt.failed and (process.name != BACKUP or BACKUP in self._stopping[0]):
             process.die(clean=True)
             del self.processes[process.name]
             if process.name == "gateway":

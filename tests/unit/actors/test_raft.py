@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 import pytest
 
 from actors.raft.actor import REPLAY_LOG_INTERVAL_MS, RaftActor
+from actors.raft.snapshots import FAILED_BUILDS_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from config.cluster import RaftConfig
@@ -474,6 +475,22 @@ def test_stopping_leader_transfers_leadership_first(driver: RaftDriver) -> None:
     assert [halt.failed for halt in driver.halts()] == [False]
 
 
+def test_stopping_leader_takes_no_part_any_more_while_its_backup_finishes(driver: RaftDriver) -> None:
+    driver.lead()
+    core = driver.actor.core
+    assert core is not None
+    driver.persist()
+    driver.acknowledge_all()
+    driver.turn(PointApplied(point=(core.log.last.index, core.term, 1, 0, 0)), lifecycle.StopActor())
+    driver.acknowledge_all()
+    driver.lose_leadership_to(N3)
+    term = core.term
+    driver.lose_leadership_to(N2)
+    assert (driver.halts(), driver.actor.deadline, core.term) == ([], None, term)
+    driver.turn(lifecycle.HelperEnded(helper="backup", failure=""))
+    assert [halt.failed for halt in driver.halts()] == [False]
+
+
 def test_stop_of_a_follower_is_immediate(driver: RaftDriver) -> None:
     driver.follow()
     driver.turn(lifecycle.StopActor())
@@ -612,6 +629,22 @@ def test_failed_snapshot_is_retried_later() -> None:
     assert not [effect for effect in driver.effects if isinstance(effect, SpawnHelper)]
     assert driver.sent(raft_applier.DropSnapshot)
     assert driver.actor.deadline is not None
+
+
+def test_leader_that_can_make_no_checkpoint_lets_another_member_lead() -> None:
+    driver = snapshot_driver()
+    core = driver.actor.core
+    assert core is not None
+    for _ in range(FAILED_BUILDS_MAX):
+        assert core.transfer.target == NO_MEMBER
+        while not (builds := driver.sent(raft_applier.BuildSnapshot)):
+            assert core.leading is not None
+            driver.wait()
+            for follower in (N2, N3):
+                driver.turn(peer.HeartbeatReply(term=core.term, round=0), sender=follower, store=StoreId(0))
+        driver.forget()
+        driver.turn(raft_applier.SnapshotBuilt(name=builds[-1].name, index=None, term=Term(0)))
+    assert core.transfer.target == N2
 
 
 def offer(index: int, *, transfer: int = 1, configuration: bytes | None = None) -> peer.OfferSnapshot:

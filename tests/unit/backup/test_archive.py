@@ -332,11 +332,19 @@ def test_an_error_of_an_object_store_is_one_line_without_its_signature(allows_ht
 def test_a_directory_leaves_room_on_its_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bucket, usage = open_bucket(tmp_path.as_uri()), shutil.disk_usage(tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**9, free=10**8))
-    bucket.put("first", b"1")
+    bucket.put("v1/first", b"1")
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**9, free=10**7))
     with pytest.raises(BucketFailed, match="nearly full"):
         bucket.put("second", b"2")
-    assert list(bucket.list("")) == ["first"]
+    assert list(bucket.list("")) == ["v1/first"]
+
+
+def test_a_directory_follows_a_link_for_its_format_and_ignores_what_is_beside_it(tmp_path: Path) -> None:
+    bucket = open_bucket((tmp_path / "bucket").as_uri())
+    for name in ("v1/file", "#recycle/file"):
+        bucket.put(name, b"1")
+    (tmp_path / "bucket/v1").symlink_to((tmp_path / "bucket/v1").rename(tmp_path / "larger disk"))
+    assert list(bucket.list("")) == list(bucket.list("v1")) == ["v1/file"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -1,6 +1,7 @@
 """Several clusters at one URL: who deletes what, and when a restore asks."""
 
 import copy
+import threading
 from contextlib import nullcontext
 from functools import partial
 from unittest import mock
@@ -10,7 +11,7 @@ from test_archive import GENERATION, HOUR_MS, World, twins
 from test_doubtful_times import Story
 
 from backup import plans, succession
-from backup.archive import Archive
+from backup.archive import THREADS, Archive
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Target
 from protocol.timeline import LINEAGE_MAX, Origin
@@ -363,3 +364,25 @@ def test_a_member_that_writes_once_after_each_start_deletes_too() -> None:
         world.copy()
         world.tidy(HOUR_MS)
     assert len(world.history().copies) <= plans.HELD_STEPS_MAX + 2
+
+
+def test_a_time_that_a_child_has_taken_back_makes_its_parent_no_older() -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    catalog = child.archive.catalog()
+    parent = catalog.histories[production.generation]
+    parent._first_ms[parent.end.doubts + 1] = 1
+    assert parent.ended_ms(parent.end, child.unix_ms) == parent.end.unix_ms
+    assert parent.ended_ms(parent.end, parent.end.unix_ms - 1) == 1, "that time has not come"
+
+
+def test_a_catalog_reads_small_files_at_once() -> None:
+    production, _ = production_and_child(Origin.RESTORE)
+    get, pair = production.bucket.get, threading.Barrier(2, timeout=60)
+
+    def get_beside_another(name: str) -> bytes:
+        if "/about/" in name:
+            pair.wait()
+        return get(name)
+
+    with mock.patch.object(production.bucket, "get", get_beside_another):
+        assert len(Archive(production.bucket, threads=THREADS).catalog().with_data()) == 2

@@ -11,12 +11,14 @@ from actors.backup import SOON_MS, BackupActor, Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
+from backup.catalog import ArchiveError, Target
 from config.backup import BackupConfig
+from protocol.entries import Entry, EntryKind
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
 from protocol.messages.raft_backup import BeginGeneration, LogRead, ReadLog
-from protocol.types import MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -124,3 +126,40 @@ def test_an_entry_that_was_skipped_after_its_upload_leads_to_a_new_copy(skipped:
     leader.read = leader.read.model_copy(update={"skipped": skipped})
     sent = [each.message for each in leader.run(2000) if isinstance(each, Send)]
     assert any(isinstance(each, BuildSnapshot) for each in sent) == bool(skipped)
+
+
+def left_behind(effects: list[Effect]) -> list[dict[str, object]]:
+    assert isinstance(effects[-1], Halt)
+    return [each.fields for each in effects if isinstance(each, Log) and each.event == "backup_left_behind"]
+
+
+def test_stop_says_so_if_the_first_listing_has_not_ended() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.is_hanging = True
+    assert left_behind(leader.run(500) + leader.run(5000, StopActor())) == [{}]
+    assert left_behind(Leader(GENERATION.began_ms).run(5000, StopActor())) == []
+
+
+def test_stop_after_a_cut_of_the_log_begins_a_copy_and_without_it_the_end_is_refused() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.run(2000)
+    archived = leader.store.point
+    end = archived._replace(index=archived.index + 9, revision=archived.revision + 9)
+    leader.read = leader.read.model_copy(update={"is_cut": True, "end": end, "applied": end.index, "commit": end.index})
+    effects = leader.run(5000, StopActor())
+    assert any(isinstance(each, Send) and isinstance(each.message, BuildSnapshot) for each in effects)
+    assert left_behind(effects) == [{"archived": archived.revision, "revision": end.revision}]
+    with pytest.raises(ArchiveError, match="writes may be missing"):
+        leader.store.archive.catalog().histories[GENERATION].base(Target())
+
+
+def test_stop_that_comes_during_an_upload_reads_the_log_once_more() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.run(2000)
+    last = leader.store.point._replace(index=leader.store.point.index + 1)
+    entries, idle = (Entry(Term(last.term), Index(last.index), EntryKind.NOOP, b""),), leader.read
+    leader.read = idle.model_copy(update={"entries": entries, "end": last})
+    while not any(isinstance(each, RunInBackground) for each in leader.run(SOON_MS)):
+        pass
+    leader.read = idle
+    assert any(isinstance(each, Send) and isinstance(each.message, ReadLog) for each in leader.run(5000, StopActor()))

@@ -434,7 +434,7 @@ def test_a_child_that_begins_before_its_branch_point_doubts_the_times_that_can_b
     story.write(2)
     story.write(3, error_ms)
     history = world.history()
-    branch = mock.Mock(branch=mock.Mock(index=history.end.index), unix_ms=story.true_ms)
+    branch = mock.Mock(branch=mock.Mock(index=history.end.index), unix_ms=story.true_ms, branch_ms=history.end.unix_ms)
     history.learn_times(
         mock.Mock(generation=parent._replace(began_ms=story.true_ms), timelines_after=lambda _: [branch])
     )
@@ -516,3 +516,15 @@ def test_a_copy_of_a_boot_at_an_old_time_makes_no_earlier_moment_old() -> None:
         story.write(1)
     world.tidy(30 * day_ms)
     assert world.restore(revision=3).revision == 3
+
+
+def test_a_leap_past_the_times_that_a_wrong_boot_has_given_up_doubts_them_however_late() -> None:
+    story, off_ms = Story(), 72 * HOUR_MS
+    story.write(2)
+    story.true_ms += off_ms
+    story.write(3)
+    for _ in range(3):
+        story.write(1, -off_ms)
+        story.true_ms += HOUR_MS
+    story.write(3)
+    assert story.world.store.revision - 1 in story.check()
