@@ -123,7 +123,7 @@ class BackupActor:
         self._revision_to_see = int(str(arguments.get("revision", 0)))
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start)
         self._is_relieved = bool(self._generation.began_ms)
-        """Another actor is to archive the log, as for one that only checks."""
+        """It owes the archive nothing: it only checks, has written the last entries, or another actor goes on."""
         self._rivals = 0
         """Other generations for which a restore would ask."""
         self._has_listed = self._has_compared = False
@@ -193,10 +193,8 @@ class BackupActor:
             self._reported = report
             effects.append(Send("raft", report))
         has_ended = "log" not in self._tasks or (self._stop_at is not None and now >= self._stop_at)
-        archived = self._restorable.revision
-        if has_ended and not self._is_relieved and (self._last == NOWHERE or self._last.revision > archived):
-            revisions = {"archived": archived, "revision": self._last.revision} if self._last != NOWHERE else {}
-            effects.append(Log("error", "backup_left_behind", dict(revisions)))
+        if has_ended and not self._is_relieved:
+            effects.append(Log("error", "backup_left_behind", {"archived": self._restorable.revision}))
         return [*effects, Halt("stopped")] if has_ended else effects
 
     def measure(self) -> None:
@@ -307,7 +305,9 @@ class BackupActor:
             if read.is_cut:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
-                self._about = self._about.model_copy(update={"resumed": last.revision})
+                note = partial(self._archive.write_note, self._generation, "cut", last.revision)
+                while not (yield from self._attempt("log", _call(note))):
+                    yield self._pace.log_ms
             entries += map(_without_secrets, more)
             if self._hashes is not None:
                 self._hashes += _complete_hashes(more)
@@ -328,6 +328,7 @@ class BackupActor:
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
+                self._is_relieved = True
                 return
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
@@ -487,9 +488,8 @@ class BackupActor:
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
         others = [(each.generation.began_ms, each.about) for each in catalog.with_data() if each is not history]
         branches = {began_ms: about for began_ms, about in others if about and about.follows(self._about)}
-        noted = history.about or self._about
-        highest = {name: max(getattr(self._about, name), getattr(noted, name)) for name in ("vanished_ms", "resumed")}
-        self._about = self._about.model_copy(update={"branches": tuple(branches), **highest})
+        vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
+        self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
         # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
@@ -608,6 +608,8 @@ class BackupActor:
             patience_ms = WITNESS_PATIENCE * (self._now - began)
             self._rest_until = self._now + patience_ms
             while self._now < self._rest_until + self._pace.upload_ms and not _is_confirmed(self._member, hashes):
+                if self._stop_at is not None and "copy" not in self._failures:
+                    break  # a node that stops hears no witness
                 yield SOON_MS
         finally:
             self._hashes = None

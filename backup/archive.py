@@ -131,11 +131,16 @@ class Archive:
 
     def _each(self, read: Callable[[str], None], sizes: Mapping[str, int]) -> None:
         """Call `read` for each name. A leader uploads nothing before its first catalog, however many generations."""
-        small = [name for name, size in sizes.items() if size <= SMALL_BYTES_MAX and self._threads > 1]
-        if small:
-            with ThreadPoolExecutor(self._threads) as pool:
-                list(pool.map(read, small))
-        for name in sorted(sizes.keys() - small):
+        left = set(sizes)
+
+        def read_once(name: str) -> None:
+            read(name)
+            left.remove(name)
+
+        if small := [name for name, size in sizes.items() if size <= SMALL_BYTES_MAX and self._threads > 1]:
+            with suppress(BucketFailed), ThreadPoolExecutor(self._threads) as pool:  # it may take fewer at once
+                list(pool.map(read_once, small))
+        for name in sorted(left):
             read(name)
 
     def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
@@ -181,7 +186,7 @@ class Archive:
         for number in range(last + 1, last + 1 + ABOUT_COPIES):
             self._put(f"{history.generation.folder}/about/{number}", about.model_dump_json().encode(), names.MANIFEST)
 
-    def write_note(self, generation: Generation, kind: Literal["seen", "wanted", "damaged"], number: int) -> str:
+    def write_note(self, generation: Generation, kind: Literal["seen", "wanted", "damaged", "cut"], number: int) -> str:
         """Write a note without content, and return its name."""
         return self._put(f"{generation.folder}/{kind}/{number}", b"{}", names.MANIFEST)
 

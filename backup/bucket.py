@@ -219,9 +219,11 @@ class Directory:
     def list(self, prefix: str) -> dict[str, Stored]:
         with _failing(self.root):
             # As for a member, a format's folder can be a link, and what is beside it does not matter.
+            if (self.root / FORMAT_DIR).is_symlink():
+                (self.root / FORMAT_DIR).stat()  # its volume may not be mounted
             formats = [] if prefix or not self.root.exists() else sorted(self.root.iterdir())
             folders = [self.root / prefix] if prefix else [each for each in formats if re.fullmatch(r"v\d+", each.name)]
-            return dict(file for folder in folders for file in self._files(folder))
+            return dict(file for folder in folders if prefix or folder.is_dir() for file in self._files(folder))
 
     def _files(self, folder: Path) -> Iterator[tuple[str, Stored]]:
         """Links and pipes are left out, because reading them can take for ever."""

@@ -81,8 +81,6 @@ class About(BaseModel):
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     vanished_ms: Count = 0
     """When a leader last found that restorable moments were gone."""
-    resumed: Count = 0
-    """The revision after the last cut of its log. An end before that is not the cluster's."""
     starts: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     copied: Count = 0
     """The indexes at which its last spans have begun, and that of its last copy. They show that files are gone."""
@@ -312,7 +310,7 @@ class History:
         """
         last = self.reach(point)
         if target.is_end:
-            is_cut = self.about is not None and last.revision < self.about.resumed
+            is_cut = any(last.revision < note.number for note in self.notes("cut"))
             return last.index == self.end.index and not self._first_damage(last.index) and not is_cut
         return target.distance_from(self._corrected(last)) < (0 if target.unix_ms is not None else 1)
 

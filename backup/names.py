@@ -28,7 +28,7 @@ _NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}}
 _LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
 _COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
 _PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")
-_NOTE: Final = re.compile(r"(about|seen|wanted|damaged)/([0-9]{1,20})")
+_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|cut)/([0-9]{1,20})")
 
 
 class Point(NamedTuple):
@@ -99,6 +99,7 @@ class Note(NamedTuple):
 
     Of the kind `about` the highest number counts. `seen` has the id of a member that has found the generation at its
     URL, `wanted` asks for a full copy, and `damaged` does so after a verification has failed.
+    `cut` has the revision after a gap in the log: an end before that is not the cluster's.
     """
 
     name: str

@@ -20,6 +20,7 @@ from typing import Final
 
 from backup.catalog import ABOUT_COPIES, About, Catalog, History
 from backup.names import MERGED, Copy, File, Generation, LogFile, Note, Piece
+from protocol.entries import ZONES_MS
 
 DAY_MS: Final = 86_400_000
 HELD_STEPS_MAX: Final = 12
@@ -79,11 +80,19 @@ class Ages:
         """A copy is no older than what precedes it in the log. Its clock and a directory's can have been behind."""
         earlier = [point.unix_ms for point in history.points if point.index <= copy.point.index]
         past = [unix_ms for unix_ms in earlier if unix_ms <= history.end.unix_ms]
-        unix_ms = max([copy.taken_ms, *past])
-        if unix_ms > copy.taken_ms:  # then only a later time shows by when it was made
-            later = [point.unix_ms for point in history.points if point.index > copy.point.index]
-            unix_ms = next((each for each in later if each > unix_ms), history.end.unix_ms)
+        unix_ms = _made_by_ms(max([copy.taken_ms, *past]), copy.point.index, history)
         return self.of(unix_ms, history.stored_ms[copy.name])
+
+
+def _made_by_ms(unix_ms: int, index: int, history: History) -> int:
+    """Return the time of an entry, or the end of a leap that follows within a day: that can have set the clock."""
+    later = [point.unix_ms for point in history.points if point.index > index]
+    for before_ms, after_ms in pairwise([unix_ms, *(each for each in later if each <= history.end.unix_ms)]):
+        if before_ms - unix_ms > ZONES_MS:
+            break
+        if after_ms - max(before_ms, unix_ms) > ZONES_MS:
+            return after_ms
+    return unix_ms
 
 
 def with_keep(about: About, history: History, keep_ms: int) -> About:
@@ -130,7 +139,7 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
 
 def _begun_by_ms(history: History) -> int:
     """A generation's name is later than its parent's, also if that one had its clock ahead."""
-    return min([history.generation.began_ms, *(copy.taken_ms for copy in history.copies)])
+    return _made_by_ms(min([history.generation.began_ms, *(copy.taken_ms for copy in history.copies)]), 0, history)
 
 
 def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[File]:
@@ -150,7 +159,7 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     shared = {name for copy in kept for name in history.pieces_of(copy)}
     unread = [file.point.index for file in history.files if isinstance(file, Copy) and file not in history.manifests]
     unread_to = max([index for index in unread if base <= index <= history.end.index], default=-1)
-    redundant = {*history.redundant, *history.notes("about")[:-ABOUT_COPIES]}
+    redundant = {*history.redundant, *history.notes("about")[:-ABOUT_COPIES], *history.notes("cut")[:-1]}
 
     def is_needless(file: File) -> bool:
         if isinstance(file, Piece):

@@ -341,10 +341,13 @@ def test_a_directory_leaves_room_on_its_file_system(tmp_path: Path, monkeypatch:
 
 def test_a_directory_follows_a_link_for_its_format_and_ignores_what_is_beside_it(tmp_path: Path) -> None:
     bucket = open_bucket((tmp_path / "bucket").as_uri())
-    for name in ("v1/file", "#recycle/file"):
+    for name in ("v1/file", "#recycle/file", "v2"):
         bucket.put(name, b"1")
     (tmp_path / "bucket/v1").symlink_to((tmp_path / "bucket/v1").rename(tmp_path / "larger disk"))
     assert list(bucket.list("")) == list(bucket.list("v1")) == ["v1/file"]
+    shutil.rmtree(tmp_path / "larger disk")
+    with pytest.raises(BucketFailed, match="No such file"):
+        bucket.list("")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

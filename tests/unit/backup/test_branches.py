@@ -375,6 +375,19 @@ def test_a_time_that_a_child_has_taken_back_makes_its_parent_no_older() -> None:
     assert parent.ended_ms(parent.end, parent.end.unix_ms - 1) == 1, "that time has not come"
 
 
+def test_a_bucket_that_refuses_requests_at_once_is_read_in_turn() -> None:
+    production, _ = production_and_child(Origin.RESTORE)
+    get = production.bucket.get
+
+    def get_only_here(name: str) -> bytes:
+        if threading.current_thread() is not threading.main_thread():
+            raise BucketFailed("SlowDown")
+        return get(name)
+
+    with mock.patch.object(production.bucket, "get", get_only_here):
+        assert len(Archive(production.bucket, threads=THREADS).catalog().with_data()) == 2
+
+
 def test_a_catalog_reads_small_files_at_once() -> None:
     production, _ = production_and_child(Origin.RESTORE)
     get, pair = production.bucket.get, threading.Barrier(2, timeout=60)
@@ -386,3 +399,11 @@ def test_a_catalog_reads_small_files_at_once() -> None:
 
     with mock.patch.object(production.bucket, "get", get_beside_another):
         assert len(Archive(production.bucket, threads=THREADS).catalog().with_data()) == 2
+
+
+def test_a_child_that_has_begun_just_before_a_leap_is_as_young_as_the_end_of_that() -> None:
+    """Its machine may have started with the time at which it was switched off."""
+    _, child = production_and_child(Origin.RESTORE)
+    child.seconds(1, 40 * DAY_MS)
+    history = child.history()
+    assert plans._begun_by_ms(history) == history.end.unix_ms

@@ -136,7 +136,7 @@ def left_behind(effects: list[Effect]) -> list[dict[str, object]]:
 def test_stop_says_so_if_the_first_listing_has_not_ended() -> None:
     leader = Leader(GENERATION.began_ms)
     leader.is_hanging = True
-    assert left_behind(leader.run(500) + leader.run(5000, StopActor())) == [{}]
+    assert left_behind(leader.run(500) + leader.run(5000, StopActor())) == [{"archived": 0}]
     assert left_behind(Leader(GENERATION.began_ms).run(5000, StopActor())) == []
 
 
@@ -148,18 +148,23 @@ def test_stop_after_a_cut_of_the_log_begins_a_copy_and_without_it_the_end_is_ref
     leader.read = leader.read.model_copy(update={"is_cut": True, "end": end, "applied": end.index, "commit": end.index})
     effects = leader.run(5000, StopActor())
     assert any(isinstance(each, Send) and isinstance(each.message, BuildSnapshot) for each in effects)
-    assert left_behind(effects) == [{"archived": archived.revision, "revision": end.revision}]
+    assert left_behind(effects) == [{"archived": archived.revision}]
     with pytest.raises(ArchiveError, match="writes may be missing"):
         leader.store.archive.catalog().histories[GENERATION].base(Target())
 
 
-def test_stop_that_comes_during_an_upload_reads_the_log_once_more() -> None:
+@pytest.mark.parametrize("hangs", [False, True])
+def test_stop_that_comes_during_an_upload_reads_the_log_once_more_or_says_so(*, hangs: bool) -> None:
+    """The upload has no revision, as one with a lease or a user."""
     leader = Leader(GENERATION.began_ms)
     leader.run(2000)
     last = leader.store.point._replace(index=leader.store.point.index + 1)
     entries, idle = (Entry(Term(last.term), Index(last.index), EntryKind.NOOP, b""),), leader.read
     leader.read = idle.model_copy(update={"entries": entries, "end": last})
+    leader.is_hanging = hangs
     while not any(isinstance(each, RunInBackground) for each in leader.run(SOON_MS)):
         pass
     leader.read = idle
-    assert any(isinstance(each, Send) and isinstance(each.message, ReadLog) for each in leader.run(5000, StopActor()))
+    effects = leader.run(5000, StopActor())
+    reads = any(isinstance(each, Send) and isinstance(each.message, ReadLog) for each in effects)
+    assert (reads, bool(left_behind(effects))) == (not hangs, hangs)
