@@ -2,23 +2,30 @@
 
 Writes two authorities, the node's configuration, and credentials for the user root. Then runs the node in this
 terminal, or with `--systemd` as a service. Run it again after an interruption: it keeps what exists. With `--restore`
-the cluster begins with the data and the users of a backup.
+the cluster begins with the data and the users of a backup. It founds no cluster where members call this machine, or
+beside the backup of another one.
 """
 
 import secrets
 import shutil
+import time
+from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
 from pydantic import ValidationError
 
+from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
+from backup.bucket import BucketFailed, open_bucket
+from backup.names import Copy, LogFile, parse
 from config.backup import BackupConfig
 from config.flags.translation import plan
 from config.flags.values import split
 from config.loader import describe
 from protocol.entries import LogMark
 from protocol.errors import ConfigError
+from protocol.urls import parse_url
 from raft.configuration import founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.snapshot_file import StoreBuilder
@@ -27,10 +34,13 @@ from tools.backup import END, Chosen, Identities, Source, To
 from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import Authorities
-from tools.pki.directory import CLIENT_PORT, NodeDirectory
+from tools.pki.directory import CLIENT_PORT, NodeDirectory, listen_address
+from tools.pki.keeper import listen
 from tools.restore import FIRST_POSITION, NewNode, restore_moment, write_directory
 
 LIFETIME_S_MIN: Final = 10
+HELLO_S_MAX: Final = 0.5
+TLS_HANDSHAKE: Final = b"\x16"
 FOUNDING_FILE: Final = "founding"
 """Exists until the data directory is complete. Without it, missing data is lost data."""
 
@@ -68,6 +78,33 @@ def backup_flags(url: str, recipients: str) -> dict[str, str]:
         problem = error.errors()[0]
         raise ConfigError(f"--backup-{problem['loc'][0]}: {describe(problem)}") from None
     return {flag: value for flag, value in (("backup-url", url), ("backup-recipients", recipients)) if value}
+
+
+def check_unused(backup_url: str) -> None:
+    """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
+    try:
+        names = open_bucket(backup_url).list("")
+    except BucketFailed as error:
+        raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
+    if any(isinstance(file, Copy | LogFile) for _, file in filter(None, map(parse, names))):
+        raise ConfigError(f"{backup_url} has the backup of a cluster; add --restore with that URL, or give another one")
+
+
+def check_uncalled(peer_url: str, listens_s: float) -> None:
+    """Raise `ConfigError` if a cluster has a member at this address. Without its keys, only the calls show that."""
+    until = time.monotonic() + listens_s
+    with listen(listen_address(peer_url)) as listener:
+        while (left_s := until - time.monotonic()) > 0:
+            with suppress(OSError):
+                listener.settimeout(left_s)
+                connection, (host, *_) = listener.accept()
+                with connection:
+                    connection.settimeout(HELLO_S_MAX)
+                    if connection.recv(1) == TLS_HANDSHAKE:  # a check of the port sends nothing
+                        raise ConfigError(
+                            f"{host} calls this machine as a member of its cluster; mount the node's directory, or "
+                            "`actd join` that cluster. For a new one, stop the old members first"
+                        )
 
 
 @app.command()
@@ -108,6 +145,10 @@ def main(
         if node.data.exists():
             raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
         console.check_ports(own)
+        if backup_url and not restore:
+            check_unused(backup_url)
+        if not parse_url(own.peer_urls[0]).is_local:
+            check_uncalled(own.peer_urls[0], LISTEN_MS / 1000)
         node.path.mkdir(parents=True, exist_ok=True)
         founding.touch()
     if founding.exists():

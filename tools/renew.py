@@ -5,6 +5,7 @@ trusted authorities, the endpoints and the paths in the file `env` are updated a
 """
 
 import ssl
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -39,11 +40,14 @@ def main(directory: Annotated[Path, typer.Argument(help="a copy of the directory
             failures.append(str(error))
             continue
         cas, chain = reply.certificates
+        issued = load_pem_x509_certificate(chain)
+        if not issued.not_valid_before_utc <= datetime.now(UTC) < issued.not_valid_after_utc:
+            failures.append(f"{keeper.host_port}: its new certificate is not valid now, so one of the clocks is wrong")
+            continue
         write_file(credentials.ca, cas, 0o644)
         write_file(credentials.certificate, chain + key_pem(key), 0o600)
         credentials.write_variables(endpoints_of(reply.members))
-        end = load_pem_x509_certificate(chain).not_valid_after_utc
-        typer.echo(f"{credentials.certificate} is valid until {end:%Y-%m-%dT%H:%M:%SZ}")
+        typer.echo(f"{credentials.certificate} is valid until {issued.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}")
         return
     raise ConfigError(f"{'; '.join(failures)}; {COPY_AGAIN}")
 

@@ -31,7 +31,7 @@ from actors.tls.x509 import issue, make_key, signing_request, write_file
 from protocol.errors import ConfigError
 from testing.launcher.machine import cluster_slot
 from testing.launcher.process import Process
-from tools import join, join_token, renew, restore, rotate, snapshot, start, user
+from tools import init, join, join_token, renew, restore, rotate, snapshot, start, user
 from tools.command import Command
 from tools.pki import keeper, port
 from tools.pki.authorities import SIDES, Authorities
@@ -114,6 +114,9 @@ def test_nodes_that_join_take_over_the_backup(machines: Machines) -> None:
     first, *others = (node.settings().text("backup-url") for node in machines.nodes)
     assert first.startswith("file:///")
     assert others == [first, first]
+    wait_until(lambda: list(machines.nodes[0].path.parent.glob("bucket/**/copies/*.json")), WAIT_S)
+    again = (*machines.address(3), f"--dir={machines.nodes[0].path.with_name('unmounted')}", f"--backup-url={first}")
+    assert "has the backup of a cluster" in command(init.app, *again, status=2)
 
 
 def command(app: Command, *arguments: str, status: int = 0) -> str:

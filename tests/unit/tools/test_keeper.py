@@ -7,18 +7,21 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import typer
 from structlog.testing import capture_logs
+from typer.testing import CliRunner
 
 from actd import Member
 from actors.tls.expiry import ROTATING_FILE
 from actors.tls.x509 import make_key, signing_request
 from protocol.errors import ConfigError
-from tools import rotate
+from tools import init, renew, rotate
 from tools.pki import keeper, port
 from tools.pki.authorities import AUTHORITIES_MAX, SIDES, Authorities, Authority, Side
 from tools.pki.directory import NodeDirectory, new_member
@@ -218,3 +221,22 @@ def test_node_that_joins_again_keeps_no_authority_of_its_own(nodes: list[NodeDir
     node.replace_authorities(real)
     assert len(node.renew()) == 3
     assert node.authorities() == real
+
+
+def test_init_founds_no_cluster_where_a_member_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
+        monkeypatch.setattr(init, "listen", lambda _address: listener.dup())
+        socket.create_connection(listener.getsockname()).close()
+        init.check_uncalled("https://127.0.0.1:2380", 0.1)
+        stack.enter_context(socket.create_connection(listener.getsockname())).sendall(b"\x16\x03\x01")
+        with pytest.raises(ConfigError, match="calls this machine"):
+            init.check_uncalled("https://127.0.0.1:2380", WAIT_S)
+
+
+def test_renewal_keeps_the_files_if_the_new_certificate_is_not_valid_yet(nodes: list[NodeDirectory]) -> None:
+    node, before = nodes[0], files_of(nodes)
+    reply = port.Reply(certificates=[b"", node.root.certificate.read_bytes()])
+    with mock.patch.object(renew, "ask", return_value=reply), mock.patch.object(renew, "datetime") as clock:
+        clock.now.return_value = datetime.now(UTC) - timedelta(days=1)
+        assert "clocks is wrong" in CliRunner().invoke(renew.app, [str(node.root.path)]).output
+    assert files_of(nodes) == before
