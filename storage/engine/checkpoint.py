@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Final
 
 CURRENT: Final = "CURRENT"
+SPARED_BYTES: Final = 256 << 20
+"""What a checkpoint that cannot link its tables leaves free: some files of the log."""
 _TABLE_SUFFIX: Final = ".sst"
 
 
@@ -59,4 +61,6 @@ def _link(table: Path, target: Path) -> None:
             raise
         if not target.exists() or target.stat().st_size != table.stat().st_size:
             target.unlink(missing_ok=True)  # never write through a link
+            if shutil.disk_usage(target.parent).free < table.stat().st_size + SPARED_BYTES:
+                raise OSError(errno.ENOSPC, "a copy of the store would leave the log no room", str(target)) from None
             shutil.copyfile(table, target)

@@ -132,3 +132,14 @@ def test_checkpoint_fails_if_the_store_cannot_be_flushed(tmp_path: Path) -> None
     (tmp_path / "store").rename(tmp_path / "gone")
     with pytest.raises(DiskFailed, match="cannot be flushed"):
         engine.checkpoint("copy")()
+
+
+def test_table_that_cannot_be_linked_is_copied_only_if_the_log_keeps_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "table").write_bytes(b"data")
+    usage = shutil.disk_usage(tmp_path)._replace(free=checkpoint.SPARED_BYTES)
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError(errno.EXDEV, "another volume")))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage)
+    with pytest.raises(OSError, match="no room"):
+        checkpoint._link(tmp_path / "table", tmp_path / "copy")
