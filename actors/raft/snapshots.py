@@ -171,8 +171,9 @@ class SnapshotScheduler:
             return
         index = message.index
         self._failed_builds = 0 if index is not None else self._failed_builds + 1
-        if self._failed_builds >= FAILED_BUILDS_MAX and core.transfer.start_to_whole():
-            self._failed_builds = 0
+        rounds, rest = divmod(self._failed_builds, FAILED_BUILDS_MAX)
+        # The pause doubles, because the others can fail too, and each new leader prolongs all leases.
+        if not rest and rounds.bit_count() == 1 and core.transfer.start_to_whole():
             self._actor.log("stalled_leader_transfers", {"stalled": "checkpoints"})
         configuration = None if index is None else snapshot.configuration_for(core, index, message.term)
         if index is None or configuration is None or core.leading is None:
