@@ -150,7 +150,7 @@ def directory_of(settings: Settings, *places: Path) -> "NodeDirectory | None":
     """Return the directory of `actd init` or `actd join` whose certificates a node uses, or else one of `places`."""
     names = (prefix + name for name in ("cert-file", "trusted-ca-file") for prefix in ("", "peer-"))
     for path in (*(Path(file).absolute().parent.parent for file in map(settings.text, names) if file), *places):
-        if (path / "actd.yaml").exists() and (path / "pki/clients-ca.pem").exists():
+        if (path / "pki/lock").exists() and (path / "pki/clients-ca.pem").exists():  # its keys can be gone
             from tools.pki.directory import NodeDirectory  # other nodes do without its memory
 
             return NodeDirectory(path)

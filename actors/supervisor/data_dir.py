@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
+from struct import Struct
 from typing import Any, Final
 
 import structlog
@@ -73,7 +74,9 @@ NODE_FILE_NAMES: Final = frozenset(
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
 _REMEMBERED: Final = ("met", "kept", "withdrawn_for")
-FS_IOC_GETVERSION: Final = 0x80087601
+AT_FDCWD: Final = -100
+STATX_BTIME: Final = 0x800
+_STATX: Final = Struct("=I76xqI")
 PRIVATE_UMASK: Final = 0o077
 INCARNATION_EPOCH_S: Final = 1_767_225_600
 """The year 2026. The seconds since then fit an incarnation until 2060."""
@@ -261,12 +264,20 @@ def new_store_id() -> StoreId:
 
 def place_of(directory: Path) -> list[int]:
     """Return what tells a directory with a lock file from its copies; see `is_other_place`."""
-    # Not the device, whose number can change with each mount. Two new file systems give the same inode numbers, but
-    # each its own random generations.
-    generation = 0
-    with (directory / LOCK_FILE).open("rb") as lock, suppress(OSError):
-        generation = int.from_bytes(fcntl.ioctl(lock, FS_IOC_GETVERSION, bytes(8)), "little")
-    return [directory.stat().st_ino, (directory / LOCK_FILE).stat().st_ino, generation]
+    # Not the device, whose number can change with each mount. Two new file systems give the same inode numbers.
+    lock = directory / LOCK_FILE
+    return [directory.stat().st_ino, lock.stat().st_ino, _birth_ns(lock)]
+
+
+def _birth_ns(path: Path) -> int:
+    """Return when a file was made, or 0 if that is unknown. Python does not have statx(2)."""
+    import ctypes
+
+    status, statx = ctypes.create_string_buffer(256), getattr(ctypes.CDLL(None), "statx", None)
+    if statx is None or statx(AT_FDCWD, os.fsencode(path), 0, STATX_BTIME, status):
+        return 0
+    known, seconds, nanoseconds = _STATX.unpack_from(status)
+    return int(seconds * 10**9 + nanoseconds) if known & STATX_BTIME else 0
 
 
 def is_other_place(noted: Sequence[int], directory: Path) -> bool:

@@ -199,7 +199,9 @@ class NodeDirectory:
         if self.running is not None:
             return self.running
         if not self.config.exists():
-            raise ConfigError(f"{self.path}: has no node; name its directory with --dir, or run `actd init` or `join`")
+            raise ConfigError(
+                f"{self.path}: has no node with an actd.yaml; give its --dir, or run `actd init` or `join`"
+            )
         settings = read_settings(["--config-file", str(self.config)], {}, lambda path: Path(path).read_text())
         for other in (data_dir_of(settings).parent, Path(settings.text("cert-file")).absolute().parent.parent):
             if (other / self.config.name).exists() and not other.samefile(self.path):
@@ -394,6 +396,7 @@ class NodeDirectory:
 
     def check_fork(self, settings: Settings) -> None:
         """Raise `ConfigError` unless this is a copy that belongs to the node with these settings alone."""
+        self.settings()  # without its file nothing could be renewed
         if not self.is_copy or self.data.resolve() != data_dir_of(settings).resolve():
             raise ConfigError(
                 f"a fork would replace the keys of the node in {self.path}; copy that whole directory (`cp -aL`), and "

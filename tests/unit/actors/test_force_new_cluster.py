@@ -179,8 +179,8 @@ def test_log_of_a_running_node_is_opened_by_no_copy(tmp_path: Path) -> None:
         (tmp_path / "hidden").rename(directory.path)
 
 
-def test_equal_inodes_of_another_generation_are_another_place(tmp_path: Path) -> None:
+def test_equal_inodes_of_another_birth_are_another_place(tmp_path: Path) -> None:
     (tmp_path / "lock").touch()
-    *inodes, generation = place_of(tmp_path)
-    assert [is_other_place(noted, tmp_path) for noted in ([], inodes, [*inodes, generation])] == [False] * 3
-    assert is_other_place([*inodes, generation + 1], tmp_path) == bool(generation), "some file systems have none"
+    *inodes, birth = place_of(tmp_path)
+    assert [is_other_place(noted, tmp_path) for noted in ([], inodes, [*inodes, birth])] == [False] * 3
+    assert is_other_place([*inodes, birth + 1], tmp_path) == bool(birth), "some file systems have none"

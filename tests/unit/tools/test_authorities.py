@@ -302,7 +302,12 @@ def test_only_the_copy_of_a_whole_node_gets_authorities_of_its_own(tmp_path: Pat
         node.check_fork(node.settings())
     copy = NodeDirectory(shutil.copytree(node.path, tmp_path / "copy"))
     copy.config.write_text(copy.config.read_text().replace(f"{node.path}/", f"{copy.path}/"))
-    copy.check_fork(copy.settings())
+    copy.check_fork(settings := copy.settings())
+    renamed = copy.config.rename(copy.path / "staging.yaml")
+    for refused in (partial(copy.check_fork, settings), partial(keeper_of, settings, renamed)):
+        with pytest.raises(ConfigError, match="has no node"):
+            refused()
+    renamed.rename(copy.config)
     for flag, reason in (("data-dir", "whole directory"), ("cert-file", "because its cert-file")):
         settings = copy.settings()
         settings.given[flag] = "/other"
