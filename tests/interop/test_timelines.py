@@ -383,7 +383,10 @@ def test_copy_of_an_only_member_shares_neither_its_log_nor_its_timeline(running:
         for options, is_hidden in product(("-a", "-alL"), (False, True)):
             subprocess.run(["cp", options, original.data, copy.data], check=True)
             place = original.data.rename(hidden if is_hidden else original.data)
-            assert ("can change its original" if is_hidden else "would write to its") in fork(copy)
+            assert "can change its original" in fork(copy)
+            if not is_hidden:
+                copy.start()
+                copy.await_refusal("would write to its")
             place.rename(original.data)
             shutil.rmtree(copy.data)
         subprocess.run(["cp", "-aL", original.data, copy.data], check=True)
