@@ -20,7 +20,7 @@ from actors.runtime.internal_errors import InternalErrors
 from protocol.entries import LogPosition, MemberHash
 from protocol.errors import DiskFailed, StoreDamaged
 from protocol.message import Message
-from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, TableDefragmented
+from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, TableDefragmented
 from protocol.messages.raft_applier import (
     BuildSnapshot,
     CheckpointAttempted,
@@ -225,4 +225,5 @@ class HashChecks:
         except Exception as error:  # noqa: BLE001 - this member takes no part in this check
             self._errors.report(error, "hash check")
             self._slices = None
+            return [Send("gateway", HashFailed())]
         return []

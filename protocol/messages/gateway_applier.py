@@ -290,6 +290,10 @@ class HashComputed(LocalMessage):
     spans_ahead: tuple[int, ...] = ()
 
 
+class HashFailed(LocalMessage):
+    """From applier to gateway: this member has no hash for a check, because of a bug in a read."""
+
+
 class MemberHashLogged(LocalMessage):
     """From applier to gateway: the hash that a member has reported through the log."""
 

@@ -81,9 +81,13 @@ def lead(gateway: Gateway, term: int, leader: int = ME, now: int = 0) -> None:
     tell(gateway, "raft", message, now)
 
 
-def progress(gateway: Gateway, applied: int, logical_bytes: int = 0) -> None:
+def progress(gateway: Gateway, applied: int, logical_bytes: int = 0, copied_at: Index | None = None) -> None:
     message = gateway_applier.StoreProgressed(
-        applied=Index(applied), revision=Revision(applied), compacted=Revision(0), logical_bytes=logical_bytes
+        applied=Index(applied),
+        revision=Revision(applied),
+        compacted=Revision(0),
+        logical_bytes=logical_bytes,
+        copied_at=copied_at,
     )
     tell(gateway, "applier", message)
 

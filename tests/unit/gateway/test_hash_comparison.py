@@ -28,7 +28,7 @@ from protocol.entries import (
     encode_member_hash,
 )
 from protocol.errors import ErrorCode
-from protocol.messages.gateway_applier import HashComputed, MemberHashLogged
+from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
@@ -119,6 +119,15 @@ def test_refused_hash_of_a_complete_check_is_proposed_again() -> None:
     batch = only_turn(gateway)
     tell(gateway, "raft", ProposalRefused(batch_number=batch.batch_number, code=ErrorCode.TOO_MANY_REQUESTS))
     assert proposed(only_turn(gateway, 1000)) == proposed(batch)
+
+
+def test_copy_whose_hash_has_failed_asks_for_another_check_soon() -> None:
+    gateway = make_core()
+    progress(gateway, 1, copied_at=Index(1))
+    lead(gateway, 1, OTHER)
+    asked = proposed(only_turn(gateway))
+    tell(gateway, "applier", HashFailed())
+    assert proposed(only_turn(gateway, 2000)) == asked
 
 
 @pytest.mark.parametrize(("revision_ms", "expected"), [(0.001, 50_000), (1, 500), (100, 5), (5000, 1)])

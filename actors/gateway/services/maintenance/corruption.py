@@ -19,7 +19,7 @@ from actors.runtime.effects import Log
 from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store, outweigh
 from protocol.commands import CommandKind
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
-from protocol.messages.gateway_applier import HashComputed, MemberHashLogged, StoreCompared, StoreProgressed
+from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, StoreCompared, StoreProgressed
 from protocol.messages.raft_backup import CompareStores
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
@@ -149,6 +149,7 @@ class HashChecks:
         self._disputing: set[MemberId] = set()
         self._hash_timer = Timer(core.scheduler, self._propose_complete_hash)
         core.handlers.add(HashComputed, self._on_computed)
+        core.handlers.add(HashFailed, lambda _message: self._repeat_for_copy(is_complete=False))
         core.handlers.add(MemberHashLogged, self._on_logged)
         core.handlers.add(CompareStores, self._on_compare)
         core.on_progress.append(self._on_progress)
@@ -179,12 +180,7 @@ class HashChecks:
             self._size.forget()
         self._size.ended(now)
         self._size.spans_ahead = message.spans_ahead
-        # No other check ends while a complete one runs, so then that has failed, and is repeated too.
-        if self._copy_began is not None:
-            took_ms, self._copy_began = now - self._copy_began if message.hash.is_complete else 0, None
-            pause_ms = max(2 * self._copy_pause_ms, 2 * took_ms, core.config.raft.election_timeout_ms)
-            self._copy_pause_ms = min(pause_ms, max(REPEAT_MS_MAX, REPEAT_FACTOR_MAX * took_ms))
-            self._copy_timer.set(Millis(now + self._copy_pause_ms))
+        self._repeat_for_copy(is_complete=message.hash.is_complete)
         if message.hash.is_complete:
             self._complete_hash = encode_member_hash(message.hash)
             self._propose_complete_hash()
@@ -206,6 +202,15 @@ class HashChecks:
     def _on_copy(self, copied_at: Index | None) -> None:
         self._copied_at, self._copy_began, self._copy_pause_ms = copied_at, None, 0
         self._copy_timer.set(None if copied_at is None else self._core.scheduler.now)
+
+    def _repeat_for_copy(self, *, is_complete: bool) -> None:
+        """Plan the next check when one has ended. No other ends while a complete one runs, so then that has failed."""
+        if self._copy_began is not None:
+            core, now = self._core, self._core.scheduler.now
+            took_ms, self._copy_began = now - self._copy_began if is_complete else 0, None
+            pause_ms = max(2 * self._copy_pause_ms, 2 * took_ms, core.config.raft.election_timeout_ms)
+            self._copy_pause_ms = min(pause_ms, max(REPEAT_MS_MAX, REPEAT_FACTOR_MAX * took_ms))
+            self._copy_timer.set(Millis(now + self._copy_pause_ms))
 
     def _check_copy(self) -> None:
         """Ask for a complete check. If only silent members are missing in the last one, do not wait for them."""
