@@ -305,7 +305,7 @@ class BackupActor:
             if read.is_cut:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
-                note = partial(self._archive.write_note, self._generation, "cut", last.revision)
+                note = partial(self._archive.write_note, self._generation, "cut", last.index)
                 while not (yield from self._attempt("log", _call(note))):
                     yield self._pace.log_ms
             entries += map(_without_secrets, more)
@@ -608,8 +608,8 @@ class BackupActor:
             patience_ms = WITNESS_PATIENCE * (self._now - began)
             self._rest_until = self._now + patience_ms
             while self._now < self._rest_until + self._pace.upload_ms and not _is_confirmed(self._member, hashes):
-                if self._stop_at is not None and "copy" not in self._failures:
-                    break  # a node that stops hears no witness
+                yield SOON_MS
+            while self._stop_at is not None:  # it can have been deposed for these very hashes, and repaired since
                 yield SOON_MS
         finally:
             self._hashes = None

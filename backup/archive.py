@@ -38,6 +38,7 @@ TABLE_TAIL_BYTES: Final = 64 << 10
 """The end of a table file of RocksDB has its properties, with the random id of the session that has written it."""
 JSON_BYTES_MAX: Final = 4 << 20
 """Enough for the manifest of 200 GB. Parsed, it can take twenty times as much."""
+NOTE: Final = b"{}"
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
 WITNESSES_MAX: Final = 3
@@ -150,6 +151,8 @@ class Archive:
                 self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
             elif isinstance(file, Copy | Note) and file.size > JSON_BYTES_MAX:
                 self.damaged[file.name] = "is larger than a file of its kind can be"
+            elif isinstance(file, Note) and file.kind == "cut" and not names.is_intact(file.name, NOTE):
+                self.damaged[file.name] = "does not have the checksum of such a note"
             elif isinstance(file, Copy) or (isinstance(file, Note) and file.kind == "about"):
                 wanted[file.name] = file
         new = wanted.keys() - self._contents.keys() - self.damaged.keys()
@@ -188,7 +191,7 @@ class Archive:
 
     def write_note(self, generation: Generation, kind: Literal["seen", "wanted", "damaged", "cut"], number: int) -> str:
         """Write a note without content, and return its name."""
-        return self._put(f"{generation.folder}/{kind}/{number}", b"{}", names.MANIFEST)
+        return self._put(f"{generation.folder}/{kind}/{number}", NOTE, names.MANIFEST)
 
     def delete(self, file: File) -> None:
         self._bucket.delete(file.name)

@@ -310,7 +310,7 @@ class History:
         """
         last = self.reach(point)
         if target.is_end:
-            is_cut = any(last.revision < note.number for note in self.notes("cut"))
+            is_cut = any(last.index < note.number for note in self.notes("cut"))
             return last.index == self.end.index and not self._first_damage(last.index) and not is_cut
         return target.distance_from(self._corrected(last)) < (0 if target.unix_ms is not None else 1)
 

@@ -99,7 +99,7 @@ class Note(NamedTuple):
 
     Of the kind `about` the highest number counts. `seen` has the id of a member that has found the generation at its
     URL, `wanted` asks for a full copy, and `damaged` does so after a verification has failed.
-    `cut` has the revision after a gap in the log: an end before that is not the cluster's.
+    `cut` has the index after a gap in the log: an end before that is not the cluster's.
     """
 
     name: str

@@ -139,7 +139,10 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
 
 def _begun_by_ms(history: History) -> int:
     """A generation's name is later than its parent's, also if that one had its clock ahead."""
-    return _made_by_ms(min([history.generation.began_ms, *(copy.taken_ms for copy in history.copies)]), 0, history)
+    began_ms = min([history.generation.began_ms, *(copy.taken_ms for copy in history.copies)])
+    own = history.about.lineage[-1:] if history.about else ()
+    inherited = [each.branch_ms for each in own if each.branch_ms <= history.end.unix_ms]
+    return _made_by_ms(max([began_ms, *inherited]), 0, history)
 
 
 def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[File]:

@@ -168,3 +168,12 @@ def test_stop_that_comes_during_an_upload_reads_the_log_once_more_or_says_so(*, 
     effects = leader.run(5000, StopActor())
     reads = any(isinstance(each, Send) and isinstance(each.message, ReadLog) for each in effects)
     assert (reads, bool(left_behind(effects))) == (not hangs, hangs)
+
+
+def test_empty_file_in_the_place_of_a_cut_decides_nothing() -> None:
+    disk, bucket = SimDisk(random.Random(1)), MemoryBucket()
+    store = Recorder(Archive(bucket), disk, partial(SimEngine, disk))
+    store.seconds(1)
+    store.copy()
+    bucket.put(f"{GENERATION.folder}/cut/1000000-0-00000000.json", b"")
+    assert store.archive.catalog().histories[GENERATION].base(Target())
