@@ -150,7 +150,8 @@ def directory_of(settings: Settings, *places: Path) -> "NodeDirectory | None":
     """Return the directory of `actd init` or `actd join` whose certificates a node uses, or else one of `places`."""
     names = (prefix + name for name in ("cert-file", "trusted-ca-file") for prefix in ("", "peer-"))
     for path in (*(Path(file).absolute().parent.parent for file in map(settings.text, names) if file), *places):
-        if (path / "pki/lock").exists() and (path / "pki/clients-ca.pem").exists():  # its keys can be gone
+        marks = ("actd.yaml", "pki/authorities.json", "pki/place", "pki/lock")  # each can be left out of a copy
+        if (path / "pki/clients-ca.pem").exists() and any((path / mark).exists() for mark in marks):
             from tools.pki.directory import NodeDirectory  # other nodes do without its memory
 
             return NodeDirectory(path)

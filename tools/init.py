@@ -87,7 +87,7 @@ def check_unused(backup_url: str) -> None:
     except BucketFailed as error:
         raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
     if any(isinstance(file, Copy | LogFile) for _, file in filter(None, map(parse, names))):
-        raise ConfigError(f"{backup_url} has the backup of a cluster; add --restore with that URL, or give another one")
+        raise ConfigError(f"{backup_url} has the backup of a cluster; --restore that URL, or give another one")
 
 
 def check_uncalled(peer_url: str, listens_s: float) -> None:
@@ -145,7 +145,9 @@ def main(
         if node.data.exists():
             raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
         console.check_ports(own)
-        if backup_url and not restore:
+    lacks_data = not node.has_data or (node.data / RESTORING_DIR).exists()
+    if lacks_data and (founding.exists() or not node.config.exists()):  # also after an attempt that has failed
+        if backup_url and backup_url.rstrip("/") != restore.rstrip("/"):
             check_unused(backup_url)
         if not parse_url(own.peer_urls[0]).is_local:
             check_uncalled(own.peer_urls[0], LISTEN_MS / 1000)
@@ -154,7 +156,7 @@ def main(
     if founding.exists():
         authorities = node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s)
         node.create(own, [own], authorities, shared)
-        if not node.has_data or (node.data / RESTORING_DIR).exists():
+        if lacks_data:
             write_first_data(node, source)
         founding.unlink()
         PosixDisk(node.path).sync_dir(".")

@@ -115,7 +115,11 @@ def test_nodes_that_join_take_over_the_backup(machines: Machines) -> None:
     assert first.startswith("file:///")
     assert others == [first, first]
     wait_until(lambda: list(machines.nodes[0].path.parent.glob("bucket/**/copies/*.json")), WAIT_S)
-    again = (*machines.address(3), f"--dir={machines.nodes[0].path.with_name('unmounted')}", f"--backup-url={first}")
+    node, own = NodeDirectory(machines.nodes[0].path.with_name("lost")), new_member(machines.hosts[3], machines.port)
+    again = (*machines.address(3), f"--dir={node.path}", f"--backup-url={first}")
+    assert "has the backup of a cluster" in command(init.app, *again, status=2)
+    node.create(own, [own], Authorities.make(3600), {"backup-url": first})  # as a restore that has failed
+    (node.path / init.FOUNDING_FILE).touch()
     assert "has the backup of a cluster" in command(init.app, *again, status=2)
 
 

@@ -386,7 +386,7 @@ class NodeDirectory:
     @property
     def is_copy(self) -> bool | None:
         """Whether these are other files than when the node was made, or last had a leader; None if that is unknown."""
-        with suppress(OSError, ValueError):
+        with suppress(OSError, ValueError), self._locked():  # which makes the lock file if it is gone
             return is_other_place(json.loads((self.pki / "place").read_bytes()), self.pki)
         return None
 

@@ -24,7 +24,7 @@ from actors.tls.x509 import issue, write_file
 from config.tls import TlsConfig
 from protocol.errors import ConfigError
 from tools import init, join, start, user
-from tools.actd import keeper_of
+from tools.actd import directory_of, keeper_of
 from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Caller, Side
@@ -300,8 +300,9 @@ def test_only_the_copy_of_a_whole_node_gets_authorities_of_its_own(tmp_path: Pat
     node = make_node(tmp_path / "node", Authorities.make(HOUR_S))
     with pytest.raises(ConfigError, match="whole directory"):
         node.check_fork(node.settings())
-    copy = NodeDirectory(shutil.copytree(node.path, tmp_path / "copy"))
+    copy = NodeDirectory(shutil.copytree(node.path, tmp_path / "copy", ignore=shutil.ignore_patterns("lock")))
     copy.config.write_text(copy.config.read_text().replace(f"{node.path}/", f"{copy.path}/"))
+    assert directory_of(copy.settings())
     copy.check_fork(settings := copy.settings())
     renamed = copy.config.rename(copy.path / "staging.yaml")
     for refused in (partial(copy.check_fork, settings), partial(keeper_of, settings, renamed)):
