@@ -2,8 +2,8 @@
 
 Writes two authorities, the node's configuration, and credentials for the user root. Then runs the node in this
 terminal, or with `--systemd` as a service. Run it again after an interruption: it keeps what exists. With `--restore`
-the cluster begins with the data and the users of a backup. It founds no cluster where members call this machine, or
-beside the backup of another one.
+the cluster begins with the data and the users of a backup. It is refused if members call this machine within some
+seconds, or if the backup has a cluster. Members that are down cannot call, so do not run it at each boot.
 """
 
 import secrets
