@@ -24,6 +24,8 @@ from storage.engine.disk import PosixDisk
 ORGANIZATION: Final = "actd"
 CLOCK_SKEW: Final = timedelta(minutes=5)
 """Certificates are valid from this time before their creation, for machines whose clocks are behind."""
+ALWAYS: Final = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
+"""The validity of a certificate that depends on no clock; its end means "no expiration" (RFC 5280, 4.1.2.5)."""
 _PEM: Final = serialization.Encoding.PEM
 
 
@@ -51,8 +53,8 @@ def make_key() -> ec.EllipticCurvePrivateKey:
     return ec.generate_private_key(ec.SECP256R1())
 
 
-def make_ca(name: str, days: float, *, path_length: int | None = 0) -> CertificateAndKey:
-    """Return a new CA with the common name `name`, valid for `days`, with at most `path_length` CAs below it."""
+def make_ca(name: str, days: float | None, *, path_length: int | None = 0) -> CertificateAndKey:
+    """Return a new CA with the common name `name`, valid for `days` or `ALWAYS`, with at most `path_length` below."""
     key = make_key()
     subject = _name(name)
     builder = _builder(subject, subject, key.public_key(), days)
@@ -61,9 +63,9 @@ def make_ca(name: str, days: float, *, path_length: int | None = 0) -> Certifica
     return CertificateAndKey(builder.sign(key, hashes.SHA256()), key)
 
 
-def cross_sign(ca: CertificateAndKey, other: CertificateAndKey, days: float) -> x509.Certificate:
+def cross_sign(ca: CertificateAndKey, other: CertificateAndKey) -> x509.Certificate:
     """Return a certificate with which everybody who trusts `ca` trusts the CA `other` as well."""
-    builder = _builder(other.certificate.subject, ca.certificate.subject, other.key.public_key(), days)
+    builder = _builder(other.certificate.subject, ca.certificate.subject, other.key.public_key(), None)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
     return _signed_by(ca, builder.add_extension(_usage(ca=True), critical=True))
 
@@ -211,13 +213,16 @@ def _signed_by(ca: CertificateAndKey, builder: x509.CertificateBuilder) -> x509.
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, days: float
+    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, days: float | None
 ) -> x509.CertificateBuilder:
-    now = datetime.now(UTC)
-    end = now + timedelta(days=days)
+    begin, end = ALWAYS
+    if days is not None:
+        now = datetime.now(UTC)
+        end = now + timedelta(days=days)
+        begin = min(now, end) - CLOCK_SKEW
     return (
         x509.CertificateBuilder(issuer, subject, public, x509.random_serial_number())
-        .not_valid_before(min(now, end) - CLOCK_SKEW)
+        .not_valid_before(begin)
         .not_valid_after(end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
     )

@@ -25,7 +25,6 @@ from actors.tls.trust import Cas, end_line, is_issued_by, is_still_trusted
 from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
 from protocol.errors import ConfigError
 
-AUTHORITY_DAYS: Final = 3650
 AUTHORITY_BYTES_MAX: Final = 4096
 AUTHORITIES_MAX: Final = 100
 """On each side, the newest. So all fit in one message, whatever a thief has added."""
@@ -57,8 +56,9 @@ class Authority(BaseModel):
 
     @classmethod
     def make(cls, side: Side, predecessor: "Authority | None" = None) -> Self:
-        pair = make_ca(f"actd {side} {secrets.token_hex(4)}", AUTHORITY_DAYS, path_length=None)
-        cross = cross_sign(predecessor.pair, pair, AUTHORITY_DAYS).public_bytes(Encoding.PEM) if predecessor else b""
+        # Only a rotation ends it. A certificate from a wrong clock is renewed, but nothing could renew its CA.
+        pair = make_ca(f"actd {side} {secrets.token_hex(4)}", None, path_length=None)
+        cross = cross_sign(predecessor.pair, pair).public_bytes(Encoding.PEM) if predecessor else b""
         return cls(
             generation=predecessor.generation + 1 if predecessor else 1,
             certificate=pair.certificate_pem,

@@ -301,7 +301,7 @@ def test_connections_of_a_removed_ca_are_closed_and_others_stay(
     files.client("alice", ca=old_ca)
     files.client("carol", ca=new_ca)
     forged = issue(namesake, "mallory", [], 10, client=True)
-    intermediate = CertificateAndKey(cross_sign(old_ca, namesake, 10), namesake.key)
+    intermediate = CertificateAndKey(cross_sign(old_ca, namesake), namesake.key)
     cert_file, _ = files.write("mallory", forged)
     cert_file.write_bytes(forged.certificate_pem + intermediate.certificate_pem)
     clients_ca = files.directory / "clients-ca.pem"

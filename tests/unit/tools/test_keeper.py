@@ -18,6 +18,7 @@ from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from actd import Member
+from actors.tls import x509
 from actors.tls.expiry import ROTATING_FILE
 from actors.tls.x509 import make_key, signing_request
 from protocol.errors import ConfigError
@@ -221,6 +222,18 @@ def test_node_that_joins_again_keeps_no_authority_of_its_own(nodes: list[NodeDir
     node.replace_authorities(real)
     assert len(node.renew()) == 3
     assert node.authorities() == real
+
+
+@pytest.mark.parametrize("years_ahead", [-40, 1])
+def test_authorities_from_a_wrong_clock_are_valid_when_it_is_right(tmp_path: Path, years_ahead: int) -> None:
+    with mock.patch.object(x509, "datetime") as clock:
+        clock.now.return_value = datetime.now(UTC) + timedelta(days=365 * years_ahead)
+        authorities = Authorities.make(HOUR_S)
+        first = authorities.signer("members")
+        authorities.sides["members"].append(Authority.make("members", first))
+    with kept_node(tmp_path, authorities) as node:
+        context = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, first.certificate, node.certificate("members"))
+        assert port.ask(port.keeper_address(node.member().peer_urls[0]), context, port.Hello()).certificates
 
 
 def test_init_founds_no_cluster_where_a_member_calls(monkeypatch: pytest.MonkeyPatch) -> None:
