@@ -20,7 +20,7 @@ from actors.raft.metrics import labels_text
 from actors.raft.peers import is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
-from protocol.damage import Damage, RepairStory
+from protocol.damage import Damage, RepairStory, removed_member
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
 from protocol.node import member_id_of
@@ -98,7 +98,7 @@ class Repairs:
         if core.leading is None:
             return "wait", "" if core.leader != NO_MEMBER else "a quorum of the other members"
         if record is None or not record.peer_urls:
-            return "refused", f"member {member:x} was removed from the cluster. Add it again (`etcdctl member add`)"
+            return "refused", removed_member(member)
         if committed.version > request.newest_version:
             return "refused", too_old_reason(committed.version, request.newest_version)
         if member in committed.returning and request.old_store == record.store != NO_STORE:

@@ -21,7 +21,7 @@ from actors.links.zmtp import pack_packet, unpack_packet
 from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCluster, open_peer_port
 from actors.tls.peers import PeerTls
 from protocol import codec
-from protocol.damage import Damage, Damaged, RepairStory
+from protocol.damage import Damage, Damaged, MemberRemoved, RepairStory, removed_member
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
@@ -201,7 +201,8 @@ class Repair:
             self._reports, self._successors = 0, {}
         if reply.verdict == "refused":
             if not self._is_leaving:
-                raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
+                refusal = MemberRemoved if reply.reason == removed_member(header.receiver) else StartRefused
+                raise refusal(f"{self.damaged}. It is not repaired: {reply.reason}")
             self.waits_for = f"a person: {reply.reason}"  # a restart would serve the abandoned timeline again
             return
         expected = next((view.name for view in reply.members if view.member == header.receiver), "")

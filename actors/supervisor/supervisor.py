@@ -61,7 +61,7 @@ from actors.tls.certificates import is_self_signed, make_peer_certificate
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
-from protocol.damage import Damage, Damaged, Departure
+from protocol.damage import Damage, Damaged, Departure, MemberRemoved
 from protocol.errors import ActdError, DiskFailed, PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
@@ -145,7 +145,7 @@ class Supervisor:
         except Stopped:
             pass
         except (StartRefused, DiskFailed) as error:
-            self._failure = str(error)
+            self._failure, self.was_removed = str(error), isinstance(error, MemberRemoved)
         except Exception as error:  # noqa: BLE001 - the actors must be stopped in order
             self._log.exception("supervisor_failed")
             self._failure = f"{type(error).__name__}: {error}"
