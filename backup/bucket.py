@@ -101,6 +101,14 @@ def open_bucket(url: str, *, probes: bool = False) -> Bucket:
     )
 
 
+def open_mounted(url: str) -> Bucket:
+    """Return a bucket for a decision that rests on its being empty. Raise `BucketFailed` if its folder is missing."""
+    bucket = open_bucket(url, probes=True)
+    if isinstance(bucket, Directory) and not bucket.root.is_dir():
+        raise BucketFailed(f"{bucket.root}: is no directory; mount its volume, or make it for the first start")
+    return bucket
+
+
 @contextmanager
 def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iterator[None]:
     try:

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
-from backup.bucket import BucketFailed, open_bucket
+from backup.bucket import BucketFailed, open_mounted
 from backup.names import Copy, LogFile, parse
 from config.backup import BackupConfig
 from config.flags.translation import plan
@@ -83,7 +83,7 @@ def backup_flags(url: str, recipients: str) -> dict[str, str]:
 def check_unused(backup_url: str) -> None:
     """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
     try:
-        names = open_bucket(backup_url).list("")
+        names = open_mounted(backup_url).list("")
     except BucketFailed as error:
         raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
     if any(isinstance(file, Copy | LogFile) for _, file in filter(None, map(parse, names))):

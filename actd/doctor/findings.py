@@ -23,6 +23,7 @@ SLOW_FSYNC_S: Final = 0.05
 ROUND_TRIPS_PER_ELECTION_TIMEOUT: Final = 10
 """As etcd's guide "Tuning" demands."""
 LEADER_CHANGES_MAX: Final = 3
+CALLED_S: Final = 600
 CLOCK_SKEW_S: Final = 1.0
 FULL_SHARE: Final = 0.8
 LOW_DISK_SHARE: Final = 0.1
@@ -102,6 +103,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
         found += [*_slow_disk(member, old), *_deleted_log(member), *_unshared(member), *_scrub(member, now.time)]
+        found += _called(member, now.time)
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
     if any(finding.kind in _CAUSES for finding in found):
@@ -249,6 +251,19 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
     if len(names) > 1 and not any(each.labels("actd_timeline_other_info") for each in serving):
         evidence = f"They serve different timelines: {', '.join(f'{name} {id_}' for id_, name in names.items())}."
         yield Finding("two_clusters", "bad", "The members are of different clusters", evidence, _TWO_CLUSTERS)
+
+
+def _called(member: MemberReading, now: float) -> Iterator[Finding]:
+    if now - (member.value("actd_peer_other_cluster_timestamp_seconds") or 0) < CALLED_S:
+        evidence = (
+            "A member with other CAs has called it within ten minutes; its log has the address, as peer_tls_refused. "
+            "That cluster can have the real data."
+        )
+        remedy = (
+            "If `actd init` was repeated here by mistake, stop this node, and mount its directory or `actd join` that "
+            "cluster. If the caller is a forgotten machine, or has missed a rotation, stop it."
+        )
+        yield Finding("two_clusters", "bad", f"Another cluster has {member.name} as its member", evidence, remedy)
 
 
 def _diverged(reading: Reading) -> Iterator[Finding]:

@@ -64,16 +64,13 @@ def _list(config: BackupConfig, cluster: ClusterId) -> Iterable[str]:
 
 def _open(config: BackupConfig) -> "Bucket":
     from backup.archive import read_identities
-    from backup.bucket import Directory, open_bucket
+    from backup.bucket import open_bucket, open_mounted
 
     if config.restore_at_start and config.recipients and config.identity_file:
         keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
         if keys.isdisjoint(config.recipients):
             raise ActdError(f"{config.identity_file}: has no key for the recipients, so it could restore nothing")
-    bucket = open_bucket(config.url, probes=config.restore_at_start)
-    if config.restore_at_start and isinstance(bucket, Directory) and not bucket.root.is_dir():
-        raise ActdError(f"{bucket.root}: is no directory; mount its volume, or make it for the first start")
-    return bucket
+    return open_mounted(config.url) if config.restore_at_start else open_bucket(config.url)
 
 
 def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:

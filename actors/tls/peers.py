@@ -62,6 +62,13 @@ LINGER_S: Final = 1.0
 """How long a refused member may take to read the reason. An immediate close can delete it."""
 
 
+MEMBER_PROTOCOL: Final = "actd-member"
+"""What members of `actd init` offer in a handshake (ALPN). It tells them from a health check, and proves nothing."""
+CALLED_METRIC: Final = "actd_peer_other_cluster_timestamp_seconds"
+OTHER_CLUSTER: Final = (
+    "a member of a cluster with other CAs has this address for one of its members. If this node was founded anew by "
+    "mistake, mount its directory, or `actd join` that cluster; otherwise stop that member"
+)
 LOG_INTERVAL_S: Final = 5.0
 HOSTS_LOGGED_MAX: Final = 1000
 
@@ -137,6 +144,11 @@ class TlsSocket:
         """Return the other side's certificate; None or empty if it has sent none, or if it was not verified."""
         return self._ssl.getpeercert()
 
+    def is_of_other_cluster(self, error: OSError) -> bool:
+        """Return whether a handshake has failed because the caller is a member, and does not know our CA."""
+        is_unknown = isinstance(error, ssl.SSLError) and error.reason == "TLSV1_ALERT_UNKNOWN_CA"
+        return is_unknown and self._ssl.selected_alpn_protocol() == MEMBER_PROTOCOL
+
     def register(self, trusted: "TrustedConnections[TlsSocket]") -> None:
         """Be in `trusted` until `close`. Raise `CertificateRefused` if the CA was removed during the handshake."""
         self._trusted = trusted
@@ -205,7 +217,7 @@ class MemberCheck(Protocol):
         """Pass a connection to `take` after its handshake, or close it."""
         ...
 
-    def refuse(self, host: str, error: OSError) -> None:
+    def refuse(self, connection: TlsSocket, host: str, error: OSError) -> None:
         """Count and log a failed handshake."""
         ...
 
@@ -333,7 +345,7 @@ class HandshakeThread:
         if handshake.failed:
             self._close(handshake)
             return
-        self._members.refuse(handshake.host, error)
+        self._members.refuse(handshake.secured, handshake.host, error)
         handshake.failed = True
         handshake.deadline = time.monotonic() + LINGER_S
         try:
@@ -468,9 +480,15 @@ class PeerTls:
             if self._client_context is None:
                 own = client_certificate_files(config, self._data_dir)
                 files = (*map(str, own or ()), config.trusted_ca_file)
-                make = partial(make_client_context, config, own)
+                make = partial(self._as_member, partial(make_client_context, config, own))
                 self._client_context = Reloaded(make, files, self._count, "peers")
         return self._client_context.current()
+
+    def _as_member(self, make: Callable[[float], ssl.SSLContext], unix_s: float = 0) -> ssl.SSLContext:
+        context = make(unix_s)
+        if self._needs_tls:  # other clusters can have a proxy that refuses an unknown protocol
+            context.set_alpn_protocols([MEMBER_PROTOCOL])
+        return context
 
     # --- connections that this node accepts ---------------------------------------------------------
 
@@ -485,7 +503,8 @@ class PeerTls:
         assert own is not None, "the configuration requires a certificate for https"
         files = (*map(str, own), config.trusted_ca_file)
         self._revocations = Revocations(config.crl_file, self._metrics, "peers")
-        make = partial(make_context, config, *own)
+        self._metrics.gauge(CALLED_METRIC, 0)  # the actor's thread iterates over the gauges, so no other may add one
+        make = partial(self._as_member, partial(make_context, config, *own))
         self._server_context = Reloaded(make, files, self._count, "peers")
         return HandshakeThread(listener, self, take, InternalErrors(self._metrics)).close
 
@@ -531,8 +550,12 @@ class PeerTls:
         connection.close()
         self._report("in", host, error)
 
-    def refuse(self, host: str, error: OSError) -> None:
-        self._report("in", host, error)
+    def refuse(self, connection: TlsSocket, host: str, error: OSError) -> None:
+        """A call of another cluster stops nothing, because anybody can feign one. It is a finding of `doctor`."""
+        is_called = connection.is_of_other_cluster(error)
+        if is_called:
+            self._metrics.gauge(CALLED_METRIC, time.time())
+        self._report("in", host, CertificateRefused(OTHER_CLUSTER, "other_cluster") if is_called else error)
 
     # --- open connections ---------------------------------------------------------------------------
 

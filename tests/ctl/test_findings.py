@@ -89,6 +89,8 @@ def test_a_leader_without_the_backup_of_the_others_is_bad() -> None:
         (CERTIFICATE("true", NOW + 60), ""),
         (CERTIFICATE("true", NOW + 99 * DAY_S) + ";actd_tls_certificate_renewal_overdue 1", "certificate"),
         (CERTIFICATE("true", NOW - 1), "certificate"),
+        (f"actd_peer_other_cluster_timestamp_seconds {NOW - 5}", "two_clusters"),
+        (f"actd_peer_other_cluster_timestamp_seconds {NOW - 3600}", ""),
         ("actd_tls_rotation_unfinished 0", ""),
         ("actd_tls_rotation_unfinished 1", "rotation"),
         ('actd_repair_awaited_info{member="9",name="n9"} 1', "not_returned"),

@@ -89,6 +89,7 @@ class Machines:
 def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
     """Two machines join at the same time, with the line that `init` prints."""
     machines, backup = Machines(directory), f"--backup-url={(directory / 'bucket').as_uri()}"
+    (directory / "bucket").mkdir()
     with cluster_slot():
         try:
             first = machines.run(0, "init", *machines.address(0), f"--lifetime={lifetime}", backup)
@@ -118,6 +119,7 @@ def test_nodes_that_join_take_over_the_backup(machines: Machines) -> None:
     node, own = NodeDirectory(machines.nodes[0].path.with_name("lost")), new_member(machines.hosts[3], machines.port)
     again = (*machines.address(3), f"--dir={node.path}", f"--backup-url={first}")
     assert "has the backup of a cluster" in command(init.app, *again, status=2)
+    assert "mount its volume" in command(init.app, *again[:-1], f"{again[-1]}-unmounted", status=2)
     node.create(own, [own], Authorities.make(3600), {"backup-url": first})  # as a restore that has failed
     (node.path / init.FOUNDING_FILE).touch()
     assert "has the backup of a cluster" in command(init.app, *again, status=2)
@@ -127,6 +129,11 @@ def command(app: Command, *arguments: str, status: int = 0) -> str:
     done = CliRunner().invoke(app, arguments)
     assert done.exit_code == status, done.output
     return done.output
+
+
+def doctor(node: NodeDirectory) -> str:
+    script = f". {node.root.variables}; {ACTD.with_name('actdctl')} doctor"
+    return subprocess.run(["sh", "-c", script], capture_output=True, text=True).stdout
 
 
 def client_of(credentials: Credentials, endpoint: str = "") -> actd.Client:
@@ -440,15 +447,41 @@ def test_thief_of_a_token_is_logged_gets_no_new_key_and_loses_its_connections(tm
 def test_interrupted_rotation_is_a_finding_until_it_is_run_again_on_any_member(tmp_path: Path) -> None:
     with founded(tmp_path, "365d") as machines:
         first, _, last = machines.nodes
-
-        def doctor() -> str:
-            script = f". {last.root.variables}; {ACTD.with_name('actdctl')} doctor"
-            return subprocess.run(["sh", "-c", script], capture_output=True, text=True).stdout
-
         rotate.Rotation(first, [first.member()], SIDES).begin()
-        wait_until(lambda: "A rotation has not finished" in doctor(), WAIT_S)
+        wait_until(lambda: "A rotation has not finished" in doctor(last), WAIT_S)
         command(rotate.app, machines.recipients(), f"--dir={last.path}")
-        wait_until(lambda: "Nothing is wrong" in doctor(), WAIT_S, doctor)
+        wait_until(lambda: "Nothing is wrong" in doctor(last), WAIT_S, lambda: doctor(last))
+
+
+@pytest.mark.long
+def test_cluster_that_was_founded_again_while_its_members_were_off_is_a_finding(tmp_path: Path) -> None:
+    with founded(tmp_path, "365d") as machines:
+        machines.kill()
+        machines.processes.clear()
+        shutil.rmtree(machines.nodes[0].path)
+        machines.run(0, "init", *machines.address(0))
+        machines.wait_until_ready()
+        with suppress(ssl.SSLError), socket.create_connection((machines.hosts[0], machines.port + 1)) as check:
+            ssl.create_default_context().wrap_socket(check, server_hostname=machines.hosts[0])
+        assert "Nothing is wrong" in doctor(machines.nodes[0])
+        machines.run(1, "start")
+        wait_until(lambda: "Another cluster has" in doctor(machines.nodes[0]), WAIT_S)
+        assert "a cluster with other CAs" in machines.processes[0].log
+
+
+@pytest.mark.long
+def test_member_that_hears_of_its_removal_during_a_repair_erases_the_keys(tmp_path: Path) -> None:
+    with founded(tmp_path, "365d") as machines:
+        node = machines.nodes[2]
+        wait_until(lambda: not any(each.is_learner for each in machines.members()), WAIT_S)
+        (member,) = [each for each in machines.members() if each.name == node.member().name]
+        machines.processes[2].kill_tree()
+        shutil.rmtree(node.data / "wal")
+        with machines.nodes[0].client(WAIT_S) as client:
+            wait_until(lambda: succeeds(lambda: client.member_remove(member.id)) or len(client.members()) == 2, WAIT_S)
+        machines.run(2, "start").wait(WAIT_S)
+        assert "It is not repaired" in machines.processes[2].log
+        assert not node.authorities_file.exists()
 
 
 @pytest.mark.long

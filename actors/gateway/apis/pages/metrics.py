@@ -170,6 +170,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_peer_foreign_total": Description(
         _C, "Messages that were dropped because their senders have another timeline."
     ),
+    "actd_peer_other_cluster_timestamp_seconds": Description(
+        _G, "Unix time at which a member with other CAs has last called this one; 0 if none has.", from_start=False
+    ),
     "actd_peer_tls_failures_total": Description(
         _C, "Failed TLS handshakes with other members, by direction and reason.", from_start=False
     ),
