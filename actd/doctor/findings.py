@@ -209,11 +209,12 @@ def _lost_disks(reading: Reading) -> Iterator[Finding]:
 def _deleted_log(member: MemberReading) -> Iterator[Finding]:
     for each in member.labels("actd_log_deleted_info"):
         evidence = (
-            f"Its log is gone from {each['directory']}. What it has, and what it writes, ends with its processes."
+            f"Its log is no longer in {each['directory']}, which was emptied, replaced or mounted over. What it has, "
+            "and what it writes, ends with its processes."
         )
         remedy = "Save the keys at once. Then restart such members one by one, each when the last is ready:"
         steps = ("actdctl export '' > keys.jsonl",)
-        yield Finding("log_deleted", "bad", f"The files of {member.name} were deleted", evidence, remedy, steps)
+        yield Finding("log_deleted", "bad", f"The files of {member.name} are gone", evidence, remedy, steps)
 
 
 def _unshared(member: MemberReading) -> Iterator[Finding]:

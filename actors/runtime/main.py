@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import zmq
 
@@ -32,6 +32,10 @@ if TYPE_CHECKING:
     from storage.engine.disk import PosixDisk
     from storage.engine.rocksdb import RocksEngine
 
+LOCKED_DIR: Final = Path()
+"""The working directory of every actor, which is the data directory that the node has locked. Its path can come to lead
+to another one, as when a volume is mounted late, and RocksDB would delete all files there that it does not know."""
+
 
 @dataclass(frozen=True)
 class ProcessContext:
@@ -41,6 +45,7 @@ class ProcessContext:
     config: ClusterConfig
     node: NodeConfig
     data_dir: Path
+    """Its path, for people and for reading. Writes go to `LOCKED_DIR`."""
     sockets_dir: Path
     """The directory of the sockets between the node's processes."""
     supervisor_link: SupervisorLink
@@ -86,20 +91,20 @@ class ProcessContext:
         """Return the disk of the data directory. The observers receive the seconds that each sync and write takes."""
         from storage.engine.disk import PosixDisk
 
-        return PosixDisk(self.data_dir, observe_sync, observe_write)
+        return PosixDisk(LOCKED_DIR, observe_sync, observe_write)
 
     def open_store(self, path: str) -> "RocksEngine":
         """Return the applier's engine in the directory `path` of the data directory."""
         from storage.engine.rocksdb import RocksEngine
 
-        return RocksEngine(self.data_dir, path, self.config.storage)
+        return RocksEngine(LOCKED_DIR, path, self.config.storage)
 
     def open_checkpoint(self, path: str, *, direct: bool = False) -> "RocksEngine":
         """Return the checkpoint in the directory `path` of the data directory, for reading."""
         from storage.engine.rocksdb import RocksEngine
 
         config = self.config.storage.model_copy(update={"block_cache_bytes": CHECKPOINT_CACHE_BYTES})
-        engine = RocksEngine(self.data_dir, path, config, read_only=True, direct=direct)
+        engine = RocksEngine(LOCKED_DIR, path, config, read_only=True, direct=direct)
         engine.on_progress = self.supervisor_link.progress.step  # a scan skips compacted rows without a turn
         return engine
 
@@ -245,7 +250,7 @@ def run_backup(context: ProcessContext) -> int:
     from storage.engine.rocksdb import RocksEngine
 
     def open_engine(path: str) -> RocksEngine:
-        return RocksEngine(context.data_dir, path, context.config.storage, read_only=not path.endswith(VERIFIED_SUFFIX))
+        return RocksEngine(LOCKED_DIR, path, context.config.storage, read_only=not path.endswith(VERIFIED_SUFFIX))
 
     config = context.config.backup
     assert config is not None, "raft starts this actor only on a node with a backup"

@@ -749,7 +749,12 @@ class DataDirectory:
         """Remove the socket files and release the lock. Do nothing if another node has the lock."""
         if self._lock is None:
             return
-        self._remove_sockets()
+        try:
+            self.check_locked()
+            self._remove_sockets()
+        except StartRefused:
+            if self.sockets.is_absolute():
+                shutil.rmtree(self.sockets, ignore_errors=True)
         self._unlock()
 
     def _unlock(self) -> None:

@@ -289,7 +289,9 @@ class PosixDisk:
 
     def _target(self, path: str) -> Path:
         """Return the path of a directory. It or a parent can be a link to a directory that does not exist yet."""
-        return (self.root / path).resolve()
+        full = self.root / path
+        has_link = any((self.root / each).is_symlink() for each in (Path(path), *Path(path).parents))
+        return full.resolve() if has_link else full  # a relative root stays the same directory when it is mounted over
 
     def sync_dir(self, path: str) -> None:
         """Make the names in a directory durable, and those of the directories to which it has links."""

@@ -13,11 +13,12 @@ on ext4, syncs of 40 kB frames: p10 331 us, against 130 us with zeros written be
 blocks is followed by up to `ZEROS_AHEAD_BYTES` of zeros, under the same sync.
 """
 
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from protocol.entries import Entry, HardState, LogMark
-from protocol.errors import Corruption, StartRefused
+from protocol.errors import Corruption, DiskFailed, StartRefused
 from protocol.types import NO_MEMBER, Index
 from storage.engine.disk import Disk, DiskFile
 from storage.engine.engine import ProgressCallback, no_report
@@ -183,11 +184,19 @@ class Wal:
         """
         old, old_offset, old_chain, old_head_crc = self._file, self._offset, self._chain, self._head_crc
         assert old is not None, "a segment is open"
+        self._check_place()
         self._begin_segment(WAL_DIR, self._segments[-1].segment_number + 1)
         self._disk.sync_dir(WAL_DIR)
         old.write_at(old_offset, pack_frame(SEAL, old_chain, old_head_crc, old_offset)[0])
         old.sync()
         old.close()
+
+    def _check_place(self) -> None:
+        """Raise `DiskFailed` unless the log's path leads to this log: a link can lead to a volume that came late."""
+        assert self._file is not None, "the log is open"
+        with closing(self._disk.open(self._segments[-1].path)) as found:
+            if found.read_at(0, HEAD_BYTES) != self._file.read_at(0, HEAD_BYTES):
+                raise DiskFailed(f"{WAL_DIR}/ was mounted or replaced after this node had started; start it again")
 
     def _begin_segment(self, directory: str, segment_number: int) -> None:
         """Create a segment whose content is durable but whose name is not.
@@ -209,6 +218,7 @@ class Wal:
 
     def _drop_segments(self) -> None:
         while len(self._segments) > 1 and self._segments[0].last_index <= self.mark.index:
+            self._check_place()
             self._disk.remove(self._segments[0].path)
             del self._segments[0]
             # Sync after each removal, so that a power failure cannot leave a gap between the files.

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import stat
 import subprocess
 import sys
@@ -176,7 +177,33 @@ def test_running_member_whose_log_was_deleted_is_named(tmp_path: Path) -> None:
         node.await_ready()
         shutil.rmtree(tmp_path / "s1" / "wal")
         url = next(each for each in node.arguments if each.startswith("--listen-client")).partition("=")[2]
-        assert "The files of s1 were deleted" in ctl("doctor", "--endpoints", url, *SOON, code=Exit.NO).lines[0]
+        assert "The files of s1 are gone" in ctl("doctor", "--endpoints", url, *SOON, code=Exit.NO).lines[0]
+
+
+def test_directory_that_takes_the_place_of_a_running_one_is_named_and_not_touched(tmp_path: Path) -> None:
+    """As a volume that is mounted late."""
+    data, volume = tmp_path / "s1", tmp_path / "volume"
+
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}
+
+    with contextlib.closing(single_node(tmp_path)) as node:
+        url = next(each for each in node.arguments if each.startswith("--listen-client")).partition("=")[2]
+        for aside in (volume, tmp_path / "hidden"):
+            node.start()
+            node.await_ready()
+            ctl("put", "key", aside.name, "--endpoints", url)
+            data.rename(aside)
+            if aside is not volume:
+                volume.rename(data)
+                before = files()
+                assert "The files of s1 are gone" in ctl("doctor", "--endpoints", url, *SOON, code=Exit.NO).lines[0]
+            os.kill(node.pid, signal.SIGTERM)
+            assert node.await_end() == 0
+        assert files() == before
+        node.start()
+        node.await_ready()
+        assert ctl("get", "key", "--endpoints", url).out == b"volume"
 
 
 def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_path: Path) -> None:

@@ -2,13 +2,15 @@
 
 import random
 import struct
+from pathlib import Path
 
 import google_crc32c
 import pytest
 
 from protocol.entries import Entry, HardState, LogMark
-from protocol.errors import Corruption, StartRefused, UnsupportedVersion
+from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.types import Index, MemberId, Term
+from storage.engine.disk import PosixDisk
 from storage.wal.end import END_FILE
 from storage.wal.format import begins_segment
 from storage.wal.reader import scan_segment
@@ -407,3 +409,20 @@ def test_log_of_another_owner_is_refused() -> None:
     reopen(disk).append(None, (entry(1),))
     with pytest.raises(StartRefused, match=f"{last(disk)} belongs to cluster 1"):
         reopen(disk, WalOwner(9, 2, 3))
+
+
+@pytest.mark.parametrize("step", ["next segment", "cut"])
+def test_log_changes_no_file_of_another_one_that_has_taken_its_place(step: str, tmp_path: Path) -> None:
+    logs = []
+    for store in (3, 5):
+        logs.append(Wal.open(PosixDisk(tmp_path / str(store)), WalOwner(1, 2, store), SEGMENT_BYTES))
+        for index in range(1, 50):
+            logs[-1].append(None, (entry(index),))
+    (tmp_path / "3/wal").rename(tmp_path / "hidden")
+    (tmp_path / "3/wal").symlink_to(tmp_path / "5/wal")
+    before = {path: path.read_bytes() for path in (tmp_path / "5/wal").iterdir()}
+    with pytest.raises(DiskFailed):
+        logs[0].set_mark(mark(49)) if step == "cut" else logs[0].append(None, (entry(50, data=bytes(3500)),))
+    assert {path: path.read_bytes() for path in (tmp_path / "5/wal").iterdir()} == before
+    for log in logs:
+        log.close()

@@ -5,6 +5,7 @@ node itself remembers the last ten minutes.
 """
 
 import contextlib
+import os
 import shutil
 import statistics
 from collections import deque
@@ -68,7 +69,7 @@ def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, has_auth
             yield "actd_disk_free_bytes", {"directory": directory}, usage.free
             yield "actd_disk_size_bytes", {"directory": directory}, usage.used + usage.free
     with contextlib.suppress(OSError, DiskFailed):
-        if not (data_dir / WAL_DIR).is_dir() or not any((data_dir / WAL_DIR).iterdir()):
+        if not (log := data_dir / WAL_DIR).is_dir() or not any(log.iterdir()) or not data_dir.samefile(os.curdir):
             yield "actd_log_deleted_info", {"directory": str(data_dir)}, 1
         for folder in unshared_folders(PosixDisk(data_dir)):
             yield "actd_unshared_writes_info", {"folder": str(data_dir / folder)}, 1
