@@ -112,7 +112,7 @@ class Elections:
         can_campaign = self._can_campaign()
         if not can_campaign or self._is_unfit():
             self._reset_timeout()
-            if state.configuration.is_voter(state.member) or state.member in state.configuration.learners:
+            if state.member not in state.configuration.removed:
                 self._lose_leader()  # a removed member still believes its leader's notice
             if not can_campaign:
                 self.ask_whether_removed()

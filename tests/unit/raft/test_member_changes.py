@@ -11,7 +11,7 @@ from protocol.messages.peer import ConfirmMembership, ForwardMemberChange, Forwa
 from protocol.types import Index, MemberId, Millis, Term
 from raft.configuration import Configuration
 from raft.membership import CHANGES_WAITING_MAX
-from raft.roles import Role
+from raft.roles import Cause, Role
 from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
 
 N4, N5, N6 = MemberId(4), MemberId(5), MemberId(6)
@@ -256,6 +256,17 @@ def test_removed_learner_confirms_membership(members: Members) -> None:
     members.cluster.advance(20_000)
     assert set(sent) == {1, 2, 3}
     assert len(sent) <= 3 * 20, "once an election timeout"
+
+
+def test_new_member_whose_log_lacks_its_addition_forgets_a_silent_leader(members: Members) -> None:
+    """Otherwise `actd recover` takes it for a sign of a quorum."""
+    members.cluster.add_member(4)
+    core = members.cluster.core(4)
+    core.elections.become_follower(Term(1), MemberId(1), Cause.HIGHER_TERM_SEEN)
+    assert core.leader == 1
+    assert N4 not in core.configuration.members
+    members.cluster.advance(5000)
+    assert core.leader == 0
 
 
 def test_voter_without_votes_confirms_membership_with_its_urls(members: Members) -> None:
