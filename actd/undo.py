@@ -27,7 +27,7 @@ BATCH_KEYS: Final = 128
 BATCH_BYTES: Final = 1024 * 1024
 """The limits of one transaction, within the servers' defaults. One that is refused is divided."""
 SILENCE_S: Final = 10.0
-"""A watch cannot tell that a revision has no events. After this time without any, that is assumed."""
+"""A watch cannot tell that a revision has no events. After this time without any, the keys are compared instead."""
 
 Action = Literal["restore", "revert", "delete", "changed", "expired"]
 """A key that is missing, has another value, or is new; or one that is left as it is, because it has changed meanwhile
@@ -172,25 +172,27 @@ class Undo:
 
     async def _changes_of(self, revision: int) -> list[_Versions]:
         if await self._is_in_history(revision):
-            with contextlib.suppress(Compacted):
+            with contextlib.suppress(Compacted, TimeoutError):
                 return await self._watch(revision)
         both = _joined(self._pairs_at(revision - 1), self._pairs_at(revision))
         return [(key, old, made) async for key, old, made in both if old != made]
 
     async def _watch(self, revision: int) -> list[_Versions]:
+        """Return the changes of a revision; raise `TimeoutError` if no event shows them, or that there are none."""
         changes: list[_Versions] = []
-        async with self.client.watch(
-            *self._range, start_revision=revision, prev_kv=True, timeout_s=SILENCE_S
-        ) as events:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SILENCE_S) as limit:
-                    async for event in events:
-                        if event.revision != revision:
-                            break
-                        if event.previous is None and event.pair.version != 1:
-                            raise Compacted("the revision before it is compacted")
-                        changes.append((event.key, event.previous, event.pair if event.kind == "put" else None))
-                        limit.reschedule(0)  # a revision arrives as a whole, so to wait means that it has ended
+        watch = self.client.watch(*self._range, start_revision=revision, prev_kv=True, timeout_s=SILENCE_S)
+        try:
+            async with watch as events, asyncio.timeout(SILENCE_S) as limit:
+                async for event in events:
+                    if event.revision != revision:
+                        break
+                    if event.previous is None and event.pair.version != 1:
+                        raise Compacted("the revision before it is compacted")
+                    changes.append((event.key, event.previous, event.pair if event.kind == "put" else None))
+                    limit.reschedule(0)  # a revision arrives as a whole, so to wait means that it has ended
+        except TimeoutError:
+            if not changes:
+                raise
         return changes
 
     async def _add(self, key: bytes, old: KeyValue | None, now: KeyValue | None, *, has_changed: bool) -> None:
