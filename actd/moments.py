@@ -1,7 +1,7 @@
 """Moments in the history of a store, as people write them: a revision, or a time."""
 
 import re
-from datetime import datetime, time, timedelta
+from datetime import datetime, time, timedelta, tzinfo
 from typing import Final
 
 Moment = int | datetime
@@ -17,8 +17,10 @@ _UNITS_S: Final = {
 _AMOUNT: Final = r"(\d+(?:\.\d+)?) *([a-z]+) *"
 
 
-def parse_moment(text: str, now: datetime | None = None) -> Moment:
+def parse_moment(text: str, now: datetime | None = None, zone: tzinfo | None = None) -> Moment:
     """Return the revision or the time in `text`. A time of day alone is its latest occurrence up to `now`.
+
+    A time without a zone is in `zone`, or else in that of this machine.
 
     >>> now = datetime.fromisoformat("2030-05-02 12:00Z")
     >>> parse_moment("42"), str(parse_moment("1h 30 minutes ago", now)), str(parse_moment("14:05Z", now))
@@ -28,7 +30,7 @@ def parse_moment(text: str, now: datetime | None = None) -> Moment:
         ValueError: it is neither, or as `aware`.
     """
     now = now or datetime.now().astimezone()
-    text = text.strip()
+    text = re.sub(r" +UTC$", "Z", text.strip())  # as `actdctl status` prints it
     try:
         if re.fullmatch(r"[0-9]{1,18}", text):
             return int(text)
@@ -39,26 +41,27 @@ def parse_moment(text: str, now: datetime | None = None) -> Moment:
             return now - timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in amounts))
         if re.match(r"\d\d?:", text):
             of_day = time.fromisoformat(text if text[2] == ":" else f"0{text}")
-            today = datetime.combine(now.astimezone(of_day.tzinfo).date(), of_day)
-            moment = today if today.astimezone() <= now else today - timedelta(days=1)
+            today = datetime.combine(now.astimezone(of_day.tzinfo or zone).date(), of_day)
+            is_past = today.replace(tzinfo=of_day.tzinfo or zone).astimezone() <= now
+            moment = today if is_past else today - timedelta(days=1)
         else:
             moment = datetime.fromisoformat(text)
             moment.astimezone()  # the years 1 and 9999 overflow
     except (ValueError, KeyError, OverflowError, IndexError):
         examples = '42, "10 minutes ago", 14:05:30 or 2030-05-02T14:05:30Z'
         raise ValueError(f"{text!r} is neither a revision nor a time; write it like {examples}") from None
-    return aware(moment)
+    return aware(moment, zone)
 
 
-def aware(moment: datetime) -> datetime:
-    """Return a time with its zone.
+def aware(moment: datetime, zone: tzinfo | None = None) -> datetime:
+    """Return a time with its zone. One without is in `zone`, or else in that of this machine.
 
     Raises:
         ValueError: it is a local time that occurs twice or not at all, because the clocks were changed.
     """
     if moment.tzinfo:
         return moment
-    one, other = (moment.replace(fold=fold).astimezone() for fold in (0, 1))
+    one, other = (moment.replace(fold=fold, tzinfo=zone).astimezone() for fold in (0, 1))
     if one != other:
         choices = " or ".join(each.isoformat(" ") for each in sorted((one, other)))
         raise ValueError(f"the local time {moment} occurs twice or not at all; give its zone, as in {choices}")

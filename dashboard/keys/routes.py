@@ -4,6 +4,7 @@ import asyncio
 from datetime import datetime
 from itertools import islice
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -144,11 +145,12 @@ async def oldest(request: Request) -> Response:
 
 
 async def moment(request: Request) -> Response:
-    """Return the revision that a text names, which can be a time."""
+    """Return the revision that a text names, which can be a time in the `zone` of the browser."""
     client = client_of(request)
     try:
-        found = parse_moment(request.query_params.get("text", ""))
-    except ValueError as error:
+        zone = request.query_params.get("zone")
+        found = parse_moment(request.query_params.get("text", ""), zone=ZoneInfo(zone) if zone else None)
+    except (ValueError, LookupError, OSError) as error:  # also a zone that this machine does not know
         raise BadRequest(str(error)) from error
     return answer({"revision": await client.revision_at(found) if isinstance(found, datetime) else found})
 

@@ -80,17 +80,12 @@ const showDetail = reporting(async () => {
   endLive = listen("keys/changes", { key }, reporting(showChange));
 });
 
-/** Return a time with the zone of this browser, because the dashboard's can be another. */
-function withZone(text) {
-  const isTimeOfDay = /^\d\d?:[\d:.]+$/.test(text);
-  if (!isTimeOfDay && !/^\d{4}-[\d-]+([T ][\d:.]+)?$/.test(text)) return text;
-  const full = isTimeOfDay || text.length > 10 ? text : `${text} 00:00`;
-  return full + (/GMT([+-]\d{4})/.exec(isTimeOfDay ? new Date() : new Date(full.replace(" ", "T")))?.[1] ?? "");
-}
-
 async function chooseRevision() {
   if (revision.value) {
-    revision.value = (await get("keys/moment", { text: withZone(revision.value.trim()) })).revision;
+    // A time without a zone is in that of this browser, and the dashboard's can be another.
+    const text = revision.value.trim();
+    const zone = /[:-]/.test(text) && !/(Z|UTC|:.*[+-][\d:]+)$/.test(text) ? Intl.DateTimeFormat().resolvedOptions().timeZone : "";
+    revision.value = (await get("keys/moment", { text, zone })).revision;
     const oldest = (await get("keys/oldest")).revision;
     if (Number(revision.value) < oldest) {
       notice(`Revisions before ${count(oldest)} are compacted.`, "bad");

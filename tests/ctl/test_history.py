@@ -3,8 +3,9 @@
 import asyncio
 import sys
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pyrage
 import pytest
@@ -16,6 +17,7 @@ from actd.calls import Call
 from actd.ctl import history
 from actd.ctl.failure import Exit
 from actd.moments import parse_moment
+from actd.watch import AsyncWatch
 from protocol.documents.history import CHANGES
 from protocol.documents.rpc import wrap
 
@@ -190,6 +192,33 @@ def test_undo_of_revisions_needs_only_the_api_of_etcd(kind: str, tmp_path: Path)
             ctl(*command, "", "--to", "1 min ago", code=Exit.UNSUPPORTED)
         client.compact(wrong)
         assert "--backup URL" in ctl(*command, "--revision", wrong, code=Exit.REFUSED).err
+
+
+def test_undo_of_a_revision_whose_events_are_late_compares_the_keys(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def never(_events: object) -> None:
+        await asyncio.Event().wait()
+
+    client.put("p/a", "old")
+    revision = client.delete_prefix("p/").revision
+    monkeypatch.setattr(undo, "SILENCE_S", 0.5)
+    monkeypatch.setattr(AsyncWatch, "__anext__", never)
+    ctl("undo", "--revision", revision, "--yes")
+    assert contents(client, "p/") == {"p/a": b"old"}
+
+
+@pytest.mark.parametrize(
+    ("text", "utc"),
+    [("2026-10-25 02:30", ""), ("2026-03-29 02:30", ""), ("23:30", "21:30"), ("2026-10-25 02:30:00 UTC", "02:30")],
+)
+def test_time_in_the_zone_of_a_browser_is_exact_or_refused(text: str, utc: str) -> None:
+    now, zone = datetime.fromisoformat("2026-10-25 09:00+01:00"), ZoneInfo("Europe/Berlin")
+    if utc:
+        assert f"{parse_moment(text, now, zone).astimezone(UTC):%H:%M}" == utc
+    else:
+        with pytest.raises(ValueError, match="twice or not at all"):
+            parse_moment(text, now, zone)
 
 
 def test_undo_above_all_limits_is_interrupted_and_repeated(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
