@@ -572,8 +572,8 @@ class BackupActor:
                 raise DiskFailed("the store has made no checkpoint")
             point, hashed, files, doubts, skipped = yield from self._examine(path)
             self._last = max(self._last, point)
-            # Whoever asks for a copy may know of damage, so that one shares no pieces.
-            catalog = Catalog((), Listing()) if wanted else (yield self._list)
+            # Whoever asks for a copy may know of damage, and a verification ends at the first: these share no pieces.
+            catalog = Catalog((), Listing()) if wanted or self._is_doubted else (yield self._list)
             taken_ms = max(self._unix_ms, point.unix_ms)
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
             is_lasting = bool(wanted) or not is_sound

@@ -59,6 +59,8 @@ def read_identities(files: Sequence[Path]) -> list[Any]:
     """Return the private keys in files that `age-keygen` has written."""
     identities = []
     for file in files:
+        if "AGE-SECRET-KEY-" in str(file):
+            raise ConfigError("this is a private key, and not the name of a file; write it to one, and give that")
         try:
             keys = re.findall(r"(?m)^AGE-SECRET-KEY-\w+", file.read_text(errors="replace")) or [""]
             identities += [pyrage.x25519.Identity.from_str(key) for key in keys]
@@ -312,7 +314,12 @@ class Archive:
 
     def _put(self, stem: str, data: bytes, suffix: str) -> str:
         name = names.sealed(stem, data, suffix)
-        self._bucket.put(name, data)
+        try:
+            self._bucket.put(name, data)
+        except BucketFailed:
+            # An earlier attempt can have arrived, and some buckets refuse to overwrite. A note's news is its time.
+            if suffix == names.MANIFEST or self._fetch(name) != data:
+                raise
         self.damaged.pop(name, None)
         self._intact.add(name)
         self._written.add(name)

@@ -218,6 +218,13 @@ class History:
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
         return bool(hidden)
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether it has had data, and has no valid file of that. A single added file shows nothing."""
+        has_note = any(isinstance(file, Note) and file.kind == "about" for file in self.files)
+        has_moment = any(isinstance(file, LogFile | Copy) for file in self.files)
+        return self.end == NOWHERE and has_note and (has_moment or bool(self.about and self.about.copied))
+
     def notes(self, kind: str) -> list[Note]:
         return [note for note in self._notes if note.kind == kind]
 
@@ -476,6 +483,18 @@ class Catalog:
         found = self.with_data()
         return [each for each in found if not any(other.continues(each) for other in found)]
 
+    def _lost_beside(self, tip: History) -> list[History]:
+        """Return the generations that have lost all their data, and would be tips otherwise."""
+        earlier = self.ancestors(tip)
+
+        def is_earlier(history: History) -> bool:
+            is_older = history.generation.began_ms < tip.generation.began_ms
+            if history.about is None:
+                return is_older
+            return history in earlier and (is_older or bool(tip.about and not history.about.follows(tip.about)))
+
+        return [each for each in self.histories.values() if each.is_lost and not is_earlier(each)]
+
     def parent(self, history: History) -> tuple[History | None, Timeline | None]:
         """Return the nearest generation of an earlier timeline, and the timeline that has branched from it."""
         lineage = history.about.lineage if history.about else ()
@@ -536,6 +555,11 @@ class Catalog:
             rows = "".join(f"\n  {'  ' * depth}{self.title(history)}" for depth, history in self.tree())
             raise ArchiveError(f"this backup has several branches:{rows}\nChoose one with --generation")
         if target.is_end:
+            for lost in self._lost_beside(tips[0]) if began_ms is None else ():
+                raise ArchiveError(
+                    f"generation {lost.generation.began_ms} has had data, and its files are damaged or gone; see `actd "
+                    f"backup list`. To do without it, use --generation {tips[0].generation.began_ms}"
+                )
             return tips[0]
         line = sorted(found, key=lambda each: sum(each.continues(other) for other in found))
         begun = [each for each in line if each.has_begun(target)]

@@ -20,7 +20,7 @@ from actd.moments import parse_moment
 from actd.units import size_text
 from backup.archive import FileDamaged, KeyMissing
 from backup.bucket import BucketFailed
-from backup.catalog import ENTRY_PREFIX, ArchiveError, Catalog, History, Target, point_text, start_of
+from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.names import ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -206,7 +206,7 @@ def list_generations(url: Url, as_json: Annotated[bool, typer.Option("--json", h
     """
     catalog = open_archive(url, ()).catalog()
     rows = catalog.tree()
-    rows += [(0, each) for each in catalog.histories.values() if each.damaged and each not in catalog.with_data()]
+    rows += [(0, each) for each in catalog.histories.values() if (each.damaged or each.is_lost) and each.end == NOWHERE]
     if as_json:
         return typer.echo(json.dumps([_as_json(catalog, history) for _, history in rows], indent=2))
     if not rows:

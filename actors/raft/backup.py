@@ -169,6 +169,8 @@ class BackupFeed:
         elif end:
             entries = log.slice(Index(after + 1), end[0] - after, READ_BYTES_MAX)
             found = {"entries": entries, "end": end if entries[-1].index == end[0] else None}
+        if "is_cut" in found and message.after[1] and core.leading is None and not self.is_finishing:
+            found = {"is_foreign": True}  # the next leader may have these entries, and a noted gap would stay
         core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after
         committed = membership.committed_configuration(core)
         read = LogRead(

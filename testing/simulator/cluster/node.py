@@ -352,7 +352,7 @@ class SimNode(Host):
 
     def spawn_helper(self, requester: Process, effect: SpawnHelper) -> None:
         """Start a helper for `requester`. A running helper of the same kind is killed first."""
-        if not requester.alive or self._stopping:
+        if not requester.alive or (self._stopping and effect.helper != BACKUP):  # raft waits for the last upload
             return
         old = self.processes.pop(effect.helper, None)
         if old is not None:

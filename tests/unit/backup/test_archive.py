@@ -402,3 +402,17 @@ def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(BucketFailed, match="Not a directory"):
         open_bucket(f"file://{tmp_path}/file").put("a/b", b"")
+
+
+def test_a_log_file_that_has_arrived_is_written_although_its_repetition_is_refused() -> None:
+    world = World()
+
+    def put_and_fail(name: str, data: bytes) -> None:
+        world.bucket[name] = data
+        raise BucketFailed("no right to overwrite")
+
+    world.bucket.put = put_and_fail
+    world.seconds(1)
+    assert world.restore().revision == world.store.revision
+    with pytest.raises(BucketFailed):
+        world.archive.write_note(world.generation, "seen", 1)

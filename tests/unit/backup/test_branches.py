@@ -407,3 +407,20 @@ def test_a_child_that_has_begun_just_before_a_leap_is_as_young_as_the_end_of_tha
     child.seconds(1, 40 * DAY_MS)
     history = child.history()
     assert plans._begun_by_ms(history) == history.end.unix_ms
+
+
+@pytest.mark.parametrize("loss", ["cut", "deleted", "all empty"])
+@pytest.mark.parametrize("is_child", [True, False])
+def test_the_end_is_refused_if_a_later_generation_has_lost_all_its_data(loss: str, *, is_child: bool) -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    lost, left = (child, production) if is_child else (production, child)
+    lost.describe(HOUR_MS, copied=1)
+    for name in [name for name in child.bucket if name.startswith(lost.generation.folder)]:
+        if loss == "all empty":
+            child.bucket[name] = b""
+        elif "/log/" in name or "/copies/" in name:
+            child.bucket.pop(name) if loss == "deleted" else child.bucket.put(name, child.bucket[name][:-1])
+    catalog = Archive(child.bucket).catalog()
+    with pytest.raises(ArchiveError, match="has had data") if is_child else nullcontext():
+        assert catalog.choose(Target()).generation == left.generation
+    assert catalog.choose(Target(), left.generation.began_ms).end == left.point
