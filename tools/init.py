@@ -41,6 +41,7 @@ from tools.restore import FIRST_POSITION, NewNode, restore_moment, write_directo
 LIFETIME_S_MIN: Final = 10
 HELLO_S_MAX: Final = 0.5
 TLS_HANDSHAKE: Final = b"\x16"
+BACKUP_FLAGS: Final = ("backup-url", "backup-recipients")
 FOUNDING_FILE: Final = "founding"
 """Exists until the data directory is complete. Without it, missing data is lost data."""
 
@@ -77,7 +78,7 @@ def backup_flags(url: str, recipients: str) -> dict[str, str]:
     except ValidationError as error:
         problem = error.errors()[0]
         raise ConfigError(f"--backup-{problem['loc'][0]}: {describe(problem)}") from None
-    return {flag: value for flag, value in (("backup-url", url), ("backup-recipients", recipients)) if value}
+    return {flag: value for flag, value in zip(BACKUP_FLAGS, (url, recipients), strict=True) if value}
 
 
 def check_unused(backup_url: str) -> None:
@@ -136,16 +137,18 @@ def main(
         typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")
     elif identity and not backup_recipients:
         typer.echo("The new cluster's backup is NOT encrypted: that needs --backup-recipients.")
-    if shared and node.config.exists() and not shared.items() <= node.shared_flags().items():
-        if not founding.exists() or node.data.exists():
+    lacks_data = not node.has_data or (node.data / RESTORING_DIR).exists()
+    if node.config.exists():
+        has_failed, noted = founding.exists() and lacks_data, node.shared_flags()
+        if has_failed and shared != {flag: noted[flag] for flag in BACKUP_FLAGS if flag in noted}:
+            node.config.unlink()  # such as a restore without its key
+        elif not shared.items() <= noted.items():
             raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
-        node.config.unlink()  # of an attempt that has failed, such as a restore without its key
     source = Source(restore, to, identity, generation) if restore else None
     if not node.config.exists():
-        if node.data.exists():
+        if node.data.exists() and not (founding.exists() and lacks_data):
             raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
         console.check_ports(own)
-    lacks_data = not node.has_data or (node.data / RESTORING_DIR).exists()
     if lacks_data and (founding.exists() or not node.config.exists()):  # also after an attempt that has failed
         if backup_url and backup_url.rstrip("/") != restore.rstrip("/"):
             check_unused(backup_url)

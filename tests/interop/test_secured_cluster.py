@@ -123,6 +123,9 @@ def test_nodes_that_join_take_over_the_backup(machines: Machines) -> None:
     node.create(own, [own], Authorities.make(3600), {"backup-url": first})  # as a restore that has failed
     (node.path / init.FOUNDING_FILE).touch()
     assert "has the backup of a cluster" in command(init.app, *again, status=2)
+    with patch.object(init.console, "run_node"):
+        command(init.app, *again[:-1])
+    assert not node.shared_flags()
 
 
 def command(app: Command, *arguments: str, status: int = 0) -> str:
