@@ -64,6 +64,8 @@ LINGER_S: Final = 1.0
 
 MEMBER_PROTOCOL: Final = "actd-member"
 """What members of `actd init` offer in a handshake (ALPN). It tells them from a health check, and proves nothing."""
+UNKNOWN_ISSUER_CODES: Final = (2, 19, 20, 21)
+"""OpenSSL's results for a chain that leads to no trusted CA."""
 CALLED_METRIC: Final = "actd_peer_other_cluster_timestamp_seconds"
 OTHER_CLUSTER: Final = (
     "a member of a cluster with other CAs has this address for one of its members. If this node was founded anew by "
@@ -145,8 +147,9 @@ class TlsSocket:
         return self._ssl.getpeercert()
 
     def is_of_other_cluster(self, error: OSError) -> bool:
-        """Return whether a handshake has failed because the caller is a member, and does not know our CA."""
-        is_unknown = isinstance(error, ssl.SSLError) and error.reason == "TLSV1_ALERT_UNKNOWN_CA"
+        """Return whether a handshake has failed because the caller is a member, and one side lacks the other's CA."""
+        is_unknown = getattr(error, "reason", "") == "TLSV1_ALERT_UNKNOWN_CA"
+        is_unknown |= getattr(error, "verify_code", 0) in UNKNOWN_ISSUER_CODES
         return is_unknown and self._ssl.selected_alpn_protocol() == MEMBER_PROTOCOL
 
     def register(self, trusted: "TrustedConnections[TlsSocket]") -> None:
