@@ -46,12 +46,8 @@ class Damaged(StartRefused):
         self.unshared_after = unshared_after
 
 
-class MemberRemoved(StartRefused):
-    """The leader refuses a repair, because an operator has removed the member."""
-
-
 def removed_member(member: MemberId) -> str:
-    """Return the reason of that refusal. The node recognizes it by this text, which release 0.3 sends too."""
+    """Return why a removed member is not repaired. The node recognizes this text, which release 0.3 sends too."""
     return f"member {member:x} was removed from the cluster. Add it again (`etcdctl member add`)"
 
 

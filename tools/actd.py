@@ -237,6 +237,13 @@ def open_outputs(log: LogPlan) -> list[TextIO]:
     return outputs
 
 
+def erase_keys(settings: Settings, data_dir: Path) -> None:
+    """Give up the keys of the CAs, if this is a node of `actd init` or `actd join`."""
+    if (node := directory_of(settings)) and node.erase_authorities(data_dir):
+        remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
+        get_logger().warning("authorities_erased", remedy=remedy)
+
+
 def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
     """Run the node until it is stopped or fails. Return the exit status."""
     log = get_logger()
@@ -255,10 +262,8 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
         node.config, node.node, node.data_dir, roles, None, node.founding, ready_notifier.on_message
     )
     supervisor.restore = restore_at_start
+    supervisor.on_removed = lambda: erase_keys(settings, node.data_dir)
     status = supervisor.run()
-    if supervisor.was_removed and (keys := directory_of(settings)) and keys.erase_authorities(node.data_dir):
-        remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
-        log.warning("authorities_erased", remedy=remedy)
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
     return status

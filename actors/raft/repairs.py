@@ -17,13 +17,14 @@ from typing import Final, NamedTuple
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_disks import disk_verdict
 from actors.raft.metrics import labels_text
-from actors.raft.peers import is_silent
+from actors.raft.peers import SILENT_ELECTION_TIMEOUTS, is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
 from protocol.damage import Damage, RepairStory, removed_member
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
 from protocol.node import member_id_of
+from protocol.timeline import Origin
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.urls import parse_peer_urls
 from protocol.versions import too_old_reason
@@ -45,6 +46,8 @@ class Waiting(NamedTuple):
     asked_at: Millis
     damage: str
     waits_for: str
+    unreached_since: Millis
+    """Its first request, or the last one that showed that it gets answers."""
 
 
 class Repairs:
@@ -76,8 +79,13 @@ class Repairs:
             return
         secret = f"{self._actor.identity.store} {member} {request.store}"
         ticket = hashlib.sha256(secret.encode()).digest()[:16]
-        verdict, reason = self._decide(core, committed, member, request, has_ticket=request.ticket == ticket)
-        self._waiting[member] = Waiting(now, request.damage, reason if verdict == "wait" else "")
+        has_ticket = request.ticket == ticket
+        since = now if before is None or has_ticket or core.leading is None else before.unreached_since
+        is_unreached = now - since > SILENT_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        verdict, reason = self._decide(
+            core, committed, member, request, has_ticket=has_ticket, is_unreached=is_unreached
+        )
+        self._waiting[member] = Waiting(now, request.damage, reason if verdict == "wait" else "", since)
         views, awaited = committed.views(), committed.awaited().get(member)
         if awaited is not None and verdict == "wait":  # the node compares the name before it shows the ticket
             views += (MemberView(member, awaited.name, awaited.peer_urls, (), is_learner=True),)
@@ -89,7 +97,14 @@ class Repairs:
         self._actor.emit(SendPeer(member, codec.encode(reply), actor=JOINER))
 
     def _decide(
-        self, core: Raft, committed: Configuration, member: MemberId, request: RepairRequest, *, has_ticket: bool
+        self,
+        core: Raft,
+        committed: Configuration,
+        member: MemberId,
+        request: RepairRequest,
+        *,
+        has_ticket: bool,
+        is_unreached: bool,
     ) -> tuple[RepairVerdict, str]:
         """Return the answer, and start the replacement if its time has come. A follower leaves the reason empty."""
         record = committed.members.get(member) or committed.returning.get(member)
@@ -97,11 +112,14 @@ class Repairs:
             return "replaced", ""
         if core.leading is None:
             return "wait", "" if core.leader != NO_MEMBER else "a quorum of the other members"
+        if record is None and committed.lineage[-1].origin == Origin.FORCE:  # no operator has judged this machine
+            return "refused", f"this cluster has no place for member {member:x}. Add it (`etcdctl member add`)"
         if record is None or not record.peer_urls:
             return "refused", removed_member(member)
         if committed.version > request.newest_version:
             return "refused", too_old_reason(committed.version, request.newest_version)
-        if member in committed.returning and request.old_store == record.store != NO_STORE:
+        # Its settings can be older than the table, so they count only if it gets no answers.
+        if is_unreached and member in committed.returning and request.old_store == record.store != NO_STORE:
             peer_urls = moved_urls(record, parse_peer_urls(request.peer_urls) or ())
             if peer_urls != record.peer_urls:
                 core.changes.ask_without_answer(MemberChange(ChangeKind.UPDATE, member, peer_urls))

@@ -10,7 +10,7 @@ import signal
 from collections.abc import Callable
 from typing import Final
 
-from protocol.damage import Damage, Damaged, MemberRemoved
+from protocol.damage import Damage, Damaged
 from protocol.errors import StartRefused
 
 EXIT_FAILED: Final = 1
@@ -47,7 +47,7 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
             except Damaged as damaged:
                 result = f"2{damaged.damage} {damaged}".encode()
             except StartRefused as refused:
-                result = (b"3" if isinstance(refused, MemberRemoved) else b"0") + str(refused).encode()
+                result = b"0" + str(refused).encode()
             except Exception as error:  # noqa: BLE001 - the parent process reports it
                 result = b"0" + f"{type(error).__name__}: {error}".encode()
             os.write(write_end, result)
@@ -65,8 +65,6 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
     if result[:1] == b"2":
         damage, _, reason = result[1:].decode(errors="replace").partition(" ")
         raise Damaged(Damage(damage), reason)
-    if result[:1] == b"3":
-        raise MemberRemoved(result[1:].decode(errors="replace"))
     if not result and stopping():
         raise Stopped("stopped before the start was complete")
     raise StartRefused(result[1:].decode(errors="replace") or "a process of the start was killed")

@@ -21,7 +21,7 @@ from actors.links.zmtp import pack_packet, unpack_packet
 from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCluster, open_peer_port
 from actors.tls.peers import PeerTls
 from protocol import codec
-from protocol.damage import Damage, Damaged, MemberRemoved, RepairStory, removed_member
+from protocol.damage import Damage, Damaged, RepairStory, removed_member
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
@@ -100,6 +100,8 @@ class Repair:
         self.has_met_members = False
         self.joined: JoinedCluster | None = None
         """The new identity, once the repair is granted."""
+        self.on_removed: Callable[[], None] = lambda: None
+        """Is called at each answer that says that an operator has removed the member."""
         self._is_leaving = is_leaving
         self._answered_s: float | None = None
         """When `has_given_up` was first called after the last answer."""
@@ -200,9 +202,10 @@ class Repair:
         if shared_until is None and not is_found and (reply.ticket or not reply.reason):  # its timeline has a leader
             self._reports, self._successors = 0, {}
         if reply.verdict == "refused":
+            if reply.reason == removed_member(header.receiver):
+                self.on_removed()
             if not self._is_leaving:
-                refusal = MemberRemoved if reply.reason == removed_member(header.receiver) else StartRefused
-                raise refusal(f"{self.damaged}. It is not repaired: {reply.reason}")
+                raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
             self.waits_for = f"a person: {reply.reason}"  # a restart would serve the abandoned timeline again
             return
         expected = next((view.name for view in reply.members if view.member == header.receiver), "")

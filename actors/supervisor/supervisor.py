@@ -61,7 +61,7 @@ from actors.tls.certificates import is_self_signed, make_peer_certificate
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
-from protocol.damage import Damage, Damaged, Departure, MemberRemoved
+from protocol.damage import Damage, Damaged, Departure
 from protocol.errors import ActdError, DiskFailed, PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
@@ -127,8 +127,8 @@ class Supervisor:
         self._damaged: Damaged | None = None
         """Why the actors are being stopped for a repair."""
         self._departure: Departure | None = None
-        self.was_removed = False
-        """Whether the node has ended because an operator has removed its member."""
+        self.on_removed: Callable[[], None] = lambda: None
+        """Is called, also in a child process, when the node learns that an operator has removed its member."""
         self.restore: Callable[[ClusterConfig, str, InitialCluster, Path], None] | None = None
         """Makes the directory of the named node from the backup. The owner sets it, because that is a tool's work."""
         self._failure = ""
@@ -145,7 +145,7 @@ class Supervisor:
         except Stopped:
             pass
         except (StartRefused, DiskFailed) as error:
-            self._failure, self.was_removed = str(error), isinstance(error, MemberRemoved)
+            self._failure = str(error)
         except Exception as error:  # noqa: BLE001 - the actors must be stopped in order
             self._log.exception("supervisor_failed")
             self._failure = f"{type(error).__name__}: {error}"
@@ -235,6 +235,7 @@ class Supervisor:
             damaged, old, store, node.peer_urls, contacts, history,
             is_leaving=is_leaving, voters=directory.voters, name=node.name,
         )  # fmt: skip
+        repair.on_removed = self.on_removed
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
         check_movable(directory.path)
@@ -539,7 +540,8 @@ class Supervisor:
     def _on_fatal(self, halted: lifecycle.ActorHalted) -> None:
         reason = f"{halted.actor}: {halted.reason}"
         if halted.damage is None:
-            self.was_removed = not halted.failed
+            if not halted.failed:
+                self.on_removed()
             self._give_up(reason)
         elif self._damaged is None:
             departure = self._departure = halted.departure

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from clusters import Cluster, put_until_acknowledged, wait_until
 from flag_nodes import ACTD
+from test_never_empty import Member, start
 
 from actd import ActdError, Client
 from actors.supervisor.data_dir import DataDirectory, stopped_member
@@ -20,6 +21,7 @@ from protocol.types import Index, Term
 from raft.configuration import founding_configuration
 from storage.snapshot_file import StoreBuilder
 from testing.launcher.cluster import ActdCluster, EtcdCluster
+from testing.launcher.machine import free_ports
 from tools.restore import write_directory
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -209,3 +211,29 @@ def test_launcher_forces_a_new_cluster_for_one_node(tmp_path: Path) -> None:
         with cluster.client("n1", timeout_s=60) as client:
             wait_until(lambda: voters(client) == ["n1"], 60)
             assert client.get("n1") is not None
+
+
+@pytest.mark.long
+def test_no_member_is_moved_to_an_advertised_url_that_it_has_left(tmp_path: Path) -> None:
+    """Etcd ignores --initial-advertise-peer-urls after the first start, so people leave it."""
+    old, new = ([f"http://127.0.0.1:{port}" for port in free_ports(2)] for _ in range(2))
+    members = [Member(tmp_path, f"m{at}", {"m0": old[0], "m1": old[1]}) for at in (0, 1)]
+    with contextlib.ExitStack() as stack:
+        for member, url in zip(members, new, strict=True):
+            stack.callback(member.close)
+            member.arguments.append(f"--listen-peer-urls={member.peer_url},{url}")
+        start(*members)
+        client = stack.enter_context(Client(f"http://{members[0].endpoint}"))
+        for member, url in zip(members, new, strict=True):
+            client.member_update(next(each.id for each in client.members() if member.peer_url in each.peer_urls), [url])
+            member.await_line("peer_urls_differ")
+        await_plan(members[0].data, shows="needs no recovery")
+        for member, url in zip(members, new, strict=True):
+            member.kill()
+            member.arguments.append(f"--listen-peer-urls={url}")
+        members[0].start()
+        members[0].await_line("peer_urls_differ")
+        await_plan(members[0].data, "--yes", "--wait-s=1", shows="serves again")
+        members[1].start()
+        members[1].await_line("repair_finished")
+        assert sorted(url for each in client.members() for url in each.peer_urls) == sorted(new)
