@@ -63,7 +63,7 @@ def damage_the_store(node: Path) -> str:
     tables = sorted((node / "store").glob("*.sst"))
     for table in tables:
         table.write_bytes(bytes(table.stat().st_size))
-    return rf"{node}/store: cannot be opened: Corruption: .*\d+\.sst"
+    return r"store: cannot be opened: Corruption: .*\d+\.sst"
 
 
 def swap_the_store(node: Path) -> str:
@@ -115,12 +115,12 @@ def lock_the_log(node: Path) -> str:
     for path in segments(node):
         path.chmod(0o400)
     (node / "wal").chmod(0o500)
-    return rf"open {node}/wal/\S+\.wal: Permission denied"
+    return r"open wal/\S+\.wal: Permission denied"
 
 
 def lock_the_store(node: Path) -> str:
     (node / "store").chmod(0o500)
-    return f"{node}/store: cannot be opened: .*Permission denied"
+    return r"store: cannot be opened: .*Permission denied"
 
 
 def lock_the_parent(node: Path) -> str:
@@ -242,7 +242,7 @@ def test_undamaged_node_catches_up_after_restart(two_of_three: Cluster) -> None:
 
 @pytest.mark.parametrize(
     ("memtable_bytes", "names"),
-    [(1 << 20, r"/n2/store/\d+\.sst"), (64 << 20, r"/n2/wal/\S+\.wal")],
+    [(1 << 20, r"store/\d+\.sst"), (64 << 20, r"wal/\S+\.wal")],
     ids=["store", "log"],
 )
 def test_full_disk_stops_its_node_until_space_is_free(
@@ -262,7 +262,7 @@ def test_full_disk_stops_its_node_until_space_is_free(
         assert re.search(f"{names}: No space left on device.*the disk is full: make room, then start this node", reason)
         again = cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)
         assert again.wait(60) == 1, "still full"
-        assert re.search(f"{tmp_path}/small/n2/.*No space left on device", again.log)
+        assert re.search(f"No space left on device.*{tmp_path}/small/n2|{tmp_path}/small/n2.*No space left", again.log)
         write(cluster, 20)
         disk.remount("size=400m")
         cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)

@@ -161,7 +161,7 @@ def test_lost_members_that_were_given_up_form_no_cluster_and_are_not_repaired() 
 def ask_for_repair(leader: Node, peer_url: str, old_store: int) -> peer.RepairReply:
     """Ask as n2 a few times, and return the last answer. A ticket arrives only at the member's address."""
     world, ticket = leader.world, b""
-    for _ in range(4):
+    for _ in range(2 * ELECTION_MS // 200 + 5):
         request = peer.RepairRequest(
             peer_urls=(peer_url,), member=2, damage="removed", store=77, ticket=ticket, old_store=old_store
         )

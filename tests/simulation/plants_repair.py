@@ -50,7 +50,7 @@ def ignores_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     {"only damage is repaired", "full tolerance returns"},
 )
 def needs_no_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Repairs, "_decide", lambda *arguments, **_ticket: DECIDE(*arguments, has_ticket=True))
+    monkeypatch.setattr(Repairs, "_decide", lambda *given, **more: DECIDE(*given, **more | {"has_ticket": True}))
 
 
 @planted("two voters are replaced at once", Damaged("five nodes with damaged files", 5), "one repair at a time")
