@@ -219,7 +219,8 @@ class Wal:
     def _drop_segments(self) -> None:
         while len(self._segments) > 1 and self._segments[0].last_index <= self.mark.index:
             self._check_place()
-            self._disk.remove(self._segments[0].path)
+            if self._disk.exists(self._segments[0].path):  # a cleaner of old files does the same on every member
+                self._disk.remove(self._segments[0].path)
             del self._segments[0]
             # Sync after each removal, so that a power failure cannot leave a gap between the files.
             self._disk.sync_dir(WAL_DIR)

@@ -426,3 +426,13 @@ def test_log_changes_no_file_of_another_one_that_has_taken_its_place(step: str, 
     assert {path: path.read_bytes() for path in (tmp_path / "5/wal").iterdir()} == before
     for log in logs:
         log.close()
+
+
+def test_segment_that_is_to_be_deleted_may_be_gone() -> None:
+    disk = fresh()
+    wal = reopen(disk)
+    for index in range(1, 50):
+        wal.append(None, (entry(index),))
+    disk.remove(f"wal/{disk.list('wal')[0]}")
+    wal.set_mark(mark(49))
+    assert reopen(disk).mark == mark(49)
