@@ -14,6 +14,7 @@ import hashlib
 from collections.abc import Callable
 from typing import Final
 
+from actors.raft.echo import Echo
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
 from actors.raft.metrics import labels_text
@@ -108,8 +109,7 @@ class Timelines:
         self.is_urgent = False
         self.rivals: dict[TimelineId, Rival] = {}
         self._ticket = 0
-        self._echo: tuple[int, tuple[str, ...]] = (0, ())
-        """A ticket that a node sends to its member's URLs if its settings have others. If it gets it, it is there."""
+        self._echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
         self._eager_until = Millis(0)
         self._quorum_until = Millis(0)
@@ -229,8 +229,7 @@ class Timelines:
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
         self._judge(core, now)
-        if self.is_elsewhere(core):
-            self._send_echo(core)
+        self._echo.wake(core, now, self.is_elsewhere(core))
         is_old = self._reported(core)[0] == BEFORE_UPGRADE.id
         if (core.version < V0_4 and not is_old) or core.log.last.index == 0:
             return
@@ -249,22 +248,6 @@ class Timelines:
             body = codec.encode(self._report(core, ticket)) if urls else b""
             for url in dict.fromkeys(urls):
                 self._actor.emit(SendToUrl(url, body))
-
-    def _send_echo(self, core: Raft) -> None:
-        urls = core.configuration.members[core.member].peer_urls
-        if urls != self._echo[1]:
-            self._echo = (self._random_bits(63) | 1, urls)
-        for url in connect_urls(urls):
-            self._actor.emit(SendToUrl(url, codec.encode(self._report(core, self._echo[0]))))
-
-    def _on_echo(self, core: Raft) -> None:
-        """Believe the URLs at which this node has reached itself, or `actd recover` would move it away from them."""
-        identity, urls, self._echo = self._actor.identity, self._echo[1], (0, ())
-        self._actor.identity = identity._replace(peer_urls=urls)
-        remedy = "advertise the member's URLs, or the node is not repaired after a loss of its disk"
-        fields: dict[str, object] = {"advertised": identity.peer_urls, "member": urls, "remedy": remedy}
-        self._actor.emit(Log("warning", "peer_urls_differ", fields))
-        self.speak(core)
 
     def _reported(self, core: Raft) -> tuple[TimelineId, Lineage]:
         """Return this member's timeline and lineage, as others are to see them."""
@@ -307,9 +290,9 @@ class Timelines:
 
     def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
+        if self._echo.is_at_member(report.ticket):
+            self.speak(core)
         if report.cluster == identity.cluster:
-            if report.ticket == self._echo[0] != 0:
-                self._on_echo(core)
             self._halt_if_lost(core, report)
         if is_foreign := self._is_foreign(core, report):
             if not any(f"{identity.name[:NAME_CHARS_MAX]}={url}" in report.names for url in identity.peer_urls):

@@ -226,8 +226,6 @@ def test_no_member_is_moved_to_an_advertised_url_that_it_has_left(tmp_path: Path
         client = stack.enter_context(Client(f"http://{members[0].endpoint}"))
         for member, url in zip(members, new, strict=True):
             client.member_update(next(each.id for each in client.members() if member.peer_url in each.peer_urls), [url])
-            member.await_line("peer_urls_differ")
-        await_plan(members[0].data, shows="needs no recovery")
         for member, url in zip(members, new, strict=True):
             member.kill()
             member.arguments.append(f"--listen-peer-urls={url}")

@@ -1,0 +1,70 @@
+"""At which URLs a node reaches itself, if it advertises other ones than the member table has.
+
+Its settings can be older than the table, because etcd ignores them after the first start; or newer, because it has
+moved. An address that it reaches can still be dead for others, so the table wins only against settings that it does
+not reach.
+
+Invariant: an echo claims nothing, because another cluster can have that address by now.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from actors.raft.effects import ActorEffects
+from actors.runtime.effects import Log, SendToUrl
+from protocol import codec
+from protocol.entries import LOG_START
+from protocol.messages.peer import TimelineReport
+from protocol.timeline import NO_TIMELINE
+from protocol.types import ClusterId, Millis
+from protocol.urls import connect_urls
+from raft.core import Raft
+
+ECHO_ELECTION_TIMEOUTS: Final = 5
+"""For so long after its start, or a change of its member's URLs, a node calls itself. A silent one goes on."""
+REMEDY: Final = "advertise the member's URLs, or this node is not repaired after a loss of its disk"
+
+
+class Echo:
+    """Sends tickets to both kinds of URLs, and gives the actor's identity those that are right."""
+
+    def __init__(self, actor: ActorEffects, random_bits: Callable[[int], int]) -> None:
+        self._actor, self._random_bits = actor, random_bits
+        self._advertised = actor.identity.peer_urls
+        self._is_at_advertised = False
+        self._tickets: dict[tuple[str, ...], int] = {}
+        self._until: Millis | None = None
+
+    def wake(self, core: Raft, now: Millis, is_elsewhere: bool) -> None:
+        """Send the echoes that are due. `is_elsewhere`: the table has other URLs than the actor's identity."""
+        if is_elsewhere and (listed := core.configuration.members[core.member].peer_urls) not in self._tickets:
+            self._tickets = {urls: self._random_bits(63) | 1 for urls in (self._advertised, listed)}
+            self._until = Millis(now + ECHO_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        if self._until is None:
+            return
+        if now < self._until or self._actor.is_mute:
+            for urls, ticket in self._tickets.items():
+                for url in connect_urls(urls):
+                    self._actor.emit(SendToUrl(url, codec.encode(_blank_report(ticket))))
+            return
+        self._until, own = None, self._actor.identity.peer_urls
+        if own != self._advertised:
+            fields: dict[str, object] = {"advertised": self._advertised, "member": own, "remedy": REMEDY}
+            self._actor.emit(Log("warning", "peer_urls_differ", fields))
+
+    def is_at_member(self, ticket: int) -> bool:
+        """Take the ticket of any report; return whether it shows that this node is at its member's URLs."""
+        urls = next((urls for urls, sent in self._tickets.items() if sent == ticket), None)
+        if urls is None:
+            return False
+        self._is_at_advertised |= urls == self._advertised
+        own = self._advertised if self._is_at_advertised else urls
+        self._actor.identity = self._actor.identity._replace(peer_urls=own)
+        return urls != self._advertised
+
+
+def _blank_report(ticket: int) -> TimelineReport:
+    return TimelineReport(
+        cluster=ClusterId(0), name="", peer_urls=(), timeline=NO_TIMELINE, lineage=(), last=LOG_START, has_leader=False,
+        age_ms=0, unix_ms=0, addresses=(), expected=(), writes=(), ticket=ticket, proofs=(), removed=(),
+    )  # fmt: skip
