@@ -24,7 +24,6 @@ from protocol.damage import Damage, RepairStory, removed_member
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
 from protocol.node import member_id_of
-from protocol.timeline import Origin
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.urls import parse_peer_urls
 from protocol.versions import too_old_reason
@@ -112,8 +111,6 @@ class Repairs:
             return "replaced", ""
         if core.leading is None:
             return "wait", "" if core.leader != NO_MEMBER else "a quorum of the other members"
-        if record is None and committed.lineage[-1].origin == Origin.FORCE:  # no operator has judged this machine
-            return "refused", f"this cluster has no place for member {member:x}. Add it (`etcdctl member add`)"
         if record is None or not record.peer_urls:
             return "refused", removed_member(member)
         if committed.version > request.newest_version:

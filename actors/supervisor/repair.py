@@ -101,7 +101,9 @@ class Repair:
         self.joined: JoinedCluster | None = None
         """The new identity, once the repair is granted."""
         self.on_removed: Callable[[], None] = lambda: None
-        """Is called at each answer that says that an operator has removed the member."""
+        """Is called before the node ends because an operator has removed its member."""
+        self._is_refused = False
+        """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._is_leaving = is_leaving
         self._answered_s: float | None = None
         """When `has_given_up` was first called after the last answer."""
@@ -130,7 +132,7 @@ class Repair:
         """Return whether a node that is leaving goes back to its own timeline. Call it regularly."""
         if self._answered_s is None:
             self._answered_s = now_s
-        return self._is_leaving and now_s - self._answered_s >= DEPARTURE_PATIENCE_S
+        return self._is_leaving and not self._is_refused and now_s - self._answered_s >= DEPARTURE_PATIENCE_S
 
     def next_request(self) -> bytes:
         """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""
@@ -202,11 +204,12 @@ class Repair:
         if shared_until is None and not is_found and (reply.ticket or not reply.reason):  # its timeline has a leader
             self._reports, self._successors = 0, {}
         if reply.verdict == "refused":
-            if reply.reason == removed_member(header.receiver):
-                self.on_removed()
             if not self._is_leaving:
+                if reply.reason == removed_member(header.receiver):
+                    self.on_removed()
                 raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
             self.waits_for = f"a person: {reply.reason}"  # a restart would serve the abandoned timeline again
+            self._is_refused = True
             return
         expected = next((view.name for view in reply.members if view.member == header.receiver), "")
         if self._old_store == NO_STORE and self._name and expected not in ("", self._name):

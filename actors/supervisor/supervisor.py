@@ -128,7 +128,7 @@ class Supervisor:
         """Why the actors are being stopped for a repair."""
         self._departure: Departure | None = None
         self.on_removed: Callable[[], None] = lambda: None
-        """Is called, also in a child process, when the node learns that an operator has removed its member."""
+        """Is called, also in a child process, before the node ends because an operator has removed its member."""
         self.restore: Callable[[ClusterConfig, str, InitialCluster, Path], None] | None = None
         """Makes the directory of the named node from the backup. The owner sets it, because that is a tool's work."""
         self._failure = ""
