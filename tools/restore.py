@@ -15,7 +15,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sized
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeVar
@@ -23,7 +23,15 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 import structlog
 import typer
 
-from actors.supervisor.data_dir import NODE_FILE_NAMES, PRIVATE_UMASK, RESTORING_DIR, DataDirectory
+from actors.supervisor.data_dir import (
+    IDENTITY_FILE,
+    MEMBER_PATH,
+    NODE_FILE_NAMES,
+    PRIVATE_UMASK,
+    RESTORING_DIR,
+    DataDirectory,
+)
+from actors.supervisor.repair import DATA
 from backup.archive import THREADS, Archive
 from backup.bucket import open_bucket
 from backup.catalog import About, History
@@ -36,7 +44,7 @@ from config.flags.sources import read_settings
 from config.flags.translation import parse_initial_cluster, plan
 from config.loader import load_config
 from protocol.entries import HardState, LogMark, LogPosition
-from protocol.errors import ConfigError, Corruption, StartRefused
+from protocol.errors import ActdError, ConfigError, Corruption, StartRefused
 from protocol.node import InitialCluster
 from protocol.timeline import LINEAGE_MAX, Origin, Timeline, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
@@ -46,6 +54,7 @@ from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
+from storage.kept_data import KEPT_DIR
 from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, unpack_cluster_version, unpack_state
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file, history_in, last_time_in
@@ -60,6 +69,7 @@ DIGEST_BYTES: Final = 32
 SECTOR_BYTES: Final = 512
 LOST_STORE: Final = StoreId(2)
 """Stands for the data directories that are gone. Real ones have odd ids."""
+NODE_DATA: Final = frozenset((IDENTITY_FILE, MEMBER_PATH, *DATA))
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
@@ -138,9 +148,15 @@ def node_of_flags(flags: Mapping[str, object]) -> NewNode:
     return NewNode(node.config, node.node.name, node.founding, node.data_dir)
 
 
-def check_empty(target: Path) -> None:
-    """Refuse a directory that has more than a new file system has, unless that is from an unfinished restore."""
-    if set(PosixDisk(target).list(".")) - {"lost+found"} and not (target / RESTORING_DIR).exists():
+def check_empty(target: Path, *, is_own: bool = False) -> None:
+    """Refuse a directory that has more than a new file system has, unless that is from an unfinished restore.
+
+    In its `is_own` directory a node finds what it has written before it had data, and may find files of others.
+    """
+    names = set(PosixDisk(target).list(".")) - {"lost+found"}
+    if is_own:
+        names = {name for name in names if name in NODE_DATA or KEPT_DIR.fullmatch(name)}
+    if names and not (target / RESTORING_DIR).exists():
         raise StartRefused(f"{target}: is not empty; restore into a new directory")
 
 
@@ -155,39 +171,50 @@ def _remove_node_files(target: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-@contextmanager
-def restoring(target: Path) -> Iterator[Path]:
-    """Return a context with a folder for work inside the data directory, which can be a mount point.
+def _check_held(held: Path, target: Path) -> None:
+    if not held.samefile(target):
+        raise StartRefused(f"{target}: was mounted or replaced during the restore, which has changed nothing there")
 
-    No node starts there before the context has ended. After an error the directory is as it was.
+
+@contextmanager
+def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
+    """Return a context with the path through which to write the data directory `target`, which can be a mount point.
+
+    That path leads to the directory that was found empty, also if a volume is mounted over it. No node starts there
+    before the context has ended. After an error the directory is as it was. `is_own` is as for `check_empty`.
     """
-    check_empty(target)
-    work, is_new = target / RESTORING_DIR, not target.exists()
+    is_new = not target.exists()
     target.mkdir(parents=True, exist_ok=True, mode=0o700)
-    work.mkdir(exist_ok=True, mode=0o700)
-    PosixDisk(target).sync_dir(".")
-    lock = os.open(work, os.O_RDONLY)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(lock)
-        raise StartRefused(f"{target}: another `actd restore` is writing it; wait for that one") from None
-    umask = os.umask(PRIVATE_UMASK)
-    try:
-        _remove_node_files(target)
-        yield work
-        PosixDisk(target).sync_dir(".")
-    except BaseException:
-        _remove_node_files(target)
-        shutil.rmtree(target if is_new else work)
-        raise
-    else:
+    with ExitStack() as stack:
+        stack.callback(os.close, descriptor := os.open(target, os.O_RDONLY))
+        check_empty(target, is_own=is_own)
+        held = Path(f"/proc/self/fd/{descriptor}")
+        work = held / RESTORING_DIR
+        work.mkdir(exist_ok=True, mode=0o700)
+        PosixDisk(held).sync_dir(".")
+        stack.callback(os.close, lock := os.open(work, os.O_RDONLY))
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StartRefused(f"{target}: another `actd restore` is writing it; wait for that one") from None
+        stack.callback(os.umask, os.umask(PRIVATE_UMASK))
+        try:
+            _remove_node_files(held)
+            yield held
+            PosixDisk(held).sync_dir(".")
+            _check_held(held, target)
+        except BaseException as error:
+            _remove_node_files(held)
+            shutil.rmtree(work)
+            with suppress(OSError):
+                if is_new:
+                    target.rmdir()
+            if isinstance(error, ActdError):
+                error.args = tuple(str(each).replace(str(held), str(target)) for each in error.args)
+            raise
         work.rmdir()
-        for directory in (target, target.parent):
+        for directory in (held, target.parent):
             PosixDisk(directory).sync_dir(".")
-    finally:
-        os.umask(umask)
-        os.close(lock)
 
 
 def restore_from_backup(
@@ -198,8 +225,8 @@ def restore_from_backup(
     With the `claim` of a restore at the start, the backup gets a full copy before the node serves, so that it can be
     lost at any moment.
     """
-    directory = DataDirectory(node.data_dir, node.config, node.name, node.founding)
-    with restoring(node.data_dir) as work:
+    with restoring(node.data_dir, is_own=claim is not None) as target:
+        directory, work = DataDirectory(target, node.config, node.name, node.founding), target / RESTORING_DIR
         restored = source.restore(work, bump)
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
@@ -214,11 +241,12 @@ def restore_from_backup(
         if configuration.timelines:
             own = configuration.timelines[-1]._replace(branch_ms=state.unix_ms)
             configuration = replace(configuration, timelines=(*parent, own)[-LINEAGE_MAX:])
+        _check_held(target, node.data_dir)  # or the backup would show the volume's data as succeeded
         if claim is not None:
             configuration = replace(configuration, generation=_save_first_copy(node, work, configuration, claim))
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
-            (work / STORE_DIR).rename(node.data_dir / STORE_DIR)
+            (work / STORE_DIR).rename(target / STORE_DIR)
     return restored
 
 
@@ -352,8 +380,8 @@ def restore_from_file(snapshot: Path, nodes: list[NewNode], bump: int, *, mark_c
         data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     file = BoltFile(check_digest(data, skip=skip))
     for node in nodes:
-        directory = DataDirectory(node.data_dir, node.config, node.name, node.founding)
-        with restoring(node.data_dir):
+        with restoring(node.data_dir) as target:
+            directory = DataDirectory(target, node.config, node.name, node.founding)
             done = write_restored(file, directory, node.config.storage, bump=bump, mark_compacted=mark_compacted)
         typer.echo(f"{node.title}, {summary(done.built)}, hash {done.hash_kv:x}")
 
@@ -398,7 +426,7 @@ def main(
         typer.Option(
             min=0,
             help="increase the revision by this number, so that it is higher than any that clients have seen. With a "
-            "URL it is a billion, and compacts the history; 0 keeps revisions and history",
+            "URL it is over a billion, and compacts the history; 0 keeps revisions and history",
         ),
     ] = None,
     mark_compacted: Annotated[

@@ -290,7 +290,7 @@ class PosixDisk:
     def _target(self, path: str) -> Path:
         """Return the path of a directory. It or a parent can be a link to a directory that does not exist yet."""
         full = self.root / path
-        has_link = any((self.root / each).is_symlink() for each in (Path(path), *Path(path).parents))
+        has_link = any((self.root / each).is_symlink() for each in (Path(path), *Path(path).parents) if each.name)
         return full.resolve() if has_link else full  # a relative root stays the same directory when it is mounted over
 
     def sync_dir(self, path: str) -> None:

@@ -18,8 +18,10 @@ from grpc_endpoint import GrpcEndpoint
 from programs import need
 
 from actd import Client
+from protocol.errors import StartRefused
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.bbolt import BRANCH_CHILDREN, LEAF_PAGES, PAGE_BYTES
+from tools.restore import check_empty, restoring
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -259,3 +261,26 @@ def test_cancelled_snapshot_streams_do_not_affect_the_next_one(saved: Saved) -> 
     assert hashlib.sha256(blob[:-32]).digest() == blob[-32:]
     assert responses[0].remaining_bytes == len(blob) - 32 - len(responses[0].blob)
     endpoint.channel.close()
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_restore_leaves_a_directory_alone_that_takes_the_place_of_its_own(tmp_path: Path, *, fails: bool) -> None:
+    """As a volume that is mounted late."""
+    target = tmp_path / "data"
+    with pytest.raises(StartRefused), restoring(target) as held:  # noqa: PT012 - its end raises
+        target.rename(tmp_path / "hidden")
+        (target / "store").mkdir(parents=True)
+        (held / "store").mkdir()
+        if fails:
+            raise StartRefused("the bucket is gone")
+    assert [each.name for each in target.iterdir()] == ["store"]
+    assert not list((tmp_path / "hidden").iterdir())
+
+
+def test_node_restores_beside_its_own_certificates_but_not_beside_data(tmp_path: Path) -> None:
+    for name in ("fixtures", "timeline", "actd.log"):
+        (tmp_path / name).touch()
+    check_empty(tmp_path, is_own=True)
+    (tmp_path / "damaged.1").mkdir()
+    with pytest.raises(StartRefused, match="not empty"):
+        check_empty(tmp_path, is_own=True)
