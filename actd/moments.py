@@ -14,6 +14,8 @@ _UNITS_S: Final = {
     **dict.fromkeys(("d", "day", "days"), 86400),
     **dict.fromkeys(("w", "week", "weeks"), 604800),
 }
+_DATE: Final = r"\d{4}-\d\d-\d\d"
+_TIME: Final = r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)? ?(?:Z|[+-]\d\d(?::?\d\d)?)?"
 _AMOUNT: Final = r"(\d+(?:\.\d+)?) *([a-z]+) *"
 
 
@@ -39,6 +41,8 @@ def parse_moment(text: str, now: datetime | None = None, zone: tzinfo | None = N
         if re.fullmatch(f"(?:{_AMOUNT})+ago", text):
             amounts = re.findall(_AMOUNT, text.removesuffix("ago"))
             return now - timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in amounts))
+        if not re.fullmatch(f"{_TIME}|{_DATE}(?:[T ]{_TIME})?", text):
+            raise ValueError(text)
         if re.match(r"\d\d?:", text):
             of_day = time.fromisoformat(text if text[2] == ":" else f"0{text}")
             today = datetime.combine(now.astimezone(of_day.tzinfo or zone).date(), of_day)

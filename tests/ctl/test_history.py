@@ -221,6 +221,12 @@ def test_time_in_the_zone_of_a_browser_is_exact_or_refused(text: str, utc: str) 
             parse_moment(text, now, zone)
 
 
+@pytest.mark.parametrize("text", ["2026-12-29 14.05", "2026-12-29-14-05", "14:05.30", "2026-12-29 1405"])
+def test_time_that_could_be_misread_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="write it like"):
+        parse_moment(text)
+
+
 def test_undo_above_all_limits_is_interrupted_and_repeated(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     for part in range(6):
         client.txn().then(*(Put(f"p/{part}/{number}", b"x" * 5000) for number in range(50))).commit()
