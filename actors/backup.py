@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
-from backup.archive import Archive
-from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Listing, Span, Target, start_of
+from backup.archive import Archive, KeyMissing
+from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay, finish, store_hash_slices
@@ -494,6 +494,7 @@ class BackupActor:
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
         self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
+        self._rivals += len(catalog.lost_after(history))
         self._about = with_keep(self._about, history, self._config.keep_ms)
         self._note_losses(catalog, written)
         return catalog
@@ -572,12 +573,15 @@ class BackupActor:
                 raise DiskFailed("the store has made no checkpoint")
             point, hashed, files, doubts, skipped = yield from self._examine(path)
             self._last = max(self._last, point)
-            # Whoever asks for a copy may know of damage, and a verification ends at the first: these share no pieces.
-            catalog = Catalog((), Listing()) if wanted or self._is_doubted else (yield self._list)
+            catalog = yield self._list
             taken_ms = max(self._unix_ms, point.unix_ms)
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
             is_lasting = bool(wanted) or not is_sound
-            steps = self._archive.write_copy(*arguments, is_lasting=is_lasting, taken_back=doubts, skipped=skipped)
+            # Whoever asks for a copy may know of damage, and a verification ends at the first that it finds.
+            is_fresh = bool(wanted) or self._is_doubted
+            steps = self._archive.write_copy(
+                *arguments, is_lasting=is_lasting, is_fresh=is_fresh, taken_back=doubts, skipped=skipped
+            )
             yield from _step_by_step(steps, check_space)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
@@ -657,7 +661,8 @@ class BackupActor:
         except (ArchiveError, Corruption) as error:
             if not self._is_whole or self._history((yield from self._look())).end.term > self._end.term:
                 return False
-            self._verified["actd_backup_verification_failed"], self._is_doubted = 1, True
+            self._verified["actd_backup_verification_failed"] = 1
+            self._is_doubted |= not isinstance(error, KeyMissing)  # no copy helps a wrong key
             self._log("error", "backup_verification_failed", reason=str(error))
         else:
             self._verified = {"actd_backup_verified_timestamp_seconds": self._unix_ms // 1000}

@@ -91,6 +91,8 @@ class Archive:
         self._intact: set[str] = set()
         """The files that were written or read, and match their names."""
         self._written: set[str] = set()
+        self._unused: set[str] = set()
+        """The pieces that were written since the last manifest."""
         self._unread: set[str] = set()
         """The notes and manifests that were not delivered. The fault may pass, so each catalog tries them again."""
         self.damaged: dict[str, str] = {}
@@ -209,18 +211,21 @@ class Archive:
         now_ms: int,
         *,
         is_lasting: bool = False,
+        is_fresh: bool = False,
         taken_back: Sequence[tuple[int, int]] = (),
         skipped: int = 0,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
         Pieces that `catalog` shows are not sent again, so a call with a new catalog continues one that has failed.
+        A copy that `is_fresh` takes only those of such attempts.
         """
         present: dict[str, str] = {}
         if history := catalog.histories.get(generation):
             newest = history.copies[-1] if history.copies else None
             shared, since = (history.pieces_of(newest), newest.point.index) if newest else (set(), 0)
             pieces = sorted(history.pieces.items(), key=lambda each: each[0] in shared)  # of two, the one in use
+            pieces = [(name, each) for name, each in pieces if not is_fresh or name in self._unused]
             present = {each.fingerprint: name for name, each in pieces if name in shared or each.copy_index >= since}
         files = []
         for path in paths:
@@ -233,6 +238,7 @@ class Archive:
                         stem = f"{generation.folder}/pieces/{point.index:012}-{fingerprint}"
                         written = self._put_encoded(stem, file.read_at(offset, PIECE_BYTES))
                         present[fingerprint] = written.rpartition("/")[2]
+                        self._unused.add(present[fingerprint])
                         yield
                     stored.pieces.append(present[fingerprint])
             files.append(stored)
@@ -247,6 +253,7 @@ class Archive:
         self._put(
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST
         )
+        self._unused.clear()
 
     def _fingerprint(self, name: str, file: DiskFile, offset: int) -> str:
         """Identify a piece by content: members have different files of equal names. A table is not read for that."""

@@ -483,17 +483,16 @@ class Catalog:
         found = self.with_data()
         return [each for each in found if not any(other.continues(each) for other in found)]
 
-    def _lost_beside(self, tip: History) -> list[History]:
-        """Return the generations that have lost all their data, and would be tips otherwise."""
+    def lost_after(self, tip: History) -> list[History]:
+        """Return the generations that have lost all their data, and descend from `tip` or have begun after it."""
         earlier = self.ancestors(tip)
 
-        def is_earlier(history: History) -> bool:
-            is_older = history.generation.began_ms < tip.generation.began_ms
-            if history.about is None:
-                return is_older
-            return history in earlier and (is_older or bool(tip.about and not history.about.follows(tip.about)))
+        def is_later(history: History) -> bool:
+            is_ancestor = history in earlier and not (history.about and tip.about and history.about.follows(tip.about))
+            has_later_name = history.generation.began_ms > tip.generation.began_ms
+            return bool(history.timelines_after(tip)) or (has_later_name and not is_ancestor)
 
-        return [each for each in self.histories.values() if each.is_lost and not is_earlier(each)]
+        return [each for each in self.histories.values() if each.is_lost and is_later(each)]
 
     def parent(self, history: History) -> tuple[History | None, Timeline | None]:
         """Return the nearest generation of an earlier timeline, and the timeline that has branched from it."""
@@ -555,7 +554,7 @@ class Catalog:
             rows = "".join(f"\n  {'  ' * depth}{self.title(history)}" for depth, history in self.tree())
             raise ArchiveError(f"this backup has several branches:{rows}\nChoose one with --generation")
         if target.is_end:
-            for lost in self._lost_beside(tips[0]) if began_ms is None else ():
+            for lost in self.lost_after(tips[0]) if began_ms is None else ():
                 raise ArchiveError(
                     f"generation {lost.generation.began_ms} has had data, and its files are damaged or gone; see `actd "
                     f"backup list`. To do without it, use --generation {tips[0].generation.began_ms}"

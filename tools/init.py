@@ -18,7 +18,7 @@ from pydantic import ValidationError
 from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
 from backup.bucket import BucketFailed, open_mounted
-from backup.names import Copy, LogFile, parse
+from backup.names import clusters_in
 from config.backup import BackupConfig
 from config.flags.translation import plan
 from config.flags.values import split
@@ -87,7 +87,7 @@ def check_unused(backup_url: str) -> None:
         names = open_mounted(backup_url).list("")
     except BucketFailed as error:
         raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
-    if any(isinstance(file, Copy | LogFile) for _, file in filter(None, map(parse, names))):
+    if clusters_in(names):
         raise ConfigError(f"{backup_url} has the backup of a cluster; --restore that URL, or give another one")
 
 

@@ -1,7 +1,6 @@
 """What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
 import time
-from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -22,7 +21,7 @@ NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 
 
 def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
-    """Return why the node must not found `cluster`; "" if the backup has nothing of it. Call it in a child process.
+    """Return why the node must not found `cluster`; "" if the backup has no cluster at all. Call it in a child process.
 
     A bucket that does not answer stops no cluster, not even a new one. But with `restore_at_start` an empty directory
     is normal and says nothing, so the answer is `NOT_CHECKED`.
@@ -30,36 +29,29 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     Raises:
         StartRefused: it is to restore at its start, and the backup has only other clusters.
     """
-    from backup.names import Copy, LogFile, parse  # only here, because the buckets start threads
+    from backup.names import clusters_in  # only here, because the buckets start threads
 
     try:
-        listing = ThreadPoolExecutor(1).submit(_list, config, cluster)
+        listing = ThreadPoolExecutor(1).submit(lambda: _open(config).list(""))  # a new token or address changes the id
         names = listing.result(None if config.restore_at_start else LIST_TIMEOUT_S)
     except (ActdError, OSError) as error:  # also a timeout
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
         structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
         return NOT_CHECKED if config.restore_at_start else ""
-    files = filter(None, map(parse, names))
-    clusters = {generation.cluster for generation, file in files if isinstance(file, Copy | LogFile)}
-    if clusters and cluster not in clusters:
+    clusters = clusters_in(names)
+    if config.restore_at_start and clusters and cluster not in clusters:
         raise StartRefused(
             f"this node has no data, and its backup has only cluster {min(clusters):x}, not {cluster:x}. The id comes "
             "from the initial peer URLs and the token, so give it the earlier ones; or another backup URL"
         )
     if not clusters:
         return ""
+    found = cluster if cluster in clusters else min(clusters)
     remedy = "The member with the first name restores it" if config.restore_at_start else "Restore it (`actd restore`)"
     return (
-        f"this node has no data, and the backup has a history of cluster {cluster:x}. {remedy}; to begin with an empty "
+        f"this node has no data, and the backup has a history of cluster {found:x}. {remedy}; to begin with an empty "
         "store, give another backup URL"
     )
-
-
-def _list(config: BackupConfig, cluster: ClusterId) -> Iterable[str]:
-    """Return the files of the cluster; with `restore_at_start` those of all, because a new address changes its id."""
-    from backup.names import cluster_folder
-
-    return _open(config).list("" if config.restore_at_start else cluster_folder(cluster))
 
 
 def _open(config: BackupConfig) -> "Bucket":

@@ -49,7 +49,7 @@ class Recorder(StoreDriver):
         entries, self.archived = self.entries[self.archived :], len(self.entries)
         return self.archive.write_log(self.generation, entries, self.point)
 
-    def copy(self, hashed: int | None = None, *, is_lasting: bool = False) -> int:
+    def copy(self, hashed: int | None = None, *, is_lasting: bool = False, is_fresh: bool = False) -> int:
         """Archive the store; return the number of pieces that were sent."""
         self.disk.remove_tree("checkpoint")
         self.disk.make_dir("checkpoint")
@@ -58,7 +58,11 @@ class Recorder(StoreDriver):
             files = engine.files()
         arguments = (self.generation, self.disk, files, self.point, hashed or self.hash, self.now_ms)
         steps = self.archive.write_copy(
-            self.archive.catalog(), *arguments, is_lasting=is_lasting, taken_back=taken_back(self.store.engine)
+            self.archive.catalog(),
+            *arguments,
+            is_lasting=is_lasting,
+            is_fresh=is_fresh,
+            taken_back=taken_back(self.store.engine),
         )
         return len(list(steps))
 

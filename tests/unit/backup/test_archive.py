@@ -416,3 +416,20 @@ def test_a_log_file_that_has_arrived_is_written_although_its_repetition_is_refus
     assert world.restore().revision == world.store.revision
     with pytest.raises(BucketFailed):
         world.archive.write_note(world.generation, "seen", 1)
+
+
+def test_a_fresh_copy_shares_only_the_pieces_of_its_own_failed_attempt() -> None:
+    world = World()
+    put, pieces = world.bucket.put, len(world.history().pieces)
+    assert world.copy() < world.copy(is_fresh=True) == pieces
+
+    def refuse_manifests(name: str, data: bytes) -> None:
+        if "/copies/" in name:
+            raise BucketFailed("refused")
+        put(name, data)
+
+    world.bucket.put = refuse_manifests
+    with pytest.raises(BucketFailed):
+        world.copy(is_fresh=True)
+    world.bucket.put = put
+    assert world.copy(is_fresh=True) == 0
