@@ -410,8 +410,17 @@ class DataDirectory:
 
     def check_locked(self) -> None:
         """Raise `StartRefused` unless the path still leads to the directory that was locked, before a write by path."""
-        with suppress(FileNotFoundError):
-            if self._lock is None or os.path.samestat(os.fstat(self._lock), (self.path / LOCK_FILE).stat()):
+        lock = self.path / LOCK_FILE
+        with suppress(OSError):
+            if self._lock is None or (lock.exists() and os.path.samestat(os.fstat(self._lock), lock.stat())):
+                return
+            if os.path.samestat(self._locked, self.path.stat()) and (self.path / IDENTITY_FILE).exists():
+                # People delete what looks like a stale lock, and on every member.
+                renewed = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+                os.dup2(renewed, self._lock, inheritable=False)
+                os.close(renewed)
+                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock.write_text(f"{_file_id(lock)} {self.sockets}" if self.sockets.is_absolute() else "")
                 return
         raise StartRefused(f"{self.path}: was mounted or replaced after this node had started; start it again")
 
@@ -422,6 +431,7 @@ class DataDirectory:
             self.umask = os.umask(PRIVATE_UMASK)
             self._lock = os.open(self.path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._locked = self.path.stat()
         except BlockingIOError:
             self._unlock()
             raise StartRefused(

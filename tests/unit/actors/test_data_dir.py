@@ -14,7 +14,7 @@ import pytest
 from clusters import accessible_to_others
 from structlog.testing import capture_logs
 
-from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.data_dir import DataDirectory, sockets_directory
 from config.cluster import ClusterConfig
 from protocol.errors import StartRefused
 from storage.engine.disk import PosixDisk
@@ -362,3 +362,13 @@ def test_outdated_data_of_etcd_and_its_removal_are_warnings(tmp_path: Path) -> N
     warnings = [line["event"] for line in logs if line["event"].startswith("etcd_")]
     assert warnings == ["etcd_data_is_outdated", "etcd_data_is_outdated", "etcd_data_was_removed"]
     assert (tmp_path / "member").is_file()
+
+
+def test_deleted_lock_file_is_made_again(tmp_path: Path) -> None:
+    with closing(directory(tmp_path)) as running:
+        running.open()
+        (tmp_path / "lock").unlink()
+        running.next_incarnation()
+        assert sockets_directory(tmp_path) == running.sockets
+        with pytest.raises(StartRefused, match="in use"):
+            directory(tmp_path).open()
