@@ -87,26 +87,16 @@ def check_url(url: str) -> None:
         raise ConfigError(problem if "@" in url or "?" in url else f"{url}: {problem}")
 
 
-def open_bucket(url: str, *, probes: bool = False) -> Bucket:
+def open_bucket(url: str, *, probes: bool = False, must_exist: bool = False) -> Bucket:
     """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork.
 
     With `probes` it never lists the archive as empty, but writes a file and must find that: obstore takes any web page
-    for an empty listing.
+    for an empty listing. With `must_exist` a missing directory is a failure, because its volume may not be mounted.
     """
     check_url(url)
-    return (
-        Directory(Path(unquote(url.removeprefix("file://"))))
-        if url.startswith("file:")
-        else ObjectStore(url, probes=probes)
-    )
-
-
-def open_mounted(url: str) -> Bucket:
-    """Return a bucket for a decision that rests on its being empty. Raise `BucketFailed` if its folder is missing."""
-    bucket = open_bucket(url, probes=True)
-    if isinstance(bucket, Directory) and not bucket.root.is_dir():
-        raise BucketFailed(f"{bucket.root}: is no directory; mount its volume, or make it for the first start")
-    return bucket
+    if url.startswith("file:"):
+        return Directory(Path(unquote(url.removeprefix("file://"))), must_exist=must_exist)
+    return ObjectStore(url, probes=probes)
 
 
 @contextmanager
@@ -221,10 +211,16 @@ class ObjectStore:
 class Directory:
     """A directory that only its owner can read. obstore has one too, but does not sync its files."""
 
-    def __init__(self, root: Path) -> None:
-        self.root = root
+    def __init__(self, root: Path, *, must_exist: bool = False) -> None:
+        self.root, self._must_exist = root, must_exist
+
+    def _check_root(self) -> None:
+        with _failing(self.root):
+            if self._must_exist and not self.root.is_dir():
+                raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
 
     def list(self, prefix: str) -> dict[str, Stored]:
+        self._check_root()
         with _failing(self.root):
             # As for a member, a format's folder can be a link, and what is beside it does not matter.
             if (self.root / FORMAT_DIR).is_symlink():
@@ -255,6 +251,7 @@ class Directory:
                 raise
 
     def put(self, name: str, data: bytes) -> None:
+        self._check_root()
         path = self.root / name
         with _failing(self.root):
             for folder in reversed([each for each in path.parents if not each.exists()]):

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
-from backup.bucket import BucketFailed, open_mounted
+from backup.bucket import BucketFailed, open_bucket
 from backup.names import clusters_in
 from config.backup import BackupConfig
 from config.flags.translation import plan
@@ -84,7 +84,7 @@ def backup_flags(url: str, recipients: str) -> dict[str, str]:
 def check_unused(backup_url: str) -> None:
     """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
     try:
-        names = open_mounted(backup_url).list("")
+        names = open_bucket(backup_url, probes=True, must_exist=True).list("")
     except BucketFailed as error:
         raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
     if clusters_in(names):

@@ -122,7 +122,8 @@ class BackupFeed:
         self._spawned, self._spawned_at, self._is_check = self._spawned + 1, now, bool(arguments)
         self._is_owed &= self._is_check
         self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
-        self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, **arguments}))
+        has_begun = self._actor.core is not None and self._actor.core.configuration.generation != 0
+        self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, "has_begun": has_begun, **arguments}))
 
     def on_started(self, core: Raft) -> None:
         is_outdated = (core.leading is None) != self._is_check or (self._is_check and not self._checked)

@@ -255,7 +255,8 @@ def run_backup(context: ProcessContext) -> int:
     config = context.config.backup
     assert config is not None, "raft starts this actor only on a node with a backup"
     identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
-    archive = Archive(open_bucket(config.url, probes=True), config.recipients, identities, THREADS)
+    bucket = open_bucket(config.url, probes=True, must_exist=bool(context.arguments["has_begun"]))
+    archive = Archive(bucket, config.recipients, identities, THREADS)
     cluster, member = context.identity.cluster, context.identity.member
     actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments)
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)

@@ -56,13 +56,13 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
 
 def _open(config: BackupConfig) -> "Bucket":
     from backup.archive import read_identities
-    from backup.bucket import open_bucket, open_mounted
+    from backup.bucket import open_bucket
 
     if config.restore_at_start and config.recipients and config.identity_file:
         keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
         if keys.isdisjoint(config.recipients):
             raise ActdError(f"{config.identity_file}: has no key for the recipients, so it could restore nothing")
-    return open_mounted(config.url) if config.restore_at_start else open_bucket(config.url)
+    return open_bucket(config.url, probes=config.restore_at_start, must_exist=config.restore_at_start)
 
 
 def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:

@@ -433,3 +433,11 @@ def test_a_fresh_copy_shares_only_the_pieces_of_its_own_failed_attempt() -> None
         world.copy(is_fresh=True)
     world.bucket.put = put
     assert world.copy(is_fresh=True) == 0
+
+
+def test_a_directory_that_must_exist_is_neither_made_nor_taken_for_empty(tmp_path: Path) -> None:
+    bucket = open_bucket(f"file://{tmp_path}/volume/backup", must_exist=True)
+    for request in (partial(bucket.list, ""), partial(bucket.put, "v1/file", b"")):
+        with pytest.raises(BucketFailed, match="mount its volume"):
+            request()
+    assert not list(tmp_path.iterdir())
