@@ -1,8 +1,8 @@
 """At which URLs a node reaches itself, if it advertises other ones than the member table has.
 
 Its settings can be older than the table, because etcd ignores them after the first start; or newer, because it has
-moved. An address that it reaches can still be dead for others, so the table wins only against settings that it does
-not reach.
+moved. An address that it reaches can still be dead for others. So the table's URLs count if it reaches them, unless its
+settings have changed since it last had a leader, and it reaches those too.
 
 Invariant: an echo claims nothing, because another cluster can have that address by now.
 """
@@ -31,6 +31,7 @@ class Echo:
     def __init__(self, actor: ActorEffects, random_bits: Callable[[int], int]) -> None:
         self._actor, self._random_bits = actor, random_bits
         self._advertised = actor.identity.peer_urls
+        self._has_new_settings = actor.identity.memory.has_moved or actor.identity.memory.is_copy
         self._is_at_advertised = False
         self._tickets: dict[tuple[str, ...], int] = {}
         self._until: Millis | None = None
@@ -38,7 +39,8 @@ class Echo:
     def wake(self, core: Raft, now: Millis, is_elsewhere: bool) -> None:
         """Send the echoes that are due. `is_elsewhere`: the table has other URLs than the actor's identity."""
         if is_elsewhere and (listed := core.configuration.members[core.member].peer_urls) not in self._tickets:
-            self._tickets = {urls: self._random_bits(63) | 1 for urls in (self._advertised, listed)}
+            asked = (self._advertised, listed) if self._has_new_settings else (listed,)
+            self._tickets = {urls: self._random_bits(63) | 1 for urls in asked}
             self._until = Millis(now + ECHO_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         if self._until is None:
             return
@@ -57,7 +59,7 @@ class Echo:
         urls = next((urls for urls, sent in self._tickets.items() if sent == ticket), None)
         if urls is None:
             return False
-        self._is_at_advertised |= urls == self._advertised
+        self._is_at_advertised |= urls == self._advertised and self._has_new_settings
         own = self._advertised if self._is_at_advertised else urls
         self._actor.identity = self._actor.identity._replace(peer_urls=own)
         return urls != self._advertised
