@@ -216,7 +216,9 @@ class Directory:
 
     def _check_root(self) -> None:
         with _failing(self.root):
-            if self._must_exist and not self.root.is_dir():
+            if self.root.is_dir():
+                self._must_exist = True
+            elif self._must_exist:
                 raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
 
     def list(self, prefix: str) -> dict[str, Stored]:

@@ -27,9 +27,11 @@ from protocol.messages.raft_backup import (
     PointFields,
     ReadLog,
 )
+from protocol.timeline import Origin
 from protocol.types import Index, Millis, Term
 from protocol.versions import V0_4
 from raft import membership
+from raft.configuration import Configuration
 from raft.core import Raft
 from raft.log import Log as RaftLog
 
@@ -122,7 +124,7 @@ class BackupFeed:
         self._spawned, self._spawned_at, self._is_check = self._spawned + 1, now, bool(arguments)
         self._is_owed &= self._is_check
         self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
-        has_begun = self._actor.core is not None and self._actor.core.configuration.generation != 0
+        has_begun = self._actor.core is not None and _may_have_files(self._actor.core.configuration)
         self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, "has_begun": has_begun, **arguments}))
 
     def on_started(self, core: Raft) -> None:
@@ -204,6 +206,11 @@ class BackupFeed:
         if self._awaited is None or self._awaited[0] <= self._report.restorable:
             self._awaited = (core.applied, core.now) if core.applied > self._report.restorable else None
         gauges["actd_backup_lag_seconds"] = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
+
+
+def _may_have_files(configuration: Configuration) -> bool:
+    """Whether the cluster has a generation, or goes on from a timeline that had the same settings."""
+    return configuration.generation != 0 or configuration.lineage[-1].origin in (Origin.RECOVERY, Origin.FORCE)
 
 
 def _contradicts(log: RaftLog, point: PointFields) -> bool:

@@ -29,10 +29,10 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     Raises:
         StartRefused: it is to restore at its start, and the backup has only other clusters.
     """
-    from backup.names import clusters_in  # only here, because the buckets start threads
+    from backup.names import FORMAT_DIR, clusters_in  # only here, because the buckets start threads
 
     try:
-        listing = ThreadPoolExecutor(1).submit(lambda: _open(config).list(""))  # a new token or address changes the id
+        listing = ThreadPoolExecutor(1).submit(lambda: _open(config).list(FORMAT_DIR))  # a new token changes the id
         names = listing.result(None if config.restore_at_start else LIST_TIMEOUT_S)
     except (ActdError, OSError) as error:  # also a timeout
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
