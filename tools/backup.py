@@ -34,8 +34,6 @@ from tools.command import Command
 
 REVISION_MARGIN: Final = 1_000_000_000
 """For the revisions that clients have seen and the backup lacks. Kubernetes advises this number for etcd."""
-REVISIONS_PER_MS: Final = 100
-"""More than a cluster makes. An earlier restore of the same backup can have served since, and left no trace in it."""
 
 COPY_POLL_S: Final = 2
 END: Final = "end"
@@ -118,10 +116,11 @@ class Source:
             replay.on_progress = lambda size: progress.advance(task, size)
             yield replay
 
-    def restore(self, directory: Path, bump: int | None) -> RestoredStore:
+    def restore(self, directory: Path, bump: int | None, revision_min: int = 0) -> RestoredStore:
         """Write the store of a new cluster to `directory/store`.
 
         Its revision is `bump` above all in the backup, and its history is compacted; with 0, both stay as they were.
+        Without a `bump` it is at least `revision_min`.
         """
         with self._replaying(directory, self._bytes_from(self._copy)) as replay:
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
@@ -132,10 +131,9 @@ class Source:
             typer.echo(f"Restored {point_text(Point.of(store.state()))}.")
             self.has_authentication = store.auth.enabled
             highest = max(end.revision for end in self._ends)
-            now_ms = time.time_ns() // 1_000_000
-            age_ms = max(0, now_ms - max(end.unix_ms for end in self._ends))
-            revision = None if bump == 0 else highest + (bump or REVISION_MARGIN + REVISIONS_PER_MS * age_ms)
-            state = begin_new_cluster(store, max(end.term for end in self._ends) + 1, revision, now_ms)
+            revision = highest + bump if bump else max(highest + REVISION_MARGIN, revision_min)
+            term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
+            state = begin_new_cluster(store, term, None if bump == 0 else revision, now_ms)
             users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)

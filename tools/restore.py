@@ -24,14 +24,15 @@ import structlog
 import typer
 
 from actors.supervisor.data_dir import (
-    IDENTITY_FILE,
+    INCARNATION_EPOCH_S,
+    LOCK_FILE,
     MEMBER_PATH,
     NODE_FILE_NAMES,
     PRIVATE_UMASK,
     RESTORING_DIR,
+    TIMELINE_FILE,
     DataDirectory,
 )
-from actors.supervisor.repair import DATA
 from backup.archive import THREADS, Archive
 from backup.bucket import open_bucket
 from backup.catalog import About, History
@@ -69,7 +70,10 @@ DIGEST_BYTES: Final = 32
 SECTOR_BYTES: Final = 512
 LOST_STORE: Final = StoreId(2)
 """Stands for the data directories that are gone. Real ones have odd ids."""
-NODE_DATA: Final = frozenset((IDENTITY_FILE, MEMBER_PATH, *DATA))
+NODE_DATA: Final = (NODE_FILE_NAMES | {MEMBER_PATH}) - {"fixtures", TIMELINE_FILE, LOCK_FILE}
+"""What a node does not write before it has data."""
+REVISIONS_PER_S: Final = 100_000
+"""More than a cluster makes."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
@@ -217,6 +221,11 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             PosixDisk(directory).sync_dir(".")
 
 
+def revision_by_clock() -> int:
+    """Return a revision above all that an earlier restore has served, which can have left no trace in the backup."""
+    return int((time.time() - INCARNATION_EPOCH_S) * REVISIONS_PER_S)
+
+
 def restore_from_backup(
     source: Source, node: NewNode, bump: int | None = None, *, claim: Claim | None = None
 ) -> RestoredStore:
@@ -227,7 +236,8 @@ def restore_from_backup(
     """
     with restoring(node.data_dir, is_own=claim is not None) as target:
         directory, work = DataDirectory(target, node.config, node.name, node.founding), target / RESTORING_DIR
-        restored = source.restore(work, bump)
+        directory.check_log_unused()  # before the backup gets a successor of that data
+        restored = source.restore(work, bump, revision_min=revision_by_clock())
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
             parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
@@ -426,7 +436,7 @@ def main(
         typer.Option(
             min=0,
             help="increase the revision by this number, so that it is higher than any that clients have seen. With a "
-            "URL it is over a billion, and compacts the history; 0 keeps revisions and history",
+            "URL it is a billion or more, and compacts the history; 0 keeps revisions and history",
         ),
     ] = None,
     mark_compacted: Annotated[

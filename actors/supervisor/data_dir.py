@@ -416,10 +416,9 @@ class DataDirectory:
                 return
             if os.path.samestat(self._locked, self.path.stat()) and (self.path / IDENTITY_FILE).exists():
                 # People delete what looks like a stale lock, and on every member.
-                renewed = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-                os.dup2(renewed, self._lock, inheritable=False)
-                os.close(renewed)
-                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                with lock.open("a") as renewed:
+                    fcntl.flock(renewed, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    os.dup2(renewed.fileno(), self._lock, inheritable=False)
                 lock.write_text(f"{_file_id(lock)} {self.sockets}" if self.sockets.is_absolute() else "")
                 return
         raise StartRefused(f"{self.path}: was mounted or replaced after this node had started; start it again")
@@ -572,6 +571,14 @@ class DataDirectory:
             return self.path
         return Path(self._wal_dir, LOG_SUBDIRECTORY)
 
+    def check_log_unused(self) -> None:
+        """Raise `StartRefused` if `wal_dir` has a log although this directory has no data."""
+        if (parent := self._log_parent) != self.path and os.access(parent / WAL_DIR, os.F_OK):
+            raise StartRefused(
+                f"{parent}: has the log of another data directory, so see whether {self.path} is mounted. Only if "
+                "that data is gone for good, move this log away"
+            )
+
     def _link_log(self) -> None:
         """Let the log of a new member be created in `wal_dir`."""
         parent = self._log_parent
@@ -579,11 +586,7 @@ class DataDirectory:
             return
         try:
             parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            if (parent / WAL_DIR).exists():
-                raise StartRefused(
-                    f"{parent}: has the log of another data directory, so see whether {self.path} is mounted. Only if "
-                    "that data is gone for good, move this log away"
-                )
+            self.check_log_unused()
             for name in (PARTIAL_DIR, WAL_DIR):
                 (self.path / name).unlink(missing_ok=True)
                 (self.path / name).symlink_to(parent / name)

@@ -281,6 +281,6 @@ def test_node_restores_beside_its_own_certificates_but_not_beside_data(tmp_path:
     for name in ("fixtures", "timeline", "actd.log"):
         (tmp_path / name).touch()
     check_empty(tmp_path, is_own=True)
-    (tmp_path / "damaged.1").mkdir()
+    (tmp_path / "snapshots").mkdir()
     with pytest.raises(StartRefused, match="not empty"):
         check_empty(tmp_path, is_own=True)

@@ -127,7 +127,7 @@ def test_one_member_is_restored_to_a_time_and_the_others_join_it(saved: Backup, 
         with cluster.client("n3", timeout_s=START_S) as client:
             assert client.get_prefix("/").count == 6
             assert client.get("/leased").lease == 7
-            assert client.put("new", "x", lease=7).revision > LAST_REVISION + BILLION + 1
+            assert client.put("new", "x", lease=7).revision > 1000 * BILLION, "by the clock"
             with pytest.raises(errors.Compacted):
                 client.get("/leased", revision=LAST_REVISION)
 
@@ -169,7 +169,7 @@ def test_real_etcd_starts_from_a_moment_of_the_backup(saved: Backup, tmp_path: P
     etcdctl("snapshot", "restore", file, data)
     with running_etcd(tmp_path, data, "--force-new-cluster") as address:
         fields = etcdctl(f"--endpoints={address}", "get", "/leased", "--write-out=fields")
-        assert int(fields.partition('"Revision" : ')[2].split()[0]) > LAST_REVISION + BILLION  # by the backup's age
+        assert f'"Revision" : {LAST_REVISION + BILLION}\n' in fields
         assert '"Lease" : 7\n' in fields
         assert etcdctl(f"--endpoints={address}", "user", "list") == "ann\n"
 

@@ -364,10 +364,13 @@ def test_outdated_data_of_etcd_and_its_removal_are_warnings(tmp_path: Path) -> N
     assert (tmp_path / "member").is_file()
 
 
-def test_deleted_lock_file_is_made_again(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_deleted_lock_file_is_made_again(tmp_path: Path, *, is_replaced: bool) -> None:
     with closing(directory(tmp_path)) as running:
         running.open()
         (tmp_path / "lock").unlink()
+        if is_replaced:
+            (tmp_path / "lock").touch()
         running.next_incarnation()
         assert sockets_directory(tmp_path) == running.sockets
         with pytest.raises(StartRefused, match="in use"):
