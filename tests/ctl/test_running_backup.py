@@ -87,7 +87,8 @@ def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(ba
     backed.client.put("key", "while the bucket is absent")
     backed.await_metric("actd_backup_failing", task="log")
     backed.await_metric("actd_backup_lag_seconds")
-    backed.bucket.unlink()  # it returns empty
+    backed.bucket.unlink()
+    backed.bucket.mkdir()  # it returns empty
     wait_until(lambda: any("copies" in path.parts for path in backed.files()), 60, "a new copy is made")
     backed.await_metric("actd_backup_vanished_timestamp_seconds")
     backed.put_and_await()
