@@ -110,6 +110,7 @@ def ask_for_copies(node: NodeDirectory, root: Root, directory: Path) -> dict[str
 @pytest.mark.parametrize("tokens", ["simple", "jwt,sign-method=HS256,priv-key={}"], ids=["simple", "signed"])
 def test_no_secret_is_in_what_leaves_a_member(tmp_path: Path, tokens: str) -> None:
     node, bucket = NodeDirectory(tmp_path / "node"), tmp_path / "bucket"
+    bucket.mkdir()
     used = {name: secrets.token_hex(20).encode() for name in ("JWT key", "cloud key", "discovery password")}
     (tmp_path / "jwt.key").write_bytes(used["JWT key"])
     host = f"127.{secrets.randbelow(254) + 1}.{secrets.randbelow(255)}.1"  # a node takes several ports
