@@ -62,11 +62,11 @@ def save_snapshot(directory: Path, file: Path) -> int:
     return store.revision
 
 
-def copy_store(directory: Path, stage: str, work: Path) -> None:
+def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = False) -> None:
     """Copy the store of `directory` into `work`, or the snapshot `stage` if that has not replaced it yet."""
     is_staged = stage and (directory / stage_path(stage)).exists()
     source = directory / (stage_path(stage) if is_staged else STORE_DIR)
-    if not is_staged and (directory / DIFFERS_FILE).exists():
+    if not is_staged and not may_differ and (directory / DIFFERS_FILE).exists():
         raise Corruption(
             f"{directory}: its store differs from those of other members; take another, or remove {DIFFERS_FILE}"
         )

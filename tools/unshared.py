@@ -96,7 +96,7 @@ def _export(folder: Path, file: Path, after: int, log: Replay | None, *, uses_st
     with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
         work = Path(temporary)
         if uses_store:
-            copy_store(folder, log.mark.stage if log is not None else "", work)
+            copy_store(folder, log.mark.stage if log is not None else "", work, may_differ=True)
         with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
             store = MvccStore(engine, ClusterId(0), NO_MEMBER)
             shared = _replay(store, log, after) if log is not None else 0
@@ -133,13 +133,16 @@ def _earlier_revision(store: MvccStore, entries: Sequence[Entry], after: int) ->
     if later is None:
         return store.revision
     shared_ms = max((time_of(each) or 0 for each in entries if each.index <= after), default=0)
-    doubt = last_doubt(store.engine)
-    is_doubtful = doubt is not None and doubt.until_ms >= shared_ms
-    if is_doubtful or not 0 < shared_ms < (time_of(later) or 0) or shared_ms > store.unix_ms:
-        raise StartRefused(f"the old store does not tell which of its revisions follow entry {after}. {_USE_ALL}")
-    revision: int = store.revision
+    doubt, revision = last_doubt(store.engine), int(store.revision)
     while (stamp := stamp_of(store.engine, revision)) is not None and stamp.unix_ms > shared_ms:
         revision = stamp.first - 1
+    is_doubtful = doubt is not None and doubt.until_ms >= shared_ms
+    is_timed = not is_doubtful and 0 < shared_ms < (time_of(later) or 0) and shared_ms <= store.unix_ms
+    # A restore begins the log, at a revision that has no time.
+    oldest = stamp_of(store.engine, revision + 1)
+    is_restored = not shared_ms and 0 < (time_of(later) or 0) <= (oldest.unix_ms if oldest else store.unix_ms)
+    if not (is_timed or is_restored):
+        raise StartRefused(f"the old store does not tell which of its revisions follow entry {after}. {_USE_ALL}")
     if revision < store.compacted:
         raise StartRefused(f"the old store has compacted the history after entry {after}. {_USE_ALL}")
     return revision

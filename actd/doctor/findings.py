@@ -221,6 +221,9 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
     for each in member.labels("actd_unshared_writes_info"):
         folder = shlex.quote(each["folder"])
         evidence = f"A repair has moved its old data to {each['folder']}. Those writes can be acknowledged ones."
+        evidence += (
+            " If a hash check has outvoted that store, it is probably the wrong one, but the last that can tell."
+        )
         remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
         steps = (
             f"actd unshared export {folder} unshared.jsonl",

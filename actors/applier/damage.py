@@ -52,6 +52,8 @@ class OwnDamage:
     def set_aside(self, *, is_worth_keeping: bool, is_unshared: bool) -> RepairStory | None:
         """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""
         mark = Unshared(0, 0, self._unix_ms() // 1000, "the leader's snapshot has other data")
+        # Those who have outvoted it can have one wrong entry from the same log.
+        is_unshared |= self.known is not None and self.known.cause is Damage.DIFFERS
         kept = ""
         if is_worth_keeping or is_unshared:
             kept = move_aside(self._disk, (STORE_DIR,), mark if is_unshared else None)

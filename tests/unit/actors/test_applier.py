@@ -718,6 +718,15 @@ def test_store_that_differs_stays_closed_after_a_restart_and_one_that_is_too_old
     assert sent(node.restart(LogMark(Index(2), Term(2), b"", "")), StoreOpened)[0].damage.cause == "store"
 
 
+def test_outvoted_store_stays_a_finding_because_the_others_can_have_one_wrong_entry(node: Node) -> None:
+    node.apply(node.puts(b"a"))
+    node.turn(StoreCompared(number=Index(1), result="differs"))
+    (node.root / "stage").mkdir()
+    RocksEngine(node.root, "stage/s", StorageConfig()).close()
+    [installed] = sent(node.turn(InstallSnapshot(stage="s", index=Index(0), term=Term(0))), SnapshotInstalled)
+    assert (node.root / installed.repair.kept / "unshared.json").exists()
+
+
 def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of_the_cache(tmp_path: Path) -> None:
     node = Node(tmp_path, scrubs=True)
     day_ms = CONFIG.storage.scrub_interval_ms

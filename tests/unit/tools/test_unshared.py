@@ -40,7 +40,7 @@ def entry(index: int, write: str, unix_ms: int) -> Entry:
     else:
         command = [CommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key).SerializeToString()]
     data = encode_batch(Origin(1, 1, index), command)
-    return Entry(Term(1), Index(index), EntryKind.COMMANDS, with_time(data, unix_ms))
+    return Entry(Term(1), Index(index), EntryKind.COMMANDS, with_time(data, unix_ms) if index > 1 else data)
 
 
 def old_data(
@@ -104,6 +104,10 @@ def test_export_has_the_writes_after_the_index_however_far_the_store_is(tmp_path
 @pytest.mark.parametrize(("after", "expected"), [(0, ALL), (len(WRITES), {})])
 def test_export_after_the_first_and_the_last_index(tmp_path: Path, after: int, expected: dict[str, str]) -> None:
     assert exported(old_data(tmp_path, 6, after=after)) == expected
+
+
+def test_export_of_a_restored_side_begins_at_the_revision_without_a_time(tmp_path: Path) -> None:
+    assert exported(old_data(tmp_path, 100, cut=1, after=1)) == UNSHARED | {"old": "1"}
 
 
 @pytest.mark.parametrize(
