@@ -641,8 +641,9 @@ class ApplierActor:
             return self._lose_store(Damage.DIFFERS, reason)
         if message.result == "verified":
             store.verified()
-        log = Log("info", f"copy_{message.result}", {"check": message.number})
-        return [Send("raft", CopyCompared()), self._reports.update_gateway(store, self._now), log]
+        log = Log("info", f"copy_{message.result}", {"check": message.number, "missing": len(message.missing)})
+        compared = CopyCompared(missing=message.missing)
+        return [Send("raft", compared), self._reports.update_gateway(store, self._now), log]
 
     def _advance_scrub(self, now: Millis) -> list[Effect]:
         try:

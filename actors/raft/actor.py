@@ -510,8 +510,9 @@ class RaftActor(ActorEffects):
     def _on_store_damage_found(self, message: raft_applier.StoreDamageFound, core: Raft, _now: Millis) -> None:
         self.store_repair.on_damage(message.damage, core)
 
-    def _on_copy_compared(self, _message: raft_applier.CopyCompared, core: Raft, _now: Millis) -> None:
-        core.is_unverified = self.snapshots.installing
+    def _on_copy_compared(self, message: raft_applier.CopyCompared, core: Raft, now: Millis) -> None:
+        if all(self.probes.is_silent(member, now) for member in message.missing):
+            core.is_unverified = self.snapshots.installing
 
     def _on_propose(self, message: gateway_raft.ProposeBatch, core: Raft, now: Millis) -> None:
         before = core.log.last.index

@@ -7,8 +7,8 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics and the time of new entries, and add an entry for
-a jump of that time if no write follows it within a second.
+Invariant: pings and their replies change nothing but metrics, the time of new entries, and for whose hash a copied
+store waits. They add an entry for a jump of that time if no write follows it within a second.
 """
 
 from collections import deque
@@ -122,6 +122,10 @@ class PeerProbes:
         self._origin_ms, self._jump = origin_ms, (origin_ms, now)
         return True
 
+    def is_silent(self, member: MemberId, now: Millis) -> bool:
+        link = self._links.get(member)
+        return link is None or now - link.heard_at > SAMPLES * PING_INTERVAL_MS
+
     def hurry(self, core: Raft, now: Millis) -> None:
         """Ping at once if this member would not know the time as leader."""
         if self._is_started and self.agreed_time(core, now) is None:
@@ -144,9 +148,8 @@ class PeerProbes:
         self._links = {member: self._links.get(member) or _Link(member, now) for member in others}
         for member, link in self._links.items():
             self._actor.send_peer(member, ping)
-            silence_ms = now - link.heard_at
-            gauges[SILENCE + link.labels] = silence_ms / 1000
-            if silence_ms > SAMPLES * PING_INTERVAL_MS:
+            gauges[SILENCE + link.labels] = (now - link.heard_at) / 1000
+            if self.is_silent(member, now):
                 link.samples.clear()
                 link.origins.clear()
             elif len(link.samples) == SAMPLES:

@@ -309,6 +309,8 @@ class StoreCompared(LocalMessage):
 
     number: Index
     result: Literal["differs", "verified", "unopposed"]
+    missing: tuple[MemberId, ...] = ()
+    """The voters without a hash in an unopposed check."""
 
 
 # --- defragmentation -------------------------------------------------------------------------------

@@ -46,6 +46,9 @@ class StoreDamageFound(LocalMessage):
 class CopyCompared(LocalMessage):
     """A hash check has covered the whole copied store, and no member has contradicted it."""
 
+    missing: tuple[MemberId, ...]
+    """The voters that still could. The check counts only if they are silent, and not just slow."""
+
 
 class CheckpointDamaged(LocalMessage):
     """From the snapshot's sender through raft to the applier: a checkpoint, and so the store, has a damaged block."""

@@ -85,6 +85,18 @@ def test_copy_does_not_outvote_the_right_member_and_is_not_promoted() -> None:
     assert len(voters(world)) == 3
 
 
+def test_copy_is_not_promoted_while_a_witness_that_answers_pings_has_no_hash_yet() -> None:
+    world, leader, wiped, slow = cluster()
+    store_of(slow).take_hash_checks = lambda: (None, [])
+    wipe(wiped)
+    wiped.boot()
+    run(world, 30)
+    assert voters(world) == {leader.name, slow.name}
+    del store_of(slow).take_hash_checks
+    run(world, 70)
+    assert len(voters(world)) == 3
+
+
 def test_verified_copy_is_a_witness() -> None:
     world, leader, wiped, _ = cluster()
     wipe(wiped)

@@ -213,10 +213,11 @@ class HashChecks:
             self._copy_timer.set(Millis(now + self._copy_pause_ms))
 
     def _check_copy(self) -> None:
-        """Ask for a complete check. If only silent members are missing in the last one, do not wait for them."""
+        """Ask for a complete check. Raft knows whether the members that are missing in the last one are silent."""
         core, last = self._core, self._complete
         if not last.is_settled and len(last.found) > 1 and last.is_unopposed(core.identity.member):
-            self._tell_applier(last, "unopposed")
+            missing = tuple(voter for voter in self._voters() if voter not in last.found)
+            core.scheduler.send("applier", StoreCompared(number=last.number, result="unopposed", missing=missing))
         now = self._copy_began = core.scheduler.now
         self._copy_timer.set(Millis(now + COMPUTING_MS_MAX))
         core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), partial(self._on_proposed, now))
@@ -238,9 +239,7 @@ class HashChecks:
         if logged.number != comparison.number:
             return
         comparison.found[logged.member] = logged
-        own = core.identity.member
-        # A member that was added and has never started has no name, and no store.
-        voters = [view.member for view in core.members if not view.is_learner and view.name]
+        own, voters = core.identity.member, self._voters()
         self._note_difference(comparison, voters, is_complete=logged.is_complete)
         evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
         verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence)
@@ -249,6 +248,10 @@ class HashChecks:
             self._act(comparison, verdict)
         elif logged.is_complete and self._copied_at is not None and comparison.verifies(own, voters):
             self._tell_applier(comparison, "verified")
+
+    def _voters(self) -> list[MemberId]:
+        """Return those with a store: a member that was added and has never started has none, and no name."""
+        return [view.member for view in self._core.members if not view.is_learner and view.name]
 
     def _note_difference(self, comparison: HashComparison, voters: list[MemberId], *, is_complete: bool) -> None:
         """Show a difference that no silent member has decided yet. Checks of other parts of the store do not end it."""
@@ -276,7 +279,7 @@ class HashChecks:
             if (rpc.CORRUPT, member) not in self._alarms:
                 core.raise_alarm(rpc.CORRUPT, member, _ignore)
 
-    def _tell_applier(self, comparison: HashComparison, result: Literal["differs", "verified", "unopposed"]) -> None:
+    def _tell_applier(self, comparison: HashComparison, result: Literal["differs", "verified"]) -> None:
         self._core.scheduler.send("applier", StoreCompared(number=comparison.number, result=result))
 
     def _show_dispute(self, sides: list[list[MemberHash]]) -> None:
