@@ -21,7 +21,8 @@ from protocol.urls import connect_urls
 from raft.core import Raft
 
 ECHO_ELECTION_TIMEOUTS: Final = 5
-"""For so long after its start, or a change of its member's URLs, a node calls itself. A silent one goes on."""
+"""For so long after its start, or a change of its member's URLs, a node calls itself; and on, while it is
+silent or has had no echo, because a name or a route can come late."""
 REMEDY: Final = "advertise the member's URLs, or this node is not repaired after a loss of its disk"
 
 
@@ -32,7 +33,7 @@ class Echo:
         self._actor, self._random_bits = actor, random_bits
         self._advertised = actor.identity.peer_urls
         self._has_new_settings = actor.identity.memory.has_moved or actor.identity.memory.is_copy
-        self._is_at_advertised = False
+        self._is_at_advertised = self._has_echo = False
         self._tickets: dict[tuple[str, ...], int] = {}
         self._until: Millis | None = None
 
@@ -42,9 +43,10 @@ class Echo:
             asked = (self._advertised, listed) if self._has_new_settings else (listed,)
             self._tickets = {urls: self._random_bits(63) | 1 for urls in asked}
             self._until = Millis(now + ECHO_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+            self._has_echo = False
         if self._until is None:
             return
-        if now < self._until or self._actor.is_mute:
+        if now < self._until or self._actor.is_mute or not self._has_echo:
             for urls, ticket in self._tickets.items():
                 for url in connect_urls(urls):
                     self._actor.emit(SendToUrl(url, codec.encode(_blank_report(ticket))))
@@ -59,6 +61,7 @@ class Echo:
         urls = next((urls for urls, sent in self._tickets.items() if sent == ticket), None)
         if urls is None:
             return False
+        self._has_echo = True
         self._is_at_advertised |= urls == self._advertised and self._has_new_settings
         own = self._advertised if self._is_at_advertised else urls
         self._actor.identity = self._actor.identity._replace(peer_urls=own)
