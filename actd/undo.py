@@ -1,6 +1,6 @@
 """Undoes changes by writing the old values as new changes, so that watchers see them (docs/history.md).
 
-It uses only etcd's API and the user's own rights. A plan is made first, and kept in a temporary file.
+It needs only etcd's API and the user's own rights. A plan is made first, and kept in a temporary file.
 
 Invariants: no write replaces a version that the plan has not seen. A key that has its old value needs no step, so an
 undo that was interrupted is completed by the next one.
@@ -18,7 +18,7 @@ import msgpack
 
 from actd.aio import AsyncClient
 from actd.calls import Key, prefix_range
-from actd.errors import Compacted, LeaseNotFound, TooLarge
+from actd.errors import Compacted, LeaseNotFound, TooLarge, Unsupported
 from actd.moments import Moment
 from actd.results import KeyValue
 from actd.txn import Delete, Put, mod_revision
@@ -77,6 +77,8 @@ class Undo:
     on_progress: Callable[[int], object] = lambda _keys: None
     counts: Counter[Action] = field(default_factory=Counter, init=False)
     """The number of steps of each kind."""
+    may_revive: bool = field(default=False, init=False)
+    """The history does not tell whether a key that the plan restores was made and deleted again meanwhile."""
     written: int = field(default=0, init=False)
     """The number of steps that `apply` has done so far."""
 
@@ -122,11 +124,12 @@ class Undo:
         """Plan to revert the changes of one revision. A key has changed meanwhile if that is not its last change."""
         await self._choose_present()
         changes = await self._changes_of(revision) if revision > 1 else []
+        changed = await self._changed_after(revision, {key for key, _, made in changes if made is None})
         for at in range(0, len(changes), BATCH_KEYS):
             batch = changes[at : at + BATCH_KEYS]
             present = await asyncio.gather(*(self.client.get(key, revision=self.revision) for key, _, _ in batch))
             for (key, old, made), now in zip(batch, present, strict=True):
-                await self._add(key, old, now, has_changed=now != made)
+                await self._add(key, old, now, has_changed=now != made or key in changed)
             self.on_progress(at + len(batch))
 
     async def apply(self) -> None:
@@ -176,6 +179,21 @@ class Undo:
                 return await self._watch(revision)
         both = _joined(self._pairs_at(revision - 1), self._pairs_at(revision))
         return [(key, old, made) async for key, old, made in both if old != made]
+
+    async def _changed_after(self, revision: int, deleted: set[bytes]) -> set[bytes]:
+        """Return the deleted keys with a later change. Their absence cannot tell, because it has no version."""
+        changed: set[bytes] = set()
+        if not deleted or self.overwrite:
+            return changed
+        self.may_revive, span, before = True, (min(deleted), max(deleted) + b"\0"), None
+        with contextlib.suppress(Unsupported):
+            while not self.only_backup:
+                page = await self.client.changes(*span, first_revision=revision + 1, before=before)
+                changed |= deleted.intersection(change.key for change in page.changes)
+                if (before := page.following) is None:
+                    self.may_revive = page.compacted > revision + 1
+                    break
+        return changed
 
     async def _watch(self, revision: int) -> list[_Versions]:
         """Return the changes of a revision; raise `TimeoutError` if no event shows them, or that there are none."""

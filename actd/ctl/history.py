@@ -163,6 +163,8 @@ def _print_plan(plan: Undo, lines: int | None) -> None:
     for action, text in _LEFT.items():
         if plan.counts[action]:
             print_line(f"{counted(plan.counts[action])} {text}")
+    if plan.may_revive and plan.counts["restore"]:
+        note("the history does not show whether keys to restore were made and deleted again since; look through them")
 
 
 def _apply(runner: asyncio.Runner, plan: Undo) -> None:

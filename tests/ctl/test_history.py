@@ -183,7 +183,7 @@ def test_undo_of_revisions_needs_only_the_api_of_etcd(kind: str, tmp_path: Path)
         wrong = client.txn().then(Delete("a"), Put("b", "2"), Put("c", "2"), Put("d", "2")).commit().revision
         client.txn().then(Put("c", "3"), Put("e", "3")).commit()
         command = ("--endpoints", servers.endpoint, "undo", "--yes")
-        ctl(*command, "--revision", wrong)
+        assert ("look through" in ctl(*command, "--revision", wrong).err) == kind.startswith("etcd")
         assert contents(client, "") == {"a": b"1", "b": b"1", "c": b"3", "e": b"3"}
         ctl(*command, "", "--to", first, "--overwrite")
         assert contents(client, "") == {"a": b"1", "b": b"1", "c": b"1"}
@@ -192,6 +192,18 @@ def test_undo_of_revisions_needs_only_the_api_of_etcd(kind: str, tmp_path: Path)
             ctl(*command, "", "--to", "1 min ago", code=Exit.UNSUPPORTED)
         client.compact(wrong)
         assert "--backup URL" in ctl(*command, "--revision", wrong, code=Exit.REFUSED).err
+
+
+def test_undo_of_a_deletion_spares_a_key_that_was_made_and_deleted_again(client: Client) -> None:
+    client.txn().then(Put("p/a", "old"), Put("p/b", "old"), Put("p/c", "old")).commit()
+    revision = client.delete_prefix("p/").revision
+    client.put("p/b", "new")
+    client.delete("p/b")
+    for _ in range(21):  # more than a page of later changes
+        client.txn().then(*(Put(f"p/b{number}", "") for number in range(50))).commit()
+    undone = ctl("undo", "--revision", revision, "--yes")
+    assert undone.lines[:3] == ["restore\tp/a", "changed\tp/b", "restore\tp/c"]
+    assert "look through" not in undone.err
 
 
 def test_undo_of_a_revision_whose_events_are_late_compares_the_keys(
