@@ -193,11 +193,15 @@ class ObjectStore:
 
         with _failing(self._url, passes=FileNotFoundError):
             try:
-                answer = within_deadline(partial(self._store.get, name), 0)
+                answers = [within_deadline(partial(self._store.get, name), 0)]
             except PermissionDeniedError:
                 raise FileNotFoundError(name) from None
-            size = answer.meta["size"]
-            return bytes(within_deadline(answer.bytes, size, can_repeat=False)) if size <= FILE_BYTES_MAX else b""
+            size = answers[0].meta["size"]
+
+            def body() -> bytes:  # if it stalls after its head, a new request fetches it
+                return bytes((answers.pop() if answers else self._store.get(name)).bytes())
+
+            return within_deadline(body, size) if size <= FILE_BYTES_MAX else b""
 
     def put(self, name: str, data: bytes) -> None:
         with _failing(self._url):

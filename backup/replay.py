@@ -95,9 +95,17 @@ class Replay:
         Raises:
             ArchiveError: a file is damaged, or a store does not have the hash that the cluster has recorded.
         """
-        history = self._history(generation)
-        history.base(Target())
-        copies = history.copies if every_copy else history.last_copies()
+        while True:
+            history = self._history(generation)
+            history.base(Target())
+            copies = history.copies if every_copy else history.last_copies()
+            try:
+                return self._verify(path, history, copies)
+            except ArchiveError:
+                if set(copies) <= set(self._history(generation).files):  # otherwise it may have grown older than `keep`
+                    raise
+
+    def _verify(self, path: str, history: History, copies: list[Copy]) -> Point:
         for copy, following in zip(copies, [*copies[1:], None], strict=True):
             store = self._fetch(path, history, copy)
             with closing(store.engine):

@@ -62,7 +62,7 @@ def _open(config: BackupConfig) -> "Bucket":
         keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
         if keys.isdisjoint(config.recipients):
             raise ActdError(f"{config.identity_file}: has no key for the recipients, so it could restore nothing")
-    return open_bucket(config.url, probes=config.restore_at_start, must_exist=config.restore_at_start)
+    return open_bucket(config.url, probes=config.restore_at_start, must_exist=True)
 
 
 def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:

@@ -218,6 +218,14 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
     assert set(production.bucket) == files, "or a pod that is started again and again keeps its generation young"
 
 
+def test_a_cluster_that_has_run_beside_a_drill_is_not_succeeded_before_it_has_noted_that() -> None:
+    production, drill = production_and_child(Origin.RESTORE)
+    find = partial(succession.successor_of, production.archive, GENERATION.cluster, production.lineage[-1].id, 1)
+    assert find() == drill.generation
+    production.archive.write_note(GENERATION, "seen", 1)
+    assert find() is None
+
+
 def test_a_full_bucket_keeps_no_member_with_data_from_starting(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     world.describe(HOUR_MS, beats=True)
