@@ -22,6 +22,8 @@ from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STORE_DIR, stage_path
+from storage.wal.end import END_FILE
+from storage.wal.reader import Replay
 from tools.command import Command
 from tools.inspect.show_wal import read_log
 from tools.restore import write_snapshot
@@ -30,12 +32,12 @@ from tools.takeover.new_directory import node_directory
 app = Command("snapshot", __doc__)
 
 
-def save_snapshot(directory: Path, file: Path) -> int:
+def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
     """Write the snapshot of the stopped member in `directory` to the new `file`; return its revision.
 
     Raises:
-        StartRefused: the member runs or has no data, or `file` exists.
-        Corruption: the log or the store is damaged.
+        StartRefused: the member runs or has no data, its log is not whole, or `file` exists.
+        Corruption: the store is damaged.
         DiskFailed, OSError: a file cannot be read or written. `file` does not exist then.
     """
     if file.exists():
@@ -44,22 +46,37 @@ def save_snapshot(directory: Path, file: Path) -> int:
         raise StartRefused(f"{file}: is among the member's files; give a file outside {directory}")
     with stopped_member(directory), tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
         work = Path(temporary)
-        reader, _ = read_log(directory)
-        log = reader.replay
-        if reader.problems:
-            raise Corruption(reader.problems[0])
-        if log.last_index == 0:
+        log = whole_log(directory) if uses_log else None
+        if log and not log.last_index:
             raise StartRefused(f"{directory}: has no log entries; save another member")
-        copy_store(directory, log.mark.stage, work)
+        copy_store(directory, log.mark.stage if log else "", work)
         with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
             store = MvccStore(engine, ClusterId(0), NO_MEMBER)
-            if not log.mark.index <= store.applied <= log.last_index:
+            if log is None and not store.applied:
+                raise StartRefused(f"{directory}: its store is empty; save another member")
+            if log and not log.mark.index <= store.applied <= log.last_index:
                 raise Corruption(f"{directory}: store and log do not belong together; save another member")
             # The store is flushed rarely: after a crash the latest writes are only in the log.
-            for entry in log.behind_mark():
+            for entry in log.behind_mark() if log else ():
                 store.apply(entry)
             write_snapshot(engine, work, file)
     return store.revision
+
+
+def whole_log(directory: Path) -> Replay:
+    """Return the log in a directory; raise `StartRefused` if it is missing or damaged, or has lost its end."""
+    reader, _ = read_log(directory)
+    problem = reader.problems[0] if reader.problems else "" if reader.segments else "there is none"
+    if not problem:
+        newest, note = reader.segments[-1], directory / END_FILE
+        assert newest.head is not None, "only segments with a head are kept"
+        problem = newest.lost_end(note.read_bytes() if note.exists() else b"", newest.head.store)
+    if problem:
+        raise StartRefused(
+            f"{directory}: the log is not whole ({problem}). With --without-log you get all keys of the store, which "
+            "can lack the last writes"
+        )
+    return reader.replay
 
 
 def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = False) -> None:
@@ -86,9 +103,12 @@ def _link_or_copy(source: str, target: str) -> None:
 def main(
     data_dir: Annotated[Path, typer.Argument(help="data directory of a stopped member")],
     file: Annotated[Path, typer.Argument(help="new file for the snapshot")],
+    without_log: Annotated[
+        bool, typer.Option("--without-log", help="the store alone; after a crash it lacks the last writes")
+    ] = False,
 ) -> None:
     """Save a stopped member."""
-    revision = save_snapshot(node_directory(data_dir), file)
+    revision = save_snapshot(node_directory(data_dir), file, uses_log=not without_log)
     typer.echo(f"{file}: revision {revision}, {file.stat().st_size} bytes")
 
 

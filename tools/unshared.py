@@ -33,13 +33,11 @@ from storage.mvcc.stamps import last_doubt, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
-from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR, Replay
 from tools.command import Command
-from tools.inspect.show_wal import read_log
 from tools.local_node import DataDir, member_directory
 from tools.pki.directory import default_directory
-from tools.snapshot import copy_store
+from tools.snapshot import copy_store, whole_log
 
 app = Command("unshared", __doc__)
 Folder = Annotated[Path, typer.Argument(help="a folder that `actd unshared list` or `actdctl doctor` names")]
@@ -64,7 +62,7 @@ def export_writes(folder: Path, file: Path, after: int, *, uses_log: bool = True
         raise StartRefused(f"{file}: exists; give a new file")
     if folder.resolve() in file.resolve().parents:
         raise StartRefused(f"{file}: is among the old data; give a file outside {folder}")
-    log = _whole_log(folder) if uses_log else None
+    log = whole_log(folder) if uses_log else None
     try:
         return _export(folder, file, after, log, uses_store=True)
     except (ActdError, OSError) as error:
@@ -75,21 +73,6 @@ def export_writes(folder: Path, file: Path, after: int, *, uses_log: bool = True
         if not isinstance(error, Corruption):
             raise
         raise StartRefused(f"{folder}: {error}. `actd inspect db` shows what is still readable") from error
-
-
-def _whole_log(folder: Path) -> Replay:
-    reader, _ = read_log(folder)
-    problem = reader.problems[0] if reader.problems else "" if reader.segments else "there is none"
-    if not problem:
-        newest, note = reader.segments[-1], folder / END_FILE
-        assert newest.head is not None, "only segments with a head are kept"
-        problem = newest.lost_end(note.read_bytes() if note.exists() else b"", newest.head.store)
-    if problem:
-        raise StartRefused(
-            f"{folder}: the log is not whole ({problem}). With --without-log you get all keys of the store, which can "
-            "lack the last writes"
-        )
-    return reader.replay
 
 
 def _export(folder: Path, file: Path, after: int, log: Replay | None, *, uses_store: bool) -> tuple[int, int]:

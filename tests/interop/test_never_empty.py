@@ -208,3 +208,13 @@ def test_snapshot_of_a_killed_member_is_served_only_with_force_new_cluster(runni
     start(member)
     assert member.value() == "data"
     assert "etcd_data_is_outdated" in member.log
+
+
+def test_store_of_a_member_whose_log_is_damaged_can_be_saved(running: Running, tmp_path: Path) -> None:
+    (member,) = running(1)
+    member.stop()
+    segment = max((member.data / "wal").iterdir())
+    segment.write_bytes(segment.read_bytes().replace(b"data", b"dada"))
+    command = [ACTD, "snapshot", member.data, tmp_path / "saved.db"]
+    assert "--without-log" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
+    assert "revision 2," in subprocess.check_output([*command, "--without-log"], text=True)
