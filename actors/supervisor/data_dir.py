@@ -398,7 +398,7 @@ class DataDirectory:
             (self.path / PARTIAL_DIR).unlink()  # it leads nowhere now, and programs that copy would fail on it
         self.last_repair = next(reversed(read_stories(PosixDisk(self.path))), None)
         self._remove_sockets()
-        self._make_sockets_directory()
+        self.make_sockets_directory()
 
     def check_address(self) -> None:
         """Raise `StartRefused` for a fork at the address of a member of its origin, where clients expect that."""
@@ -738,7 +738,11 @@ class DataDirectory:
     def clear_socket(self, actor: str, incarnation: Incarnation) -> None:
         (self.path / self.sockets / f"{actor}.{incarnation}").unlink(missing_ok=True)
 
-    def _make_sockets_directory(self) -> None:
+    def has_sockets(self, raft: Incarnation) -> bool:
+        """Return False if somebody, such as a cleaner of /tmp, has deleted the socket of the running raft actor."""
+        return (self.sockets / f"raft.{raft}").exists() or not self.sockets.is_absolute()
+
+    def make_sockets_directory(self) -> None:
         """Create a directory in the system's directory for temporary files, or in ours if that is not possible."""
         lock = self.path / LOCK_FILE
         try:

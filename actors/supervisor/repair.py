@@ -55,6 +55,7 @@ DEPARTURE_PATIENCE_S: Final = 10.0
 """A node that leaves its timeline gives that up if the other one is silent for so long: it may have left too."""
 CONTACTS_MAX: Final = 64
 TICKETS_MAX: Final = 4
+HEARD_KINDS: Final = ("RepairReply", "RepairRequest", "ClusterDescription", "TimelineReport")
 BY_HAND: Final = "docs/repair.md says what to do by hand"
 NO_ANSWER: Final = "an answer of the other members"
 ONLY_OTHER_TIMELINE: Final = (
@@ -102,6 +103,8 @@ class Repair:
         """The new identity, once the repair is granted."""
         self.on_removed: Callable[[], None] = lambda: None
         """Is called before the node ends because an operator has removed its member."""
+        self.gives_way_to_backup: list[tuple[str, ...]] | None = None
+        """If this node can restore the cluster: the peer URLs of the members that have not asked without data yet."""
         self._is_refused = False
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._is_leaving = is_leaving
@@ -129,10 +132,11 @@ class Repair:
             )
 
     def has_given_up(self, now_s: float) -> bool:
-        """Return whether a node that is leaving goes back to its own timeline. Call it regularly."""
+        """Return whether the node starts again, on its own timeline or from the backup. Call it regularly."""
         if self._answered_s is None:
             self._answered_s = now_s
-        return self._is_leaving and not self._is_refused and now_s - self._answered_s >= DEPARTURE_PATIENCE_S
+        has_other_way = (self._is_leaving and not self._is_refused) or self.gives_way_to_backup == []
+        return has_other_way and now_s - self._answered_s >= DEPARTURE_PATIENCE_S
 
     def next_request(self) -> bytes:
         """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""
@@ -161,8 +165,10 @@ class Repair:
             is_own = may_be_same(header.timeline, self._timeline)
             for body in unpack_packet(packet, PEER_HEADER_BYTES) if header.version == PEER_WIRE_VERSION else ():
                 with suppress(PeerFault):
-                    message = codec.decode(body, ("RepairReply", "ClusterDescription", "TimelineReport"))
-                    if isinstance(message, peer.TimelineReport):
+                    message = codec.decode(body, HEARD_KINDS)
+                    if isinstance(message, peer.RepairRequest):
+                        self._on_other_request(message)
+                    elif isinstance(message, peer.TimelineReport):
                         self.has_met_members |= message.cluster == self._cluster
                         self._on_report(message)
                     elif self.joined is not None or not (is_own or header.timeline in self._successors):
@@ -172,6 +178,11 @@ class Repair:
                     elif isinstance(message, peer.ClusterDescription) and self._is_meant(header, message.store):
                         # The node's flags can be from a time when it was alone, or had other peers.
                         self._add_contacts(url for view in message.members for url in view.peer_urls)
+
+    def _on_other_request(self, request: peer.RepairRequest) -> None:
+        if self.gives_way_to_backup and request.damage == Damage.EMPTY.value:
+            asking = set(request.peer_urls)
+            self.gives_way_to_backup = [urls for urls in self.gives_way_to_backup if asking.isdisjoint(urls)]
 
     def _is_meant(self, header: PeerHeader, store: StoreId) -> bool:
         """Whether a member that was not asked has this node's directory in its log, or the one that it has lost."""

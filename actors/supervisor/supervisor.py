@@ -123,7 +123,7 @@ class Supervisor:
         self._checked_at = time.monotonic()
         self._gateway_reported_stalled = False
         """Whether raft was notified that the gateway is stalled or not running."""
-        self._stopping = False
+        self._stopping = self._has_lost_sockets = False
         self._damaged: Damaged | None = None
         """Why the actors are being stopped for a repair."""
         self._departure: Departure | None = None
@@ -168,12 +168,18 @@ class Supervisor:
             return damaged
         self._directory.guard_member_path()
         self._make_peer_certificate()
-        self._start_group()
-        self._start_gateway()
-        self._checked_at = time.monotonic()
-        while not self._is_ending:
-            self._watch()
-        self._stop_all()
+        while True:
+            self._start_group()
+            self._start_gateway()
+            self._checked_at = time.monotonic()
+            while not self._is_ending:
+                self._watch()
+            self._stop_all()
+            has_lost_sockets, self._has_lost_sockets = self._has_lost_sockets, False
+            if not has_lost_sockets or self._is_ending:
+                break
+            self._directory.check_locked()
+            self._directory.make_sockets_directory()
         damaged_now, self._damaged = self._damaged, None
         return None if self._stopping else damaged_now
 
@@ -219,7 +225,7 @@ class Supervisor:
 
     @property
     def _is_ending(self) -> bool:
-        return self._stopping or self._damaged is not None
+        return self._stopping or self._damaged is not None or self._has_lost_sockets
 
     def _repair(self, damaged: Damaged) -> None:
         """Wait until the cluster grants a repair, and prepare the directory for the next start."""
@@ -236,6 +242,8 @@ class Supervisor:
             is_leaving=is_leaving, voters=directory.voters, name=node.name,
         )  # fmt: skip
         repair.on_removed = self.on_removed
+        if self._restores and directory.store == NO_STORE and initial:  # its next start asks them all again
+            repair.gives_way_to_backup = initial
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
         self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
         check_movable(directory.path)
@@ -249,7 +257,8 @@ class Supervisor:
 
         joined, damaged.unshared_after = json.loads(run_in_child_process(ask, lambda: self._stopping))
         if not joined:
-            self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")
+            if is_leaving:
+                self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")
             return
         repair.joined = JoinedCluster.unpack(joined)
         story = directory.repair(repair)
@@ -368,6 +377,10 @@ class Supervisor:
         self._children.fork("gateway", incarnation, siblings, {})
 
     def _start_helper(self, role: str, arguments: dict[str, object]) -> None:
+        if not self._directory.has_sockets(self._group_incarnation):  # the links that exist still work
+            self._log.warning("sockets_deleted", directory=str(self._directory.sockets), action="the actors restart")
+            self._has_lost_sockets = True
+            return
         old = self._children.find(role)
         if old is not None:
             self._children.kill(old)

@@ -15,7 +15,7 @@ from command_line import ctl
 from flag_nodes import ACTD, FlagCluster, FlagNode, single_node
 
 from actd import ActdError, Client
-from actors.supervisor.data_dir import RESTORING_DIR
+from actors.supervisor.data_dir import RESTORING_DIR, sockets_directory
 from backup.archive import Archive
 from backup.bucket import open_bucket
 from backup.catalog import ArchiveError
@@ -285,7 +285,8 @@ def test_a_node_without_a_lasting_disk_restores_its_backup_at_each_start(backed:
 
 
 @pytest.mark.long
-def test_three_members_without_lasting_disks_restore_once(tmp_path: Path) -> None:
+@pytest.mark.parametrize("first", [(), ("n1", "n2")], ids=["at once", "one after the other"])
+def test_three_members_without_lasting_disks_restore_once(tmp_path: Path, first: tuple[str, ...]) -> None:
     (tmp_path / "bucket").mkdir()
     settings = {"url": (tmp_path / "bucket").as_uri(), "restore_at_start": True}
     with running(Cluster(tmp_path / "run", backup=settings)) as cluster, cluster.client(timeout_s=120) as client:
@@ -293,13 +294,17 @@ def test_three_members_without_lasting_disks_restore_once(tmp_path: Path) -> Non
         revision, archive = put_until_acknowledged(client, "precious", "v"), Archive(open_bucket(settings["url"]))
 
         def is_saved() -> bool:
-            histories = archive.catalog().with_data()
+            histories = [each for each in archive.catalog().with_data() if each.copies]
             return any(each.end.revision == revision and len(each.notes("seen")) == 3 for each in histories)
 
         wait_until(is_saved, 60, "all members have seen the backup")
-        cluster.kill_everything()
-        shutil.rmtree(cluster.data)
-        cluster.launch_separately()
+        for names in (first, [name for name in cluster.names if name not in first]):
+            for name in names:
+                cluster.kill_node(name)
+                shutil.rmtree(cluster.data / name)
+            for name in names:
+                cluster.launch(name)
+            wait_until(lambda: cluster.log.count("repair_needed") >= len(first), 60, lambda: cluster.log[-3000:])
         wait_until(lambda: cluster.log.count("repair_finished") == 2, 180, lambda: cluster.log[-3000:])
         assert cluster.log.count("restored_from_backup") == 1
         assert client.get("precious").text == "v"
@@ -319,6 +324,17 @@ def test_a_node_that_restores_at_its_start_founds_only_at_an_empty_backup(backed
     backed.node.start()
     assert backed.node.await_end() != 0
     assert "its backup has only cluster" in backed.node.log
+
+
+def test_helpers_still_start_after_the_sockets_were_deleted(backed: Backed) -> None:
+    backed.start()
+    backed.put_and_await()
+    shutil.rmtree(sockets_directory(backed.node.directory / "s1"))
+    with contextlib.suppress(ActdError):
+        backed.client.snapshot(backed.node.directory / "first.db")
+    wait_until(lambda: "sockets_deleted" in backed.node.log, 60, lambda: backed.node.log)
+    backed.put_and_await()
+    backed.client.snapshot(backed.node.directory / "second.db")
 
 
 def test_a_killed_restore_is_not_repeated_at_the_start_if_other_members_can_have_data(tmp_path: Path) -> None:
