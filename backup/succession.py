@@ -4,7 +4,7 @@ A cluster with this setting rewrites a note every `BEAT_MS`, also when it is idl
 node goes on only after the bucket has not changed for three beats, and still has not after its own first note. Of two
 that try at once, at least one sees the note of the other, and begins again.
 
-Invariant: no clock is compared with another one; the times of files are the bucket's.
+Invariant: no clock is compared with another one.
 """
 
 import random
@@ -113,14 +113,9 @@ def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> 
 def _successor(catalog: Catalog, timeline: int) -> Generation | None:
     abouts = {each.generation: each.about for each in catalog.with_data() if each.about and each.about.lineage}
     beside = {began_ms for about in abouts.values() if about.lineage[-1].id == timeline for began_ms in about.branches}
-    # Its leader notes a branch only once a minute. Until then, its beats and uploads show that it has gone on.
-    ran_ms = max([at for each in catalog.of_timeline(timeline) for at in each.stored_ms.values()], default=0)
     for generation, about in reversed(abouts.items()):
         children = [child for parent, child in pairwise(about.lineage) if parent.id == timeline]
-        history = catalog.histories[generation]
-        copied_ms = [history.stored_ms[copy.name] for copy in history.copies]
-        is_beside = generation.began_ms in beside or any(0 < at < ran_ms for at in copied_ms)
-        if children and children[0].origin == Origin.RESTORE and not is_beside:
+        if children and children[0].origin == Origin.RESTORE and generation.began_ms not in beside:
             return generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline)], default=0)
     for history in catalog.with_data():

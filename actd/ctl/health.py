@@ -47,6 +47,8 @@ def _role(reading: Reading, member: MemberReading) -> str:
         return "no leader" if member.answers and not member.has_leader else "cut off" if member.answers else "down"
     if {"member": member.id} in reading.info("actd_spare_info"):
         return "spare"
+    if reading.is_joining(member):
+        return "joining"
     return "leader" if member is reading.leader else "learner" if member.member.is_learner else "follower"
 
 

@@ -137,7 +137,7 @@ def _names(members: Iterable[MemberReading]) -> str:
 def tolerance_text(reading: Reading) -> str:
     """Return a sentence on how many more failures the cluster tolerates."""
     more = reading.failures_tolerated
-    working = f"{sum(map(reading.works, reading.voters))} of {len(reading.voters)} voters work"
+    working = f"{reading.working_voters} of {len(reading.voters)} voters work"
     if more < 0:
         return f"{working}: there is no quorum, so no write is served."
     return f"{working}: the cluster tolerates {more or 'no'} more {'failure' if more == 1 else 'failures'}."
@@ -221,9 +221,7 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
     for each in member.labels("actd_unshared_writes_info"):
         folder = shlex.quote(each["folder"])
         evidence = f"A repair has moved its old data to {each['folder']}. Those writes can be acknowledged ones."
-        evidence += (
-            " If a hash check has outvoted that store, it is probably the wrong one, but the last that can tell."
-        )
+        evidence += " If a hash check has outvoted that store, it is probably wrong: then only compare, and dismiss it."
         remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
         steps = (
             f"actd unshared export {folder} unshared.jsonl",

@@ -30,13 +30,16 @@ def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId]
 
 def _measure_configuration(core: Raft, metrics: ActorMetrics) -> None:
     gauges, configuration = metrics.gauges, committed_configuration(core)
-    for key in [key for key in gauges if key.startswith(("actd_cluster_version_info", "actd_spare_info"))]:
+    names = ("actd_cluster_version_info", "actd_spare_info", "actd_joining_info")
+    for key in [key for key in gauges if key.startswith(names)]:
         del gauges[key]
     held = str(configuration.is_held).lower()
     gauges[f'actd_cluster_version_info{{version="{version_text(core.version)}",held="{held}"}}'] = 1
     for member, record in configuration.members.items():
         if record.spare:
             gauges[f'actd_spare_info{{member="{member:x}"}}'] = 1
+        if configuration.is_joining(member):
+            gauges[f'actd_joining_info{{member="{member:x}"}}'] = 1
 
 
 def _measure_peers(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId], bool]) -> None:

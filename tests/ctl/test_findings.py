@@ -70,6 +70,11 @@ def test_the_leaders_metrics_of_the_backup(lines: str, expected: str) -> None:
     assert kinds(leader, member(2, BACKUP), member(3, BACKUP)) == expected.split()
 
 
+def test_a_member_that_is_listed_as_a_voter_before_its_promotion_tolerates_no_failure() -> None:
+    reading = Reading(NOW, tuple(member(number, 'actd_joining_info{member="2"} 1') for number in (1, 2, 3)))
+    assert (reading.failures_tolerated, _role(reading, reading.members[1])) == (0, "joining")
+
+
 def test_a_leader_without_the_backup_of_the_others_is_bad() -> None:
     reading = Reading(NOW, (member(1), member(2, BACKUP), member(3, BACKUP)))
     assert [each[:2] for each in diagnose(reading, reading, lambda _name: None)] == [("backup_differs", "bad")]
