@@ -26,6 +26,8 @@ from actd.txn import Delete, Put, mod_revision
 BATCH_KEYS: Final = 128
 BATCH_BYTES: Final = 1024 * 1024
 """The limits of one transaction, within the servers' defaults. One that is refused is divided."""
+BOUND_BYTES: Final = 1024
+"""A question to the history has only so much of each key, because its size is limited."""
 SILENCE_S: Final = 10.0
 """A watch cannot tell that a revision has no events. After this time without any, the keys are compared instead."""
 
@@ -85,6 +87,7 @@ class Undo:
     def __enter__(self) -> Self:
         self._spool = tempfile.TemporaryFile()
         self._range = prefix_range(self.prefix)
+        self._deleted: set[bytes] = set()
         self._lease_lives: dict[int, bool] = {0: True}
         return self
 
@@ -124,7 +127,8 @@ class Undo:
         """Plan to revert the changes of one revision. A key has changed meanwhile if that is not its last change."""
         await self._choose_present()
         changes = await self._changes_of(revision) if revision > 1 else []
-        changed = await self._changed_after(revision, {key for key, _, made in changes if made is None})
+        self._deleted = {key for key, _, made in changes if made is None}
+        changed = await self._changed_after(revision)
         for at in range(0, len(changes), BATCH_KEYS):
             batch = changes[at : at + BATCH_KEYS]
             present = await asyncio.gather(*(self.client.get(key, revision=self.revision) for key, _, _ in batch))
@@ -135,8 +139,8 @@ class Undo:
     async def apply(self) -> None:
         """Do the plan. `written` stays below `writes` if keys have changed, or leases have ended, since the plan."""
         batch: list[Step] = []
-        size = 0
-        for step in (step for step in self.steps() if step.action in WRITES):
+        size, changed = 0, await self._changed_after(self.revision)
+        for step in (step for step in self.steps() if step.action in WRITES and step.key not in changed):
             more = 2 * len(step.key) + len(step.value)  # a key is in the condition too
             if batch and (len(batch) == BATCH_KEYS or size + more > BATCH_BYTES):
                 await self._write(batch)
@@ -180,12 +184,13 @@ class Undo:
         both = _joined(self._pairs_at(revision - 1), self._pairs_at(revision))
         return [(key, old, made) async for key, old, made in both if old != made]
 
-    async def _changed_after(self, revision: int, deleted: set[bytes]) -> set[bytes]:
-        """Return the deleted keys with a later change. Their absence cannot tell, because it has no version."""
-        changed: set[bytes] = set()
+    async def _changed_after(self, revision: int) -> set[bytes]:
+        """Return the keys to bring back that have a later change. Their absence cannot tell: it has no version."""
+        deleted, changed = self._deleted, set[bytes]()
         if not deleted or self.overwrite:
             return changed
-        self.may_revive, span, before = True, (min(deleted), max(deleted) + b"\0"), None
+        span = min(deleted)[:BOUND_BYTES], prefix_range(max(deleted)[:BOUND_BYTES])[1]
+        self.may_revive, before = True, None
         with contextlib.suppress(Unsupported):
             while not self.only_backup:
                 page = await self.client.changes(*span, first_revision=revision + 1, before=before)

@@ -195,7 +195,7 @@ def test_undo_of_revisions_needs_only_the_api_of_etcd(kind: str, tmp_path: Path)
 
 
 def test_undo_of_a_deletion_spares_a_key_that_was_made_and_deleted_again(client: Client) -> None:
-    client.txn().then(Put("p/a", "old"), Put("p/b", "old"), Put("p/c", "old")).commit()
+    client.txn().then(Put("p/a", "old"), Put("p/b", "old"), Put("p/c", "old"), Put("p/" + "d" * 50_000, "")).commit()
     revision = client.delete_prefix("p/").revision
     client.put("p/b", "new")
     client.delete("p/b")
@@ -204,6 +204,16 @@ def test_undo_of_a_deletion_spares_a_key_that_was_made_and_deleted_again(client:
     undone = ctl("undo", "--revision", revision, "--yes")
     assert undone.lines[:3] == ["restore\tp/a", "changed\tp/b", "restore\tp/c"]
     assert "look through" not in undone.err
+
+
+def test_undo_spares_a_key_that_is_made_and_deleted_while_it_asks(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.put("p/a", "old")
+    revision = client.delete("p/a").revision
+    monkeypatch.setattr("actd.ctl.history.confirm", lambda *_: (client.put("p/a", "new"), client.delete("p/a")))
+    ctl("undo", "--revision", revision, code=Exit.REFUSED)
+    assert client.get("p/a") is None
 
 
 def test_undo_of_a_revision_whose_events_are_late_compares_the_keys(
