@@ -206,7 +206,7 @@ def export(
         _require_marked(folder)
         if (mark := read_mark(PosixDisk(folder), ".")) is None:
             raise StartRefused(f"{folder / MARK_FILE}: is damaged. {_USE_ALL}")
-        after = mark.after
+        after, without_log = mark.after, not mark.store and not mark.after and not os.path.lexists(folder / WAL_DIR)
     elif not any((folder / name).exists() for name in (WAL_DIR, STORE_DIR)):
         raise StartRefused(f"{folder}: has neither a log nor a store; `actd unshared list DATA_DIR` names the folders")
     elif (folder / LOCK_FILE).exists():

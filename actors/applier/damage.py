@@ -51,7 +51,8 @@ class OwnDamage:
 
     def set_aside(self, *, is_worth_keeping: bool, is_unshared: bool) -> RepairStory | None:
         """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""
-        mark = Unshared(0, 0, self._unix_ms() // 1000, "the leader's snapshot has other data")
+        reason = "the leader's snapshot has other data" if self.known is None else self.known.reason
+        mark = Unshared(0, 0, self._unix_ms() // 1000, reason)
         # Those who have outvoted it can have one wrong entry from the same log.
         is_unshared |= self.known is not None and self.known.cause is Damage.DIFFERS
         kept = ""

@@ -177,7 +177,7 @@ class RaftActor(ActorEffects):
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.members = MembershipRequests(self)
         self.addresses = PeerAddresses(self)
-        self.probes = PeerProbes(self)
+        self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
         self.removal = OwnRemoval(self, self.timelines.on_replaced)
         self.repairs = Repairs(self)
@@ -430,7 +430,7 @@ class RaftActor(ActorEffects):
             return
         if source.timeline != self.timelines.accepted and not self.timelines.admits(core, message, source, now):
             return
-        if type(message) is peer.Ping or type(message) is peer.PingReply:
+        if type(message) is peer.Ping or type(message) is peer.PingReply or type(message) is peer.DamagedPing:
             # Not through the admission, whose refusals have consequences.
             if self.is_known_member(source.member, source.store):
                 self.probes.on_probe(source.member, message, now)
@@ -511,7 +511,7 @@ class RaftActor(ActorEffects):
         self.store_repair.on_damage(message.damage, core)
 
     def _on_copy_compared(self, message: raft_applier.CopyCompared, core: Raft, now: Millis) -> None:
-        if all(self.probes.is_silent(member, now) for member in message.missing):
+        if not any(self.probes.may_hash(member, now) for member in message.missing):
             core.is_unverified = self.snapshots.installing
 
     def _on_propose(self, message: gateway_raft.ProposeBatch, core: Raft, now: Millis) -> None:

@@ -41,17 +41,21 @@ class _Link:
     def __init__(self, member: MemberId, now: Millis) -> None:
         self.labels = f'{{member="{member:x}"}}'
         self.heard_at = now
+        self.is_damaged = False
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
         self.origins: deque[int] = deque(maxlen=SAMPLES)
         """The other wall clock less our monotonic one, at each reply. A delay makes it too small, never too large."""
 
+    def is_silent(self, now: Millis) -> bool:
+        return now - self.heard_at > SAMPLES * PING_INTERVAL_MS
+
 
 class PeerProbes:
     """The pings of one member, and the gauges that come from them."""
 
-    def __init__(self, actor: ActorEffects) -> None:
-        self._actor = actor
+    def __init__(self, actor: ActorEffects, is_damaged: Callable[[], bool]) -> None:
+        self._actor, self._is_damaged = actor, is_damaged
         self.unix_ms: Callable[[], int] = lambda: 0
         self._links: dict[MemberId, _Link] = {}
         self.due = FAR_FUTURE
@@ -122,9 +126,10 @@ class PeerProbes:
         self._origin_ms, self._jump = origin_ms, (origin_ms, now)
         return True
 
-    def is_silent(self, member: MemberId, now: Millis) -> bool:
+    def may_hash(self, member: MemberId, now: Millis) -> bool:
+        """Return whether a member runs and knows of no damage in its store, so that its hash is only late."""
         link = self._links.get(member)
-        return link is None or now - link.heard_at > SAMPLES * PING_INTERVAL_MS
+        return link is not None and not link.is_silent(now) and not link.is_damaged
 
     def hurry(self, core: Raft, now: Millis) -> None:
         """Ping at once if this member would not know the time as leader."""
@@ -143,13 +148,13 @@ class PeerProbes:
         for link in self._links.values():
             for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET):
                 gauges.pop(name + link.labels, None)
-        ping = peer.Ping(sent_at=now)
+        ping = (peer.DamagedPing if self._is_damaged() and core.version >= V0_4 else peer.Ping)(sent_at=now)
         others = sorted(core.configuration.members.keys() - {core.member}) if core.can_send(ping) else []
         self._links = {member: self._links.get(member) or _Link(member, now) for member in others}
         for member, link in self._links.items():
             self._actor.send_peer(member, ping)
             gauges[SILENCE + link.labels] = (now - link.heard_at) / 1000
-            if self.is_silent(member, now):
+            if link.is_silent(now):
                 link.samples.clear()
                 link.origins.clear()
             elif len(link.samples) == SAMPLES:
@@ -161,6 +166,8 @@ class PeerProbes:
         link = self._links.get(sender)
         if link is not None:
             link.heard_at = now
+            if isinstance(message, peer.Ping):
+                link.is_damaged = isinstance(message, peer.DamagedPing)
         if isinstance(message, peer.Ping):
             self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self.unix_ms()))
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot

@@ -239,6 +239,10 @@ class Ping(Message):
     sent_at: Count
 
 
+class DamagedPing(Ping):
+    """The `Ping` of a member whose store is damaged, so that no copy waits for its hash."""
+
+
 class PingReply(Message):
     """Answers the `Ping` with this `sent_at`. `unix_ms` is the wall clock of the member that answers."""
 
@@ -318,7 +322,7 @@ class RequestLogState(Message):
 
 
 class LogState(Message):
-    """The end of a member's log and its latest configuration. `peer_urls` are those of its own settings."""
+    """The end of a member's log and its latest configuration. `peer_urls` are all at which it may be."""
 
     number: Count
     member: MemberId
@@ -440,7 +444,7 @@ PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
     | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
-    | {"Announcement", "UnverifiedHeartbeatReply"}
+    | {"Announcement", "DamagedPing", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

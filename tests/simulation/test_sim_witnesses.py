@@ -97,6 +97,16 @@ def test_copy_is_not_promoted_while_a_witness_that_answers_pings_has_no_hash_yet
     assert len(voters(world)) == 3
 
 
+def test_copy_does_not_wait_for_a_witness_whose_store_is_damaged() -> None:
+    world, _, wiped, damaged = cluster()
+    damaged.processes["applier"].actor._damage._max_repairs = 0
+    damage(damaged)
+    wipe(wiped)
+    wiped.boot()
+    run(world, 40)
+    assert (len(voters(world)), damaged.disk.exists("store/UNREADABLE")) == (3, True)
+
+
 def test_verified_copy_is_a_witness() -> None:
     world, leader, wiped, _ = cluster()
     wipe(wiped)
