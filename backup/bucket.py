@@ -199,9 +199,10 @@ class ObjectStore:
             size = answers[0].meta["size"]
 
             def body() -> bytes:  # if it stalls after its head, a new request fetches it
-                return bytes((answers.pop() if answers else self._store.get(name)).bytes())
+                answer = answers.pop() if answers else self._store.get(name)
+                return bytes(answer.bytes()) if answer.meta["size"] <= FILE_BYTES_MAX else b""
 
-            return within_deadline(body, size) if size <= FILE_BYTES_MAX else b""
+            return within_deadline(body, size)
 
     def put(self, name: str, data: bytes) -> None:
         with _failing(self._url):

@@ -412,11 +412,11 @@ class History:
 def _has_all(later: Lineage, end: Point) -> bool:
     """Whether a line of timelines has the entries up to `end` of the one from which it branches."""
     last = LogPosition(Term(end.term), Index(end.index))
-    # A restore adds an entry of its own, and one from a file begins a new log.
+    # A restore from a file begins a new log, and its source may have been another history.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]
     return all(
-        end.index < each.branch.index or (each.first != each.branch.index and last == each.branch)
-        if each.origin == Origin.RESTORE
+        end.index < each.branch.index or last == each.branch
+        if each.origin == Origin.RESTORE and each.first != each.branch.index
         else covers(each, last)
         for each in same_log
     )
@@ -523,7 +523,7 @@ class Catalog:
         if parent is not None and child is not None:
             how = "continues" if history.continues(parent) else "branches from"
             origin = Origin(child.origin).name.lower()
-            text += f", {origin}: {how} {parent.generation.began_ms} at entry {child.branch.index}"
+            text += f", {origin}: {how} {parent.generation.began_ms} at entry {child.last_inherited}"
         return f"{text}; it ends with entry {history.end.index}, {point_text(history.end)}"
 
     def choose_for(self, timeline: int, target: Target) -> History:

@@ -61,6 +61,8 @@ class Replay:
         """Fetches the files of a copy; the `map` of an executor does that in parallel."""
         self.on_progress: Callable[[int], None] = lambda _size: None
         """Gets the stored size of each file that has been used."""
+        self.ends_within_entry = False
+        """The restored store lacks a part of its last entry, which has further revisions."""
 
     def restore(self, path: str, generation: Generation, to: Target) -> MvccStore:
         """Return the store of a moment in the directory `path`, which it replaces. The caller closes its engine.
@@ -95,27 +97,27 @@ class Replay:
         Raises:
             ArchiveError: a file is damaged, or a store does not have the hash that the cluster has recorded.
         """
-        while True:
-            history = self._history(generation)
-            history.base(Target())
-            copies = history.copies if every_copy else history.last_copies()
-            try:
-                return self._verify(path, history, copies)
-            except ArchiveError:
-                if set(copies) <= set(self._history(generation).files):  # otherwise it may have grown older than `keep`
-                    raise
-
-    def _verify(self, path: str, history: History, copies: list[Copy]) -> Point:
+        history = self._history(generation)
+        history.base(Target())
+        copies = history.copies if every_copy else history.last_copies()
         for copy, following in zip(copies, [*copies[1:], None], strict=True):
-            store = self._fetch(path, history, copy)
-            with closing(store.engine):
-                _compare(store, history, copy, "its files")
-                if following is None:
-                    self._advance(store, history, Target(index=history.end.index))
-                elif history.leads_to(copy.point, Target(index=following.point.index)):
-                    self._advance(store, history, Target(index=following.point.index))
-                    _compare(store, history, following, "the copy before it and the log")
+            try:
+                self._verify_from(path, history, copy, following)
+            except ArchiveError:
+                # An earlier copy can have grown older than `keep` meanwhile. Whether it had to stay is another check.
+                if following is None or {copy, following} <= set(self._history(generation).files):
+                    raise
         return history.end
+
+    def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None) -> None:
+        store = self._fetch(path, history, copy)
+        with closing(store.engine):
+            _compare(store, history, copy, "its files")
+            if following is None:
+                self._advance(store, history, Target(index=history.end.index))
+            elif history.leads_to(copy.point, Target(index=following.point.index)):
+                self._advance(store, history, Target(index=following.point.index))
+                _compare(store, history, following, "the copy before it and the log")
 
     def _history(self, generation: Generation) -> History:
         history = self._archive.catalog(generation.cluster).histories.get(generation)
@@ -197,10 +199,12 @@ class Replay:
                 return False
             before = Point.of(store.state())
             try:
-                for step in _steps(store, entry) if has_revision else (entry,):
+                steps = _steps(store, entry) if has_revision else iter((entry,))
+                for step in steps:
                     store.applied = Index(entry.index - 1)
                     store.apply(step)
                     if _has_arrived(store, to) and (has_revision or entry.index < part.last.index):
+                        self.ends_within_entry = next(steps, None) is not None
                         return False
             except (Corruption, InvariantViolation) as error:
                 raise history.refusal(before, f"{part.name}: {str(error).partition(';')[0]}") from error

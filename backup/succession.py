@@ -45,6 +45,11 @@ class Claim:
     def renew(self) -> str:
         return self._archive.write_note(self._history.generation, "seen", self._number)
 
+    def next_generation(self, unix_ms: int) -> int:
+        """Return the name of a generation that begins now, and after all others."""
+        generations = self._archive.catalog(self._history.generation.cluster).histories
+        return max([unix_ms, *(each.began_ms + 1 for each in generations)])
+
     def holds(self) -> bool:
         """Return whether nobody else has written to the generation since it was listed."""
         generation = self._history.generation

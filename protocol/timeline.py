@@ -51,7 +51,7 @@ class Timeline(NamedTuple):
     unix_ms: Count = 0
     """When it was named."""
     branch: LogPosition = LOG_START
-    """The last entry that it has of its parent's log."""
+    """The last entry that it has of its parent's log; after a restore from a backup, an entry of its own after that."""
     commit: Index = Index(0)
     """Up to here these entries were known to be committed, so every member of the parent has the same."""
     first: Index = Index(0)
@@ -62,6 +62,11 @@ class Timeline(NamedTuple):
     @property
     def is_named(self) -> bool:
         return is_named(self.id)
+
+    @property
+    def last_inherited(self) -> Index:
+        """The last entry of its parent that it has as a whole. A restore has only committed ones."""
+        return self.commit if self.origin == Origin.RESTORE else self.branch.index
 
     def named(self, random_bits: int, unix_ms: int) -> "Timeline":
         """Return the timeline with the lower half of its id."""
@@ -187,7 +192,7 @@ class Comparison(NamedTuple):
     @property
     def parting(self) -> Timeline | None:
         """The timeline that was the first to leave the common one."""
-        return min((*self.ours[:1], *self.theirs[:1]), key=lambda each: each.branch.index, default=None)
+        return min((*self.ours[:1], *self.theirs[:1]), key=lambda each: each.last_inherited, default=None)
 
 
 def compare(ours: History, theirs: History) -> Comparison:
@@ -211,4 +216,4 @@ def compare(ours: History, theirs: History) -> Comparison:
 
 def covers(child: Timeline, last: LogPosition) -> bool:
     """Whether `child` has all that can be committed in a log of its parent that ends at `last` (thesis, figure 3.2)."""
-    return last.index <= child.commit or (last.term == child.branch.term and last.index <= child.branch.index)
+    return last.index <= child.commit or (last.term == child.branch.term and last.index <= child.last_inherited)

@@ -61,6 +61,11 @@ def moved_urls(record: MemberRecord, own_urls: tuple[str, ...]) -> tuple[str, ..
     return record.peer_urls if is_default else own_urls
 
 
+def named_urls(candidates: tuple[str, ...], given: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the URLs that an operator has given for a member, if they are among its own; otherwise none."""
+    return given if set(given) <= set(candidates) else ()
+
+
 def displaced(members: dict[MemberId, MemberRecord], moves: Moves) -> Moves:
     """Return URLs that lead nowhere for the members whose address `moves` gives to another: no two can have one."""
     found: Moves = {}

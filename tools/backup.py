@@ -24,8 +24,10 @@ from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History
 from backup.names import ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
+from protocol.entries import LOG_START, LogPosition
 from protocol.errors import ConfigError
 from protocol.timeline import timeline_text
+from protocol.types import Index
 from protocol.versions import NEWEST, require_readable
 from storage.mvcc.records import LEASE, LEASE_END, USER, USER_END
 from storage.snapshot_dirs import STORE_DIR
@@ -68,6 +70,11 @@ class Source:
         self._title = catalog.title(self._history)
         self.lineage = self._history.about.lineage if self._history.about else ()
         """That of the generation. Its first copy can still have that of its parent."""
+        self.highest_revision = max(end.revision for end in self._ends)
+        self.began_ms = max(each.generation.began_ms for each in catalog.with_data())
+        """When the latest generation began, whichever is chosen."""
+        self.last_whole = LOG_START
+        """After `restore`: the last entry of the backup that the store has completely."""
         self.has_authentication = False
         """After `restore`: whether it is enabled in the store."""
 
@@ -130,7 +137,8 @@ class Source:
                 typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
             typer.echo(f"Restored {point_text(Point.of(store.state()))}.")
             self.has_authentication = store.auth.enabled
-            highest = max(end.revision for end in self._ends)
+            self.last_whole = LogPosition(store.term, Index(store.applied - replay.ends_within_entry))
+            highest = self.highest_revision
             revision = highest + bump if bump else max(highest + REVISION_MARGIN, revision_min)
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
             state = begin_new_cluster(store, term, None if bump == 0 else revision, now_ms)
@@ -174,7 +182,7 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
         "generation": history.generation.began_ms,
         "timeline": timeline_text(about.lineage[-1].id) if about and about.lineage else None,
         "parent": parent and parent.generation.began_ms,
-        "branch_index": child and child.branch.index,
+        "branch_index": child and child.last_inherited,
         "keep_ms": about and about.keep_ms,
         "bytes": sum(file.size for file in history.files),
         "copies": [copy.point._asdict() for copy in history.copies],

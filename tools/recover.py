@@ -16,7 +16,17 @@ from protocol.damage import Damage
 from protocol.errors import ActdError, ConfigError
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, MemberId
-from raft.recovery import Move, RecoveryRefused, Restart, configuration_of, displaced, make_plan, newest
+from raft.recovery import (
+    Move,
+    RecoveryRefused,
+    Restart,
+    configuration_of,
+    displaced,
+    make_plan,
+    moved_urls,
+    named_urls,
+    newest,
+)
 from tools.command import Command
 from tools.local_node import DataDir, Node, States, connected, table_of
 
@@ -36,7 +46,8 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         if isinstance(plan, Move):
             action = f"moves to {','.join(plan.peer_urls[member])}" if member in plan.peer_urls else "stays"
         elif member == plan.survivor:
-            action = "continues alone: it has the newest log"
+            place = f" at {','.join(state.peer_urls)}" if state and state.peer_urls != record.peer_urls else ""
+            action = f"continues alone{place}: it has the newest log"
         else:
             action = "is removed, and joins again by itself" + ("" if state else " if it returns")
         log = f"entry {state.last.index}, term {state.last.term}" if state else "(no answer)"
@@ -54,6 +65,27 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         "--peer-urls. If they run where this member cannot reach them, stop them first.\n"
         "If the cluster has a backup, see whether that ends with a later entry: `actd backup list URL`."
     )
+
+
+def survey(node: Node, addresses: dict[str, tuple[str, ...]], wait_s: float) -> States:
+    """Return the answers of the members, each with the URLs at which the plan has it.
+
+    Raises:
+        ConfigError: `addresses` has no member's name, or does not say where this node is, which only a person knows.
+    """
+    states = node.survey(wait_s)
+    members, own = table_of(states).members, next(iter(states.values()))
+    if unknown := addresses.keys() - {record.name for record in members.values()}:
+        raise ConfigError(f"--peer-urls: the cluster has no member {min(unknown)!r}")
+    listed = members[own.member].peer_urls if own.member in members else ()
+    if addresses and own.name not in addresses and set() < set(listed) < set(own.peer_urls):
+        choices = " or ".join(f"{own.name}={url}" for url in own.peer_urls)
+        raise ConfigError(f"--peer-urls: this node advertises another URL than its member has; add {choices}")
+    for member, state in states.items():
+        urls = named_urls(state.peer_urls, addresses.get(state.name, ())) or state.peer_urls
+        urls = moved_urls(members[member], urls) if member in members else urls
+        states[member] = state.model_copy(update={"peer_urls": urls})
+    return states
 
 
 def plan_for(node: Node, states: States) -> Move | Restart:
@@ -135,7 +167,7 @@ def has_restarted(node: Node, plan: Restart, states: States) -> bool:
 @app.command()
 def recover(
     data_dir: DataDir = None,
-    peer_urls: Annotated[str, typer.Option(help="new addresses of the other members: NAME=URL,NAME=URL")] = "",
+    peer_urls: Annotated[str, typer.Option(help="new addresses of the members: NAME=URL,NAME=URL")] = "",
     wait_s: Annotated[float, typer.Option(min=0.5, help="how long to wait for the answers of members")] = 5.0,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="apply the plan without a question")] = False,
 ) -> None:
@@ -146,9 +178,7 @@ def recover(
     addresses = dict(parse_initial_cluster(peer_urls, "--peer-urls")) if peer_urls else {}
     with connected(data_dir, addresses) as node:
         typer.echo("Asking the members...", err=True)
-        states = node.survey(wait_s)
-        if unknown := addresses.keys() - {record.name for record in table_of(states).members.values()}:
-            raise ConfigError(f"--peer-urls: the cluster has no member {min(unknown)!r}")
+        states = survey(node, addresses, wait_s)
         plan = plan_for(node, states)
         print_plan(plan, states)
         print_doubts(node.circumstances, states)
@@ -156,7 +186,7 @@ def recover(
             typer.echo("Nothing was changed." + ("" if sys.stdin.isatty() else " To apply the plan, add --yes."))
             raise typer.Exit(1)
         if not yes:
-            states = node.survey(wait_s)
+            states = survey(node, addresses, wait_s)
             if plan_for(node, states) != plan:
                 raise RecoveryRefused(CHANGED)
         node.confirmed = UseAddresses(peer_urls=tuple((each, state.peer_urls) for each, state in states.items()))

@@ -56,12 +56,12 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
 from storage.kept_data import KEPT_DIR
-from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, unpack_cluster_version, unpack_state
+from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, pack_state, unpack_cluster_version, unpack_state
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file, history_in, last_time_in
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
-from tools.backup import END, Chosen, Identities, Source, To
+from tools.backup import END, REVISION_MARGIN, Chosen, Identities, Source, To
 from tools.command import Command
 
 FIRST_POSITION: Final = (Term(1), Index(1))
@@ -72,8 +72,8 @@ LOST_STORE: Final = StoreId(2)
 """Stands for the data directories that are gone. Real ones have odd ids."""
 NODE_DATA: Final = (NODE_FILE_NAMES | {MEMBER_PATH}) - {"fixtures", TIMELINE_FILE, LOCK_FILE}
 """What a node does not write before it has data."""
-REVISIONS_PER_S: Final = 100_000
-"""More than a cluster makes."""
+REVISIONS_PER_S: Final = 20_000
+"""More than a cluster makes for long, and few enough that v2's indexes stay exact in JavaScript until 2040."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
@@ -161,7 +161,7 @@ def check_empty(target: Path, *, is_own: bool = False) -> None:
     if is_own:
         names = {name for name in names if name in NODE_DATA or KEPT_DIR.fullmatch(name)}
     if names and not (target / RESTORING_DIR).exists():
-        raise StartRefused(f"{target}: is not empty; restore into a new directory")
+        raise StartRefused(f"{target}: is not empty, it has {min(names)}; restore into a new directory")
 
 
 def _remove_node_files(target: Path) -> None:
@@ -221,9 +221,14 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             PosixDisk(directory).sync_dir(".")
 
 
-def revision_by_clock() -> int:
-    """Return a revision above all that an earlier restore has served, which can have left no trace in the backup."""
-    return int((time.time() - INCARNATION_EPOCH_S) * REVISIONS_PER_S)
+def revision_by_clock(source: Source) -> int:
+    """Return a revision above all that an earlier restore has served, which can have left no trace in the backup.
+
+    It rises with the time, also if the backup is of a cluster that was restored a moment ago, and so is ahead of that.
+    """
+    now_s, began_s = time.time(), max(source.began_ms / 1000, INCARNATION_EPOCH_S)
+    after_backup = source.highest_revision + REVISION_MARGIN + (now_s - began_s) * REVISIONS_PER_S
+    return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
 
 
 def restore_from_backup(
@@ -236,8 +241,8 @@ def restore_from_backup(
     """
     with restoring(node.data_dir, is_own=claim is not None) as target:
         directory, work = DataDirectory(target, node.config, node.name, node.founding), target / RESTORING_DIR
-        directory.check_log_unused()  # before the backup gets a successor of that data
-        restored = source.restore(work, bump, revision_min=revision_by_clock())
+        directory.check_log_unused()
+        restored = source.restore(work, bump, revision_min=revision_by_clock(source))
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
             parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
@@ -247,28 +252,33 @@ def restore_from_backup(
         alone = first.alone(directory.member, first.members[directory.member])
         configuration = alone.with_returning(replace(first, members=first.members | lost), lost)
         last, unix_ms = LogPosition(state.term, state.applied), time.time_ns() // 1_000_000
-        configuration = configuration.branched(Origin.RESTORE, last, last.index, secrets.randbits(64), unix_ms)
+        configuration = configuration.branched(
+            Origin.RESTORE, last, source.last_whole.index, secrets.randbits(64), unix_ms
+        )
         if configuration.timelines:
             own = configuration.timelines[-1]._replace(branch_ms=state.unix_ms)
             configuration = replace(configuration, timelines=(*parent, own)[-LINEAGE_MAX:])
-        _check_held(target, node.data_dir)  # or the backup would show the volume's data as succeeded
         if claim is not None:
-            configuration = replace(configuration, generation=_save_first_copy(node, work, configuration, claim))
+            configuration = replace(configuration, generation=claim.next_generation(unix_ms))
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(target / STORE_DIR)
+        # Last of all: with it, the backup shows the data of a volume that comes late as succeeded.
+        _check_held(target, node.data_dir)
+        if claim is not None:
+            _save_first_copy(node, target, configuration, claim)
     return restored
 
 
-def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, claim: Claim) -> int:
-    """Write the restored store in `work` to a new generation of the node's backup, and return that."""
+def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, claim: Claim) -> None:
+    """Write the restored store in `work` to the configuration's generation of the node's backup."""
     backup, now_ms = node.config.backup, time.time_ns() // 1_000_000
     assert backup is not None, "it has just been restored from that"
     archive = Archive(open_bucket(backup.url), backup.recipients, threads=THREADS)
     catalog = archive.catalog(node.founding.cluster)
     if any(each.recipients for each in catalog.with_data()) and not backup.recipients:
         raise ConfigError("the backup is encrypted, but this node has no recipients; set them")
-    generation = Generation(node.founding.cluster, max(now_ms, *(each.began_ms + 1 for each in catalog.histories)))
+    generation = Generation(node.founding.cluster, configuration.generation)
     about = About(lineage=configuration.timelines, keep_ms=backup.keep_ms, voters=configuration.voters, beats=True)
     archive.write_note(generation, "seen", configuration.voters[0])
     archive.write_about(History(generation, []), about)
@@ -279,7 +289,6 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         for file in archive.catalog(generation.cluster).histories[generation].files:
             archive.delete(file)
         raise StartRefused("its predecessor has returned, and writes to the backup again")
-    return generation.began_ms
 
 
 def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster, data_dir: Path) -> None:
@@ -304,6 +313,9 @@ def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> Restor
     with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as work:
         restored = source.restore(Path(work), bump)
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
+            term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
+            state = unpack_state(engine.get(STATE_KEY))._replace(term=term, applied=index)
+            engine.write([(STATE_KEY, pack_state(state))])
             write_snapshot(engine, Path(work), file)
     return restored
 

@@ -27,7 +27,7 @@ def print_timelines(known: Circumstances) -> None:
     for timeline in known.lineage:
         began = datetime.fromtimestamp(timeline.unix_ms // 1000, UTC)
         when = f" at {began:%Y-%m-%d %H:%M:%S} UTC" if timeline.is_named else ""
-        after = f", after entry {timeline.branch.index} of its parent" if timeline.branch.index else ""
+        after = f", after entry {timeline.last_inherited} of its parent" if timeline.branch.index else ""
         whose = "this cluster" if timeline is known.lineage[-1] else "ancestor"
         typer.echo(f"{timeline_text(timeline.id)}  {whose}: {Origin(timeline.origin).name.lower()}{when}{after}")
     for rival in known.rivals:

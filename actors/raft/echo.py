@@ -2,7 +2,7 @@
 
 Its settings can be older than the table, because etcd ignores them after the first start; or newer, because it has
 moved. An address that it reaches can still be dead for others. So the table's URLs count if it reaches them, unless its
-settings have changed since it last had a leader, and it reaches those too.
+settings have changed since it last had a leader, and it reaches those too; or `actd recover` is given them.
 
 Invariant: an echo claims nothing, because another cluster can have that address by now.
 """
@@ -55,6 +55,16 @@ class Echo:
         if own != self._advertised:
             fields: dict[str, object] = {"advertised": self._advertised, "member": own, "remedy": REMEDY}
             self._actor.emit(Log("warning", "peer_urls_differ", fields))
+
+    def candidates(self) -> tuple[str, ...]:
+        """Return the URLs that this node takes for its own, and after them the advertised ones."""
+        return tuple(dict.fromkeys((*self._actor.identity.peer_urls, *self._advertised)))
+
+    def on_planned(self, urls: tuple[str, ...]) -> None:
+        """Take the advertised URLs if an operator has confirmed them. That outweighs every echo."""
+        if urls and set(urls) <= set(self._advertised):
+            self._is_at_advertised = True
+            self._actor.identity = self._actor.identity._replace(peer_urls=self._advertised)
 
     def is_at_member(self, ticket: int) -> bool:
         """Take the ticket of any report; return whether it shows that this node is at its member's URLs."""

@@ -20,7 +20,7 @@ from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
 from raft.core import Raft
 from raft.membership import committed_configuration
-from raft.recovery import moved_urls
+from raft.recovery import moved_urls, named_urls
 
 RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
 
@@ -56,8 +56,9 @@ class Recovery:
             rivals=timelines.views(),
         )
         self._actor.emit(SendOperator(circumstances))
-        own = ((core.member, self._actor.identity.peer_urls),)
-        request = peer.RequestLogState(number=survey.number, peer_urls=own)
+        identity = self._actor.identity
+        own = named_urls(timelines.echo.candidates(), survey.peer_urls.get(identity.name, ())) or identity.peer_urls
+        request = peer.RequestLogState(number=survey.number, peer_urls=((core.member, own),))
         self.on_message(core, core.member, request, now)
         addresses = self._addresses.addresses(core)
         for member, record in members.items():
@@ -106,6 +107,8 @@ class Recovery:
             return  # its log alone is no state to continue with
         members = core.configuration.members
         if isinstance(message, peer.RequestLogState):
+            if not message.number:  # of a confirmed plan
+                self._timelines.echo.on_planned(dict(message.peer_urls).get(core.member, ()))
             if len(message.peer_urls) > 1:
                 self._timelines.speak(core)
                 self._addresses.on_planned(core, message.peer_urls)
@@ -116,7 +119,7 @@ class Recovery:
             number=message.number,
             member=core.member,
             name=self._actor.identity.name,
-            peer_urls=self._actor.identity.peer_urls,
+            peer_urls=self._timelines.echo.candidates(),
             leader=core.leader,
             last=core.log.last,
             commit=core.commit,

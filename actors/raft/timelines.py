@@ -109,7 +109,7 @@ class Timelines:
         self.is_urgent = False
         self.rivals: dict[TimelineId, Rival] = {}
         self._ticket = 0
-        self._echo = Echo(actor, random_bits)
+        self.echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
         self._eager_until = Millis(0)
         self._quorum_until = Millis(0)
@@ -229,7 +229,7 @@ class Timelines:
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
         self._judge(core, now)
-        self._echo.wake(core, now, self.is_elsewhere(core))
+        self.echo.wake(core, now, self.is_elsewhere(core))
         is_old = self._reported(core)[0] == BEFORE_UPGRADE.id
         if (core.version < V0_4 and not is_old) or core.log.last.index == 0:
             return
@@ -290,7 +290,7 @@ class Timelines:
 
     def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
-        if self._echo.is_at_member(report.ticket):
+        if self.echo.is_at_member(report.ticket):
             self.speak(core)
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)
@@ -518,8 +518,10 @@ def _shared_until(core: Raft, comparison: Comparison) -> Index:
         return ours[0].first if len(ours) == 1 and not theirs else Index(0)
     has_branch = relation is Relation.IS_CONTINUED or any(core.log.holds(each.branch) for each in theirs[:1])
     ends = [each.commit for each in ours[:1]]  # a recovery commits the later entries, which the others may lack
-    ends += [each.branch.index if has_branch else each.commit for each in theirs[:1]]
-    return min(ends, default=Index(0))
+    ends += [each.last_inherited if has_branch else each.commit for each in theirs[:1]]
+    shared = min(ends, default=Index(0))
+    # The entry that a restore has added is no write.
+    return next((each.first for each in ours[:1] if each.origin == Origin.RESTORE and shared == each.commit), shared)
 
 
 def _has_leader(core: Raft) -> bool:
@@ -546,7 +548,7 @@ def _view(rival: Rival) -> recovery.RivalView:
         origin=Origin(report.lineage[-1].origin).name.lower(),
         member=report.name,
         peer_urls=",".join(report.peer_urls),
-        parted_at="" if parting is None else str(parting.branch.index),
+        parted_at="" if parting is None else str(parting.last_inherited),
         own_writes=_writes_text(_counted(rival.writes)),
         their_writes=_writes_text(rival.their_writes),
         state="serving" if report.has_leader else "waiting",

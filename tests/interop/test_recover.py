@@ -235,3 +235,25 @@ def test_no_member_is_moved_to_an_advertised_url_that_it_has_left(tmp_path: Path
         members[1].start()
         members[1].await_line("repair_finished")
         assert sorted(url for each in client.members() for url in each.peer_urls) == sorted(new)
+
+
+@pytest.mark.long
+def test_operator_decides_between_two_addresses_at_which_a_member_reaches_itself(tmp_path: Path) -> None:
+    """The new flags were rolled out, and the member table was not updated."""
+    old, new = ([f"http://127.0.0.1:{port}" for port in free_ports(2)] for _ in range(2))
+    members = [Member(tmp_path, f"m{at}", {"m0": old[0], "m1": old[1]}) for at in (0, 1)]
+    with contextlib.ExitStack() as stack:
+        for member in members:
+            stack.callback(member.close)
+        start(*members)
+        for member, url in zip(members, new, strict=True):
+            member.arguments += [f"--listen-peer-urls={member.peer_url},{url}", f"--initial-advertise-peer-urls={url}"]
+            member.arguments.append(f"--initial-cluster=m0={new[0]},m1={new[1]}")
+        for member in members * 2:  # after the second start the flags are not new any more
+            member.stop()
+            start(member)
+        members[0].await_line("peer_urls_differ")
+        await_plan(members[0].data, f"--peer-urls=m1={new[1]}", "--yes", shows=f"or m0={new[0]}")
+        await_plan(members[0].data, f"--peer-urls=m0={new[0]},m1={new[1]}", "--yes", shows="has the new addresses")
+        with Client(f"http://{members[0].endpoint}") as client:
+            assert sorted(url for each in client.members() for url in each.peer_urls) == sorted(new)

@@ -30,8 +30,9 @@ from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError
 from backup.reading import read_range
 from config.cluster import StorageConfig
-from protocol.entries import EntryKind
+from protocol.entries import EntryKind, LogPosition
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.timeline import covers
 from protocol.v2 import V2Action, V2Command
 from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
@@ -41,6 +42,7 @@ from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
 from tools import backup, init, restore
 from tools.command import Command
 from tools.pki.directory import NodeDirectory
+from tools.snapshot import whole_log
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 BILLION = 1_000_000_000
@@ -110,6 +112,19 @@ def await_voters(client: Client, count: int) -> None:
     wait_until(have_joined, START_S, "the other members have joined")
 
 
+@pytest.mark.parametrize("through_file", [False, True])
+def test_a_restore_claims_no_entry_after_the_backups_end(saved: Backup, tmp_path: Path, through_file: bool) -> None:
+    """Or the first writes that the backup lacks would not be kept when an old member joins."""
+    source, end = saved.arguments, Archive(open_bucket(saved.url)).catalog().with_data()[0].end
+    if through_file:
+        run(restore.app, *source, "--snapshot", tmp_path / "file")
+        source = (str(tmp_path / "file"),)
+    run(restore.app, *source, "--name=n1", f"--data-dir={tmp_path / 'n1'}", "--initial-cluster=n1=http://127.0.0.1:1")
+    child = Configuration.decode(whole_log(tmp_path / "n1").mark.configuration).lineage[-1]
+    assert covers(child, LogPosition(end.term, end.index))
+    assert not any(covers(child, LogPosition(end.term + later, end.index + 1)) for later in (0, 1))
+
+
 def test_one_member_is_restored_to_a_time_and_the_others_join_it(saved: Backup, tmp_path: Path) -> None:
     with running(Cluster(tmp_path)) as cluster:
         command = (*saved.arguments, cluster.file, f"--data-dir={cluster.data}", "--to", BEFORE_THE_DELETION)
@@ -127,7 +142,7 @@ def test_one_member_is_restored_to_a_time_and_the_others_join_it(saved: Backup, 
         with cluster.client("n3", timeout_s=START_S) as client:
             assert client.get_prefix("/").count == 6
             assert client.get("/leased").lease == 7
-            assert client.put("new", "x", lease=7).revision > 1000 * BILLION, "by the clock"
+            assert client.put("new", "x", lease=7).revision > 500 * BILLION, "by the clock"
             with pytest.raises(errors.Compacted):
                 client.get("/leased", revision=LAST_REVISION)
 

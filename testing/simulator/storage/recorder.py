@@ -70,7 +70,7 @@ class Recorder(StoreDriver):
         """Begin the generation of a new timeline here. A founding has no parent."""
         last = LogPosition(self.store.term, Index(self.store.applied + (origin is Origin.RESTORE)))
         parent = () if origin is Origin.FOUNDING else self.lineage
-        self.lineage = branched(parent, origin, last, last.index, random.getrandbits(64), self.now_ms)
+        self.lineage = branched(parent, origin, last, self.store.applied, random.getrandbits(64), self.now_ms)
         taken = [each.began_ms + 1 for each in (self.generation, *self.archive.catalog().histories)]
         self.generation = self.generation._replace(began_ms=max(self.now_ms, *taken))
         self.describe(keep_ms, **more)

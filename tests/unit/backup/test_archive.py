@@ -177,6 +177,16 @@ def test_a_copy_closes_a_gap_and_moments_in_the_gap_are_refused() -> None:
         world.restore(revision=99)
 
 
+def test_verify_goes_on_if_the_earlier_copy_is_deleted_meanwhile() -> None:
+    world = World()
+    world.seconds(2)
+    world.copy()
+    replay, history = world.replay(), world.history()
+    old = [history.copies[0].name, *(log.name for log in history.logs)]
+    replay.on_progress = lambda _size: [world.bucket.pop(name, None) for name in old]
+    assert replay.verify(GENERATION) == history.end
+
+
 def test_verify_finds_a_log_that_does_not_lead_to_the_recorded_hash() -> None:
     world = World()
     world.seconds(1)

@@ -218,11 +218,13 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
     assert set(production.bucket) == files, "or a pod that is started again and again keeps its generation young"
 
 
-def test_a_cluster_that_has_run_beside_a_drill_is_not_succeeded_before_it_has_noted_that() -> None:
+def test_only_a_note_that_names_a_drill_shows_that_the_cluster_has_run_beside_it() -> None:
+    """A later file can be a claim, the note of a member that returns, or one of a bucket that was copied."""
     production, drill = production_and_child(Origin.RESTORE)
     find = partial(succession.successor_of, production.archive, GENERATION.cluster, production.lineage[-1].id, 1)
-    assert find() == drill.generation
     production.archive.write_note(GENERATION, "seen", 1)
+    assert find() == drill.generation
+    production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
     assert find() is None
 
 
