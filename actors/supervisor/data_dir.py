@@ -738,9 +738,10 @@ class DataDirectory:
     def clear_socket(self, actor: str, incarnation: Incarnation) -> None:
         (self.path / self.sockets / f"{actor}.{incarnation}").unlink(missing_ok=True)
 
-    def has_sockets(self, raft: Incarnation) -> bool:
-        """Return False if somebody, such as a cleaner of /tmp, has deleted the socket of the running raft actor."""
-        return (self.sockets / f"raft.{raft}").exists() or not self.sockets.is_absolute()
+    def has_sockets(self, actors: list[tuple[str, Incarnation]]) -> bool:
+        """Return whether the directory of the sockets still exists, with those of these actors."""
+        paths = [self.sockets, *(self.sockets / f"{actor}.{incarnation}" for actor, incarnation in actors)]
+        return not self.sockets.is_absolute() or all(path.exists() for path in paths)
 
     def make_sockets_directory(self) -> None:
         """Create a directory in the system's directory for temporary files, or in ours if that is not possible."""

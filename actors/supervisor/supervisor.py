@@ -123,7 +123,7 @@ class Supervisor:
         self._checked_at = time.monotonic()
         self._gateway_reported_stalled = False
         """Whether raft was notified that the gateway is stalled or not running."""
-        self._stopping = self._has_lost_sockets = False
+        self._stopping = False
         self._damaged: Damaged | None = None
         """Why the actors are being stopped for a repair."""
         self._departure: Departure | None = None
@@ -168,18 +168,12 @@ class Supervisor:
             return damaged
         self._directory.guard_member_path()
         self._make_peer_certificate()
-        while True:
-            self._start_group()
-            self._start_gateway()
-            self._checked_at = time.monotonic()
-            while not self._is_ending:
-                self._watch()
-            self._stop_all()
-            has_lost_sockets, self._has_lost_sockets = self._has_lost_sockets, False
-            if not has_lost_sockets or self._is_ending:
-                break
-            self._directory.check_locked()
-            self._directory.make_sockets_directory()
+        self._start_group()
+        self._start_gateway()
+        self._checked_at = time.monotonic()
+        while not self._is_ending:
+            self._watch()
+        self._stop_all()
         damaged_now, self._damaged = self._damaged, None
         return None if self._stopping else damaged_now
 
@@ -225,7 +219,7 @@ class Supervisor:
 
     @property
     def _is_ending(self) -> bool:
-        return self._stopping or self._damaged is not None or self._has_lost_sockets
+        return self._stopping or self._damaged is not None
 
     def _repair(self, damaged: Damaged) -> None:
         """Wait until the cluster grants a repair, and prepare the directory for the next start."""
@@ -377,9 +371,7 @@ class Supervisor:
         self._children.fork("gateway", incarnation, siblings, {})
 
     def _start_helper(self, role: str, arguments: dict[str, object]) -> None:
-        if not self._directory.has_sockets(self._group_incarnation):  # the links that exist still work
-            self._log.warning("sockets_deleted", directory=str(self._directory.sockets), action="the actors restart")
-            self._has_lost_sockets = True
+        if self._replace_lost_sockets():
             return
         old = self._children.find(role)
         if old is not None:
@@ -392,6 +384,20 @@ class Supervisor:
         incarnation = self._directory.next_incarnation()
         self._children.send(requester, lifecycle.ActorStarted(actor=role, incarnation=incarnation))
         self._children.fork(role, incarnation, siblings, arguments)
+
+    def _replace_lost_sockets(self) -> bool:
+        """Restart all actors if a cleaner of /tmp has deleted their sockets; call it before a new one needs them."""
+        directory, children = self._directory, list(self._children.running.values())
+        bound = [(each.role, each.incarnation) for each in children if each.supervisor_link.progress.has_started]
+        if self._is_ending or directory.has_sockets([each for each in bound if each[0] not in HELPERS]):
+            return False
+        self._log.warning("sockets_deleted", directory=str(directory.sockets), action="the actors restart")
+        for child in children:
+            self._children.kill(child)
+        directory.check_locked()
+        directory.make_sockets_directory()
+        self._restart_group_at = self._restart_gateway_at = time.monotonic()
+        return True
 
     # --- watching ----------------------------------------------------------------------------------
 
@@ -416,6 +422,8 @@ class Supervisor:
                 self._read_launcher()
         self._reap_all()
         self._check_progress()
+        if self._restart_group_at is not None or self._restart_gateway_at is not None:
+            self._replace_lost_sockets()
         now = time.monotonic()
         if self._restart_group_at is not None and now >= self._restart_group_at and not self._is_ending:
             self._start_group()

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import resource
+import shutil
 import signal
 import subprocess
 import sys
@@ -153,6 +154,16 @@ def test_sigterm_stops_gateway_then_raft_then_wal_and_applier(make_node: MakeNod
     again.open()
     assert again.next_incarnation() >= 3
     again.close()
+
+
+@pytest.mark.parametrize("victim", ["raft", "gateway"])
+def test_actor_that_dies_after_the_sockets_were_deleted_restarts_all(make_node: MakeNode, victim: str) -> None:
+    node = make_node()
+    node.await_up()
+    shutil.rmtree(sockets_directory(node.path))
+    os.kill(node.pid(victim), signal.SIGKILL)
+    node.await_starts(wal=2, applier=2, raft=2, gateway=2)
+    assert node.stop() == 0
 
 
 @pytest.mark.parametrize("victim", RESTART_GROUP)
