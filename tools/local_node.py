@@ -75,7 +75,7 @@ class Node:
         elsewhere = earlier.peer_urls
         if (named := self._peer_urls.get(state.name)) and set(named).isdisjoint(state.peer_urls):
             record = configuration_of(state).members.get(state.member)
-            elsewhere = named if record is not None and record.peer_urls == state.peer_urls else elsewhere
+            elsewhere = named if record is not None and set(record.peer_urls) <= set(state.peer_urls) else elsewhere
         if elsewhere != state.peer_urls:
             raise ActdError(
                 f"{state.name} is at {elsewhere[0]}, but answers from {state.peer_urls[0]}, so one may be a copy; stop "

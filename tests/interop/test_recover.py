@@ -253,7 +253,10 @@ def test_operator_decides_between_two_addresses_at_which_a_member_reaches_itself
             member.stop()
             start(member)
         members[0].await_line("peer_urls_differ")
-        await_plan(members[0].data, f"--peer-urls=m1={new[1]}", "--yes", shows=f"or m0={new[0]}")
-        await_plan(members[0].data, f"--peer-urls=m0={new[0]},m1={new[1]}", "--yes", shows="has the new addresses")
+        both = f"--peer-urls=m0={new[0]},m1={new[1]}"
+        await_plan(members[0].data, both, shows="needs no recovery")
+        members[1].kill()
+        await_plan(members[0].data, f"--peer-urls=m1={new[1]}", "--yes", "--wait-s=1", shows=f"or m0={new[0]}")
+        assert f"alone at {new[0]}" in await_plan(members[0].data, both, "--yes", "--wait-s=1", shows="serves again")
         with Client(f"http://{members[0].endpoint}") as client:
-            assert sorted(url for each in client.members() for url in each.peer_urls) == sorted(new)
+            assert [each.peer_urls for each in client.members()] == [(new[0],)]
