@@ -99,17 +99,21 @@ class Replay:
         """
         history = self._history(generation)
         history.base(Target())
-        copies = history.copies if every_copy else history.last_copies()
-        for copy, following in zip(copies, [*copies[1:], None], strict=True):
+        copies, done = history.copies if every_copy else history.last_copies(), 0
+        while done < len(copies):
             try:
-                self._verify_from(path, history, copy, following)
+                self._verify_from(path, history, *copies[done : done + 2])
+                done += 1
             except ArchiveError:
-                # An earlier copy can have grown older than `keep` meanwhile. Whether it had to stay is another check.
-                if following is None or {copy, following} <= set(self._history(generation).files):
+                # Copies can have been thinned out meanwhile. Whether they had to stay is another check.
+                files = self._history(generation).files
+                left = [each for each in copies if each in files]
+                if left == copies or copies[-1] not in left:
                     raise
+                copies, done = left, max(0, sum(each.point <= copies[done].point for each in left) - 1)
         return history.end
 
-    def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None) -> None:
+    def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None = None) -> None:
         store = self._fetch(path, history, copy)
         with closing(store.engine):
             _compare(store, history, copy, "its files")

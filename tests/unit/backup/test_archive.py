@@ -187,6 +187,19 @@ def test_verify_goes_on_if_the_earlier_copy_is_deleted_meanwhile() -> None:
     assert replay.verify(GENERATION) == history.end
 
 
+def test_verify_still_reads_the_log_after_a_copy_that_is_thinned_out_meanwhile() -> None:
+    world = World()
+    for _ in range(2):
+        world.seconds(2)
+        world.copy()
+    replay, history = world.replay(), world.history()
+    world.bucket[history.logs[-2].name] = world.bucket[history.logs[-2].name][::-1]
+    thinned = [history.copies[1].name, *history.pieces_of(history.copies[1])]
+    replay.on_progress = lambda _size: [world.bucket.pop(name, None) for name in thinned]
+    with pytest.raises(ArchiveError, match=history.logs[-2].name):
+        replay.verify(GENERATION, every_copy=True)
+
+
 def test_verify_finds_a_log_that_does_not_lead_to_the_recorded_hash() -> None:
     world = World()
     world.seconds(1)
