@@ -11,7 +11,7 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import pairwise
+from itertools import dropwhile
 from typing import Final
 
 from backup.archive import Archive
@@ -98,7 +98,7 @@ def renewing(renew: Callable[[], object]) -> Iterator[None]:
 
 
 def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> Generation | None:
-    """Return a generation that was restored from `timeline`, and beside which that one has not run.
+    """Return a generation that was restored from `timeline` or a descendant, and beside which that one has not run.
 
     If there is none, the member shows that it is back and looks again, so a node that restores now either is found or
     gives up. A bucket that refuses this note, because it is full, refuses that node's claim too.
@@ -119,8 +119,8 @@ def _successor(catalog: Catalog, timeline: int) -> Generation | None:
     abouts = {each.generation: each.about for each in catalog.with_data() if each.about and each.about.lineage}
     beside = {began_ms for about in abouts.values() if about.lineage[-1].id == timeline for began_ms in about.branches}
     for generation, about in reversed(abouts.items()):
-        children = [child for parent, child in pairwise(about.lineage) if parent.id == timeline]
-        if children and children[0].origin == Origin.RESTORE and generation.began_ms not in beside:
+        later = list(dropwhile(lambda each: each.id != timeline, about.lineage))[1:]
+        if any(each.origin == Origin.RESTORE for each in later) and generation.began_ms not in beside:
             return generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline)], default=0)
     for history in catalog.with_data():

@@ -65,8 +65,9 @@ class Timeline(NamedTuple):
 
     @property
     def last_inherited(self) -> Index:
-        """The last entry of its parent that it has as a whole. A restore has only committed ones."""
-        return self.commit if self.origin == Origin.RESTORE else self.branch.index
+        """The last entry of its parent that it has as a whole. A backup has only committed ones."""
+        is_from_backup = self.origin == Origin.RESTORE and self.first == self.branch.index
+        return self.commit if is_from_backup else self.branch.index
 
     def named(self, random_bits: int, unix_ms: int) -> "Timeline":
         """Return the timeline with the lower half of its id."""

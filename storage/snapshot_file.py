@@ -82,6 +82,7 @@ from storage.mvcc.writer import LOG_KEY_BYTES
 from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_bytes, unpack_directory, unpack_event
 
 V2_BUCKET: Final = b"v2"
+_ACTD_COMMIT: Final = b"actdCommit"
 _ACTD_LINEAGE: Final = b"actdTimelines"
 _ACTD_TIME: Final = b"actdTime"
 _ACTD_VERSION: Final = b"actdVersion"
@@ -129,17 +130,21 @@ def restored_row(reader: Reader, data: bytes) -> tuple[bytes, bytes] | None:
 # --- store to snapshot -----------------------------------------------------------------------------
 
 
-def etcd_file(engine: Engine) -> BoltWriter:
+def etcd_file(engine: Engine, commit: Index | None = None) -> BoltWriter:
     """Return the snapshot of a store that does not change, without reading its history.
+
+    `commit` is the last entry that is known to be committed, if the store has applied others too.
 
     Each version and each lease counts more in `size_in_use` than it needs in the file. The empty record of a bumped
     revision fits the spare pages of its bucket.
     """
-    uncounted = sum(bytes_needed(pairs) for name, pairs in etcd_buckets(engine) if name not in (b"key", b"lease"))
-    return BoltWriter(list(etcd_buckets(engine)), unpack_state(engine.get(STATE_KEY)).size_in_use + uncounted)
+    buckets = etcd_buckets(engine, commit)
+    uncounted = sum(bytes_needed(pairs) for name, pairs in buckets if name not in (b"key", b"lease"))
+    size_in_use = unpack_state(engine.get(STATE_KEY)).size_in_use
+    return BoltWriter(list(etcd_buckets(engine, commit)), size_in_use + uncounted)
 
 
-def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
+def etcd_buckets(engine: Engine, commit: Index | None = None) -> Iterator[Bucket]:
     """Yield name and pairs of each bucket, in the order of the file."""
     state = unpack_state(engine.get(STATE_KEY))
     yield b"alarm", iter(())
@@ -150,7 +155,8 @@ def etcd_buckets(engine: Engine) -> Iterator[Bucket]:
     lineage = engine.get(LINEAGE_KEY)
     last_time = _U64.pack(state.unix_ms) if lineage and state.unix_ms else None
     rows = ((_ACTD_TIME, last_time), (_ACTD_LINEAGE, lineage), (_ACTD_VERSION, engine.get(VERSION_KEY)))
-    own = [(key, value) for key, value in rows if value is not None]
+    own = [] if commit is None else [(_ACTD_COMMIT, _U64.pack(commit))]
+    own += [(key, value) for key, value in rows if value is not None]
     yield b"cluster", iter([*own, (b"clusterVersion", _STORAGE_VERSION)])
     yield b"key", _revisions(engine, state)
     yield b"lease", _leases(engine)
@@ -227,6 +233,12 @@ def history_in(file: BoltFile) -> History:
     term, index = (int.from_bytes(file.value(b"meta", key) or b"", "big") for key in (b"term", b"consistent_index"))
     last = LogPosition(Term(min(term, COUNT_MAX)), Index(min(index, COUNT_MAX)))
     return History(unpack_lineage(file.value(b"cluster", _ACTD_LINEAGE)), last)
+
+
+def commit_in(file: BoltFile) -> Index:
+    """Return the last entry of a snapshot that is known to be committed. `actd snapshot` saves later ones too."""
+    packed, last = file.value(b"cluster", _ACTD_COMMIT), history_in(file).last.index
+    return last if packed is None else Index(min(int.from_bytes(packed, "big"), last))
 
 
 def last_time_in(file: BoltFile) -> int:

@@ -32,6 +32,7 @@ from actors.supervisor.data_dir import (
     RESTORING_DIR,
     TIMELINE_FILE,
     DataDirectory,
+    write_timeline,
 )
 from backup.archive import THREADS, Archive
 from backup.bucket import open_bucket
@@ -47,7 +48,7 @@ from config.loader import load_config
 from protocol.entries import HardState, LogMark, LogPosition
 from protocol.errors import ActdError, ConfigError, Corruption, StartRefused
 from protocol.node import InitialCluster
-from protocol.timeline import LINEAGE_MAX, Origin, Timeline, unnamed_id, unpack_lineage
+from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Origin, Timeline, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration, founding_configuration
@@ -58,7 +59,15 @@ from storage.hash import hash_slices
 from storage.kept_data import KEPT_DIR
 from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, pack_state, unpack_cluster_version, unpack_state
 from storage.snapshot_dirs import STORE_DIR
-from storage.snapshot_file import RestoredStore, StoreBuilder, cluster_version_in, etcd_file, history_in, last_time_in
+from storage.snapshot_file import (
+    RestoredStore,
+    StoreBuilder,
+    cluster_version_in,
+    commit_in,
+    etcd_file,
+    history_in,
+    last_time_in,
+)
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 from tools.backup import END, REVISION_MARGIN, Chosen, Identities, Source, To
@@ -263,6 +272,8 @@ def restore_from_backup(
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(target / STORE_DIR)
+            # Also if it never runs, its next start must look for a successor.
+            write_timeline(target, next((each.id for each in configuration.timelines[-1:]), NO_TIMELINE))
         # Last of all: with it, the backup shows the data of a volume that comes late as succeeded.
         _check_held(target, node.data_dir)
         if claim is not None:
@@ -320,12 +331,12 @@ def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> Restor
     return restored
 
 
-def write_snapshot(engine: RocksEngine, work: Path, file: Path) -> None:
+def write_snapshot(engine: RocksEngine, work: Path, file: Path, commit: Index | None = None) -> None:
     """Write a store in etcd's format with its digest: first in the folder `work`, so that `file` appears whole."""
     partial = work / "snapshot.db"
     digest = hashlib.sha256()
     with partial.open("wb") as output:
-        for piece in etcd_file(engine).pieces():
+        for piece in etcd_file(engine, commit).pieces():
             digest.update(piece)
             output.write(piece)
         output.write(digest.digest())
@@ -346,7 +357,9 @@ def write_restored(
     if version.number >= V0_4:
         parent, last = history_in(file)
         source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump}".encode()
-        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, last.index, index, last_time_in(file))
+        timeline = Timeline(
+            unnamed_id(source), int(Origin.RESTORE), 0, last, commit_in(file), index, last_time_in(file)
+        )
         configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
     mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
 

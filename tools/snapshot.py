@@ -56,10 +56,11 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
                 raise StartRefused(f"{directory}: its store is empty; save another member")
             if log and not log.mark.index <= store.applied <= log.last_index:
                 raise Corruption(f"{directory}: store and log do not belong together; save another member")
+            commit = max(store.applied, log.hard_state.commit) if log else None
             # The store is flushed rarely: after a crash the latest writes are only in the log.
             for entry in log.behind_mark() if log else ():
                 store.apply(entry)
-            write_snapshot(engine, work, file)
+            write_snapshot(engine, work, file, commit)
     return store.revision
 
 
@@ -67,15 +68,14 @@ def whole_log(directory: Path) -> Replay:
     """Return the log in a directory; raise `StartRefused` if it is missing or damaged, or has lost its end."""
     reader, _ = read_log(directory)
     problem = reader.problems[0] if reader.problems else "" if reader.segments else "there is none"
+    remedy = "With --without-log you get the store alone, which after a crash can lack all recent writes"
     if not problem:
         newest, note = reader.segments[-1], directory / END_FILE
         assert newest.head is not None, "only segments with a head are kept"
         problem = newest.lost_end(note.read_bytes() if note.exists() else b"", newest.head.store)
+        remedy = f"To take the log up to there, remove {END_FILE}. {remedy}" if newest.is_torn else remedy
     if problem:
-        raise StartRefused(
-            f"{directory}: the log is not whole ({problem}). With --without-log you get all keys of the store, which "
-            "can lack the last writes"
-        )
+        raise StartRefused(f"{directory}: the log is not whole ({problem}). {remedy}")
     return reader.replay
 
 

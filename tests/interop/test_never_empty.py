@@ -12,7 +12,10 @@ from flag_nodes import ACTD, READY, FlagNode, etcdctl
 from programs import program
 
 from actd import Client
+from storage.bbolt import BoltFile
+from storage.snapshot_file import commit_in
 from testing.launcher.machine import free_ports
+from tools.snapshot import whole_log
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("etcdctl")]
 BOOTSTRAPPED = "has already been bootstrapped"
@@ -193,6 +196,8 @@ def test_snapshot_of_a_killed_member_is_served_only_with_force_new_cluster(runni
     assert "revision 2," in save().stdout
     assert contents() == before
     assert "exists; give a new file" in save().stderr
+    saved, log = BoltFile(memoryview(file.read_bytes())[:-32]), whole_log(member.data)
+    assert commit_in(saved) == log.hard_state.commit, "a later entry can have been overwritten at the other members"
     etcdctl(member.endpoint, "snapshot", "restore", str(file), f"--data-dir={tmp_path / 'checked by etcd'}")
     etcd = subprocess.run(
         [program("etcd"), *member.arguments], capture_output=True, text=True, check=False, timeout=START_S

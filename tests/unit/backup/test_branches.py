@@ -228,6 +228,14 @@ def test_only_a_note_that_names_a_drill_shows_that_the_cluster_has_run_beside_it
     assert find() is None
 
 
+def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
+    production, child = production_and_child(Origin.RECOVERY)
+    find = partial(succession.successor_of, production.archive, GENERATION.cluster, production.lineage[-1].id, 1)
+    assert find() is None
+    child.branch(Origin.RESTORE, HOUR_MS)
+    assert find() == child.generation
+
+
 def test_a_full_bucket_keeps_no_member_with_data_from_starting(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     world.describe(HOUR_MS, beats=True)
