@@ -5,7 +5,8 @@ The check combines all received events and all successful writes into one histor
 
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from actd.calls import prefix_end
@@ -132,11 +133,14 @@ class WatchWorkload:
 def check_watchers(records: Sequence[Record]) -> list[str]:
     """Return the faults of all watchers in a history."""
     watchers: dict[str, WatchRecord] = {}
+    newest, newest_at = 0, dict[int, int]()
     for record in records:
+        newest = max(newest, record.revision)
         if isinstance(record.request, rpc.WatchCreateRequest):
             name = str(record.note["listener"])
             watcher = watchers.setdefault(name, WatchRecord(name, record.request))
-            watcher.responses += _responses(record)
+            watcher.responses += (responses := _responses(record))
+            newest_at |= dict.fromkeys(map(id, responses), newest)
             watcher.is_verbatim &= bool(record.note["whole"])
     acknowledged = {
         (write.revision, write.key): write.value
@@ -144,7 +148,7 @@ def check_watchers(records: Sequence[Record]) -> list[str]:
         if record.ok and record.response is not None
         for write in writes_of(record.request, record.response)
     }
-    changes = _known_changes(watchers.values(), acknowledged)
+    changes = _known_changes(watchers.values(), acknowledged, partial(_compacted_by, newest_at))
     return [
         *(
             f"{name} had not received {record} after {CAUGHT_UP_WITHIN_S:.0f} s"
@@ -156,7 +160,11 @@ def check_watchers(records: Sequence[Record]) -> list[str]:
     ]
 
 
-def _known_changes(watchers: Iterable[WatchRecord], acknowledged: dict[Place, bytes | None]) -> Changes:
+def _known_changes(
+    watchers: Iterable[WatchRecord],
+    acknowledged: dict[Place, bytes | None],
+    compacted_by: Callable[[rpc.WatchResponse], int],
+) -> Changes:
     """Return each change as its first watcher got it. It has replaced what a watcher got for the key just before."""
     events: dict[Place, mvcc.Event] = {}
     previous_known: set[Place] = set()
@@ -174,13 +182,14 @@ def _known_changes(watchers: Iterable[WatchRecord], acknowledged: dict[Place, by
         kind = mvcc.Event.DELETE if value is None else mvcc.Event.PUT
         pair = mvcc.KeyValue(key=key, value=value or b"", mod_revision=revision)
         events.setdefault((revision, key), mvcc.Event(type=kind, kv=pair))
-    return Changes(events, _compacted_by, events.keys() - previous_known)
+    return Changes(events, compacted_by, events.keys() - previous_known)
 
 
-def _compacted_by(response: rpc.WatchResponse) -> int:
+def _compacted_by(newest_at: dict[int, int], response: rpc.WatchResponse) -> int:
+    """`newest_at` has the newest revision by the id of each response: the header of history is older."""
     if response.canceled or not response.header.revision:
         return sys.maxsize
-    return response.header.revision - LIVE_REVISIONS
+    return max(response.header.revision, newest_at[id(response)]) - LIVE_REVISIONS
 
 
 def _not_written(changes: Changes, acknowledged: dict[Place, bytes | None], records: Sequence[Record]) -> Iterator[str]:
