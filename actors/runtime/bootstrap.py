@@ -264,15 +264,21 @@ class Inquiry:
                 for view in message.members
                 for url in view.peer_urls
             )
+            own = ",".join(url for view in message.members if view.member == header.receiver for url in view.peer_urls)
             raise ClusterStarted(
                 f"this node has no data, and cluster {header.cluster:x} waits for it at this address. To join that, "
-                f"start it with --initial-cluster-state=existing --initial-cluster={members[:MEMBERS_CHARS_MAX]}"
+                f"start it with --initial-advertise-peer-urls={own[:URL_CHARS_MAX]} --initial-cluster-state=existing "
+                f"--initial-cluster={members[:MEMBERS_CHARS_MAX]}"
             )
 
     def _is_awaited(self, header: PeerHeader, described: peer.ClusterDescription) -> bool:
         """Whether a cluster has this node as another member than its flags say, which would found a second one."""
-        names = [view.name for view in described.members if view.member == header.receiver != self._own.member]
+        if (header.cluster, header.receiver) == (self._cluster, self._own.member):
+            return False
+        names = [view.name for view in described.members if view.member == header.receiver]
         is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
+        # People drop the initial flags after the first start. Then it advertises localhost, and yet the call has come.
+        is_here |= all(parse_url(url).is_local for url in self._peer_urls) and self._listens_ms > 0
         return is_here and (names == [self._own.name] or (names == [""] and header.cluster == self._cluster))
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:

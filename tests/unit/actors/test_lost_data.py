@@ -60,6 +60,16 @@ def test_silent_member_is_awaited_by_what_is_at_its_address(reach: Reach) -> Non
     assert inquiry.allows_start(reach, everywhere(reach))
 
 
+@pytest.mark.parametrize(("member", "url"), [(77, "http://localhost:2380"), (N2, "http://n2:2380")])
+def test_node_whose_initial_flags_were_dropped_founds_nothing_when_its_cluster_calls(member: int, url: str) -> None:
+    own = THREE.initial_members[1]._replace(member=MemberId(member), peer_urls=(url,))
+    inquiry = Inquiry(InitialCluster(ClusterId(10), (own,)), own.member, listens_ms=1000)
+    header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, N2, STORES[N1], NO_TIMELINE, "raft")
+    call = peer.ClusterDescription(members=FIRST.views(), store=STORES[N2], refusal="")
+    with pytest.raises(ClusterStarted, match="--initial-advertise-peer-urls=http://n2:2380 "):
+        inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
+
+
 @pytest.mark.parametrize(("earlier", "reach"), [("", Reach.NODE), ("as said before", Reach.NOTHING)])
 def test_running_member_must_answer_and_all_must_after_a_refusal(earlier: str, reach: Reach) -> None:
     """The questions of three other nodes without data do not make up for the fifth member."""
