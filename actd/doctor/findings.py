@@ -137,7 +137,7 @@ def _names(members: Iterable[MemberReading]) -> str:
 def tolerance_text(reading: Reading) -> str:
     """Return a sentence on how many more failures the cluster tolerates."""
     more = reading.failures_tolerated
-    working = f"{reading.working_voters} of {len(reading.voters)} voters work"
+    working = f"{sum(map(reading.works, reading.voters))} of {len(reading.voters)} voters work"
     if more < 0:
         return f"{working}: there is no quorum, so no write is served."
     return f"{working}: the cluster tolerates {more or 'no'} more {'failure' if more == 1 else 'failures'}."
@@ -149,7 +149,7 @@ def _absent(reading: Reading) -> Iterator[Finding]:
     waiting = {
         labels["member"]: labels for each in reading.members for labels in each.labels("actd_repair_waiting_info")
     }
-    lost = [each for each in down if not each.member.is_learner]
+    lost = [each for each in down if each in reading.voters]
     has_majority = len(reading.voters) - len(lost) > len(reading.voters) // 2
     if not has_majority and reading.leader is None:  # a member that is joining is listed as a voter, and is none yet
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."

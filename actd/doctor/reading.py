@@ -101,7 +101,8 @@ class Reading:
 
     @property
     def voters(self) -> list[MemberReading]:
-        return [each for each in self.members if not each.member.is_learner]
+        """Those that vote. The member list calls a new member a voter before it is promoted."""
+        return [each for each in self.members if not each.member.is_learner and not self.is_joining(each)]
 
     @property
     def leader(self) -> MemberReading | None:
@@ -116,18 +117,13 @@ class Reading:
             return member is leader or (leader.hears(member) and (member.has_leader or not member.answers))
         return member.has_leader or any(each.has_leader and each.hears(member) for each in self.answering)
 
-    @property
-    def working_voters(self) -> int:
-        """How many voters work. The member list calls a new member a voter before it is promoted."""
-        return sum(self.works(each) and not self.is_joining(each) for each in self.voters)
-
     def is_joining(self, member: MemberReading) -> bool:
         return {"member": member.id} in self.info("actd_joining_info")
 
     @property
     def failures_tolerated(self) -> int:
         """How many more voters can fail; negative if there is no quorum."""
-        return self.working_voters - (len(self.voters) // 2 + 1)
+        return sum(map(self.works, self.voters)) - (len(self.voters) // 2 + 1)
 
     def lag(self, member: MemberReading) -> int | None:
         """Return how many entries a member has applied fewer than the most advanced one."""

@@ -73,6 +73,7 @@ def test_the_leaders_metrics_of_the_backup(lines: str, expected: str) -> None:
 def test_a_member_that_is_listed_as_a_voter_before_its_promotion_tolerates_no_failure() -> None:
     reading = Reading(NOW, tuple(member(number, 'actd_joining_info{member="2"} 1') for number in (1, 2, 3)))
     assert (reading.failures_tolerated, _role(reading, reading.members[1])) == (0, "joining")
+    assert Reading(NOW, reading.members[:2]).failures_tolerated == 0, "the first member is a quorum alone"
 
 
 def test_a_leader_without_the_backup_of_the_others_is_bad() -> None:
