@@ -739,9 +739,11 @@ class DataDirectory:
         (self.path / self.sockets / f"{actor}.{incarnation}").unlink(missing_ok=True)
 
     def has_sockets(self, actors: list[tuple[str, Incarnation]]) -> bool:
-        """Return whether the directory of the sockets still exists, with those of these actors."""
+        """Return whether the sockets of these actors and their directory exist, and are not another user's."""
         paths = [self.sockets, *(self.sockets / f"{actor}.{incarnation}" for actor, incarnation in actors)]
-        return not self.sockets.is_absolute() or all(path.exists() for path in paths)
+        with suppress(OSError):
+            return not self.sockets.is_absolute() or all(path.lstat().st_uid == os.geteuid() for path in paths)
+        return False
 
     def make_sockets_directory(self) -> None:
         """Create a directory in the system's directory for temporary files, or in ours if that is not possible."""
