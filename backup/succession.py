@@ -30,6 +30,8 @@ def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict
     history = catalog.choose(Target())
     if history.about is None or not history.about.beats:
         raise ArchiveError("the cluster in the backup does not show whether it runs; restore it with `actd restore`")
+    if not history.about.lineage:
+        raise ArchiveError("at cluster version 0.3 nothing would stop an older disk; restore it with `actd restore`")
     if len(history.about.voters) > members:
         raise ArchiveError("the cluster in the backup has members that this node cannot ask; start those first")
     return history, {name: unix_ms for each in catalog.histories.values() for name, unix_ms in each.stored_ms.items()}
@@ -57,8 +59,10 @@ class Claim:
         return all(self._history.stored_ms.get(name) == at for name, at in now.stored_ms.items() if name != self.note)
 
 
-def await_claim(archive: Archive, cluster: int, members: int, pause: Callable[[float], None]) -> Claim:
-    """Wait until nobody else writes to the backup, and return this node's claim to it.
+def await_claim(archive: Archive, cluster: int, members: int, pause: Callable[[float], None]) -> Claim | None:
+    """Wait for three beats, and return this node's claim to the backup; None if somebody else writes to it.
+
+    That can be a member whose volume has come since it answered, so all must be asked again.
 
     Args:
         archive: the backup.
@@ -70,14 +74,12 @@ def await_claim(archive: Archive, cluster: int, members: int, pause: Callable[[f
         ActdError: the backup cannot be read, or does not tell what to restore.
     """
     number = random.SystemRandom().getrandbits(62)
-    while True:
-        history, before = _latest(archive, cluster, members)
-        pause((SILENT_BEATS + random.SystemRandom().random()) * BEAT_MS / 1000)
-        if _latest(archive, cluster, members)[1] != before:
-            continue
-        claim = Claim(archive, history, number)
-        if _latest(archive, cluster, members)[1] | {claim.note: 0} == before | {claim.note: 0}:
-            return claim
+    history, before = _latest(archive, cluster, members)
+    pause((SILENT_BEATS + random.SystemRandom().random()) * BEAT_MS / 1000)
+    if _latest(archive, cluster, members)[1] != before:
+        return None
+    claim = Claim(archive, history, number)
+    return claim if _latest(archive, cluster, members)[1] | {claim.note: 0} == before | {claim.note: 0} else None
 
 
 @contextmanager

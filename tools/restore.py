@@ -303,7 +303,7 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
 
 
 def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster, data_dir: Path) -> None:
-    """Create the directory of a node from the end of its own backup, when nobody else writes to that any more."""
+    """Create the directory of a node from the end of its own backup; do nothing if somebody else writes to that."""
     backup, log = config.backup, structlog.get_logger().bind(node=name, actor="supervisor")
     assert backup is not None, "the setting is one of the backup"
 
@@ -312,6 +312,8 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
         time.sleep(seconds)
 
     claim = await_claim(open_archive(backup.url, ()), founding.cluster, len(founding.initial_members), pause)
+    if claim is None:
+        return
     with renewing(claim.renew):
         identities = [Path(backup.identity_file)] if backup.identity_file else []
         source = Source(backup.url, END, identities, None, founding.cluster)

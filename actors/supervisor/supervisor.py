@@ -178,6 +178,10 @@ class Supervisor:
         return None if self._stopping else damaged_now
 
     def _open_directory(self) -> None:
+        while not self._open_unless_restore_is_due():
+            run_in_child_process(self._restore, lambda: self._stopping)
+
+    def _open_unless_restore_is_due(self) -> bool:
         directory = self._directory
         # Other members can have got data since a restore was killed, so only a node without any repeats it unasked.
         is_alone = len(directory.founding.initial_members) == 1
@@ -185,21 +189,20 @@ class Supervisor:
             with suppress(_RestoreIsDue):
                 directory.open()
                 directory.check_address()
-                return self._check_not_succeeded()
+                self._check_not_succeeded()
+                return True
             directory.check_locked()
             directory.close()
             (directory.path / LOCK_FILE).unlink()
+        return False
 
-        def restore() -> bytes:
-            assert self.restore is not None, "this node restores"
-            try:
-                self.restore(self._config, self._node.name, directory.founding, directory.path)
-            except ActdError as error:
-                raise StartRefused(f"this node has no data, and cannot restore its backup: {error}") from error
-            return b""
-
-        run_in_child_process(restore, lambda: self._stopping)
-        return directory.open()
+    def _restore(self) -> bytes:
+        assert self.restore is not None, "this node restores"
+        try:
+            self.restore(self._config, self._node.name, self._directory.founding, self._directory.path)
+        except ActdError as error:
+            raise StartRefused(f"this node has no data, and cannot restore its backup: {error}") from error
+        return b""
 
     def _check_not_succeeded(self) -> None:
         backup, directory = self._config.backup, self._directory

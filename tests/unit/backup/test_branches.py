@@ -177,8 +177,8 @@ def test_a_node_claims_a_backup_only_when_nobody_else_writes(other: str, monkeyp
 
     if other == "successor":  # it claims at the same moment
         monkeypatch.setattr(world.archive, "write_note", lambda *arguments: beat() or write_note(*arguments))
-    succession.await_claim(world.archive, world.generation.cluster, 1, pause)
-    assert len(pauses) == 3
+    claims = [succession.await_claim(world.archive, world.generation.cluster, 1, pause) for _ in range(3)]
+    assert [claim is None for claim in claims] == [True, True, False]
 
 
 @pytest.mark.parametrize(
