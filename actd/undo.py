@@ -140,7 +140,8 @@ class Undo:
         """Do the plan. `written` stays below `writes` if keys have changed, or leases have ended, since the plan."""
         batch: list[Step] = []
         size, was_blind, changed = 0, self.may_revive, await self._changed_after(self.revision)
-        changed = self._deleted if self.may_revive and not was_blind else changed  # compacted since the plan
+        if self.may_revive and not was_blind:
+            return  # the history was compacted since the plan, and half of a rename would lose the value
         for step in (step for step in self.steps() if step.action in WRITES and step.key not in changed):
             more = 2 * len(step.key) + len(step.value)  # a key is in the condition too
             if batch and (len(batch) == BATCH_KEYS or size + more > BATCH_BYTES):
