@@ -151,7 +151,7 @@ def _absent(reading: Reading) -> Iterator[Finding]:
     }
     lost = [each for each in down if each in reading.voters]
     has_majority = len(reading.voters) - len(lost) > len(reading.voters) // 2
-    if not has_majority and reading.leader is None:  # a member that is joining is listed as a voter, and is none yet
+    if not has_majority and reading.leader is None:
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
         remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
         first_steps: tuple[str, ...] = ("actd recover",)
@@ -400,7 +400,7 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
 
 
 def _setup(reading: Reading) -> Iterator[Finding]:
-    voters = len(reading.voters)
+    voters = sum(not each.member.is_learner for each in reading.members)  # with those that are about to vote
     if voters % 2 == 0 and reading.error is None:  # only the member list tells learners from voters
         evidence = f"{voters} voters tolerate no more failures than {voters - 1}, and need one more for a quorum."
         steps = ("etcdctl member add NAME --peer-urls URL",)

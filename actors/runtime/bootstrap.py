@@ -50,8 +50,9 @@ JOIN_TIMEOUT_S: Final = 30.0
 """Time after which a joining node gives up."""
 
 ASK_INTERVAL_MS: Final = 25
-LISTEN_MS: Final = PEER_RETRY_MS[1] + 500
-"""Within this time, running members connect to a node that has begun to listen at the address of one of them."""
+LISTEN_MS: Final = PEER_RETRY_MS[1] * 5 // 4 + 1250
+"""Within this time, running members connect to a node that has begun to listen at the address of one of them, after
+their longest random pause, and call it, which they do once a second."""
 URL_CHARS_MAX: Final = 200
 MEMBERS_CHARS_MAX: Final = 2000
 RETRY_MS: Final = (75, 300)
@@ -277,9 +278,8 @@ class Inquiry:
             return False
         names = [view.name for view in described.members if view.member == header.receiver]
         is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
-        # People drop the initial flags after the first start. Then it advertises localhost, and yet the call has come.
-        is_here |= all(parse_url(url).is_local for url in self._peer_urls) and self._listens_ms > 0
-        return is_here and (names == [self._own.name] or (names == [""] and header.cluster == self._cluster))
+        # People drop the initial flags after the first start. Then it advertises another URL, but the call has come.
+        return names == [self._own.name] or (is_here and names == [""] and header.cluster == self._cluster)
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""

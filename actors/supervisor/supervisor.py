@@ -252,7 +252,7 @@ class Supervisor:
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
             return json.dumps([joined, damaged.unshared_after]).encode()
 
-        joined, damaged.unshared_after = json.loads(run_in_child_process(ask, lambda: self._stopping))
+        joined, damaged.unshared_after = json.loads(run_in_child_process(ask, self._stops_asking))
         if not joined:
             if is_leaving:
                 self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")
@@ -261,6 +261,11 @@ class Supervisor:
         story = directory.repair(repair)
         replaced = f"{story.replaced:x}" if story.replaced else ""
         self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)
+
+    def _stops_asking(self) -> bool:
+        """Raise `StartRefused` if a volume has come meanwhile: the node would go on saying that it has no data."""
+        self._directory.check_locked()
+        return self._stopping
 
     def _join(self) -> JoinedCluster:
         """Ask the members of the cluster for this node's member id."""
@@ -319,7 +324,7 @@ class Supervisor:
                 self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
                 return b""
 
-        if run_in_child_process(ask, lambda: self._stopping):
+        if run_in_child_process(ask, self._stops_asking):
             raise _RestoreIsDue
 
     def _peer_tls(self) -> PeerTls:
@@ -374,7 +379,7 @@ class Supervisor:
         self._children.fork("gateway", incarnation, siblings, {})
 
     def _start_helper(self, role: str, arguments: dict[str, object]) -> None:
-        if self._replace_lost_sockets():
+        if self._replace_lost_sockets() or self._restart_group_at is not None:  # then nobody waits for it
             return
         old = self._children.find(role)
         if old is not None:

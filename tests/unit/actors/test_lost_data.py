@@ -177,4 +177,4 @@ def test_node_without_data_does_not_found_a_cluster_beside_a_damaged_member() ->
 def test_lost_leader_listens_until_the_others_have_noticed_and_called(election_timeout_ms: int) -> None:
     inquiry = Inquiry(THREE, N2, listens_ms=listening_ms(election_timeout_ms))
     inquiry.unanswered = []  # as with the flags of a grown cluster's first member
-    assert [inquiry.allows_start(timeouts * election_timeout_ms, {}) for timeouts in (3, 4)] == [False, True]
+    assert [inquiry.allows_start(timeouts * election_timeout_ms, {}) for timeouts in (3, 5)] == [False, True]
