@@ -92,6 +92,8 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: boo
     votes = {member: True for member in states if not (is_doubted and member == asker)}
     if vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON:
         urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
+        if all(state.leader != NO_MEMBER for state in states.values()):
+            urls = {}  # the table's URLs work, and nothing shows that of the others
         moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
         if not moves:
             raise RecoveryRefused("the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults")

@@ -17,7 +17,7 @@ from protocol.messages.peer import LogState
 from protocol.messages.recovery import Circumstances, SurveyMembers
 from protocol.types import MemberId
 from raft.configuration import Configuration
-from raft.recovery import configuration_of, newest
+from raft.recovery import configuration_of, moved_urls, newest
 from tools.pki.directory import NodeDirectory, default_directory
 
 ASK_INTERVAL_S: Final = 0.2
@@ -75,7 +75,8 @@ class Node:
         elsewhere = earlier.peer_urls
         if (named := self._peer_urls.get(state.name)) and set(named).isdisjoint(state.peer_urls):
             record = configuration_of(state).members.get(state.member)
-            elsewhere = named if record is not None and set(record.peer_urls) <= set(state.peer_urls) else elsewhere
+            is_listed = record is not None and moved_urls(record, state.peer_urls) == record.peer_urls
+            elsewhere = named if is_listed else elsewhere
         if elsewhere != state.peer_urls:
             raise ActdError(
                 f"{state.name} is at {elsewhere[0]}, but answers from {state.peer_urls[0]}, so one may be a copy; stop "
