@@ -415,9 +415,7 @@ def _has_all(later: Lineage, end: Point) -> bool:
     # A restore from a file begins a new log, and its source may have been another history.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]
     return all(
-        end.index < each.branch.index or last == each.branch
-        if each.origin == Origin.RESTORE and each.first != each.branch.index
-        else covers(each, last)
+        covers(each, last) and (each.first == each.branch.index or end.index < each.branch.index or last == each.branch)
         for each in same_log
     )
 

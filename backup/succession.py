@@ -119,10 +119,11 @@ def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> 
 
 def _successor(catalog: Catalog, timeline: int) -> Generation | None:
     abouts = {each.generation: each.about for each in catalog.with_data() if each.about and each.about.lineage}
-    beside = {began_ms for about in abouts.values() if about.lineage[-1].id == timeline for began_ms in about.branches}
-    for generation, about in reversed(abouts.items()):
-        later = list(dropwhile(lambda each: each.id != timeline, about.lineage))[1:]
-        if any(each.origin == Origin.RESTORE for each in later) and generation.began_ms not in beside:
+    later = {key: list(dropwhile(lambda each: each.id != timeline, about.lineage)) for key, about in abouts.items()}
+    restored = [key for key, line in later.items() if any(each.origin == Origin.RESTORE for each in line[1:])]
+    beside = {began_ms for key in abouts if later[key] and key not in restored for began_ms in abouts[key].branches}
+    for generation in reversed(restored):
+        if generation.began_ms not in beside:
             return generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline)], default=0)
     for history in catalog.with_data():

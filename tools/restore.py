@@ -48,7 +48,7 @@ from config.loader import load_config
 from protocol.entries import HardState, LogMark, LogPosition
 from protocol.errors import ActdError, ConfigError, Corruption, StartRefused
 from protocol.node import InitialCluster
-from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Origin, Timeline, unnamed_id, unpack_lineage
+from protocol.timeline import LINEAGE_MAX, Origin, Timeline, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration, founding_configuration
@@ -272,8 +272,8 @@ def restore_from_backup(
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(target / STORE_DIR)
-            # Also if it never runs, its next start must look for a successor.
-            write_timeline(target, next((each.id for each in configuration.timelines[-1:]), NO_TIMELINE))
+            if claim is not None:  # it has a generation, so also if it never runs, it can get a successor
+                write_timeline(target, configuration.lineage[-1].id)
         # Last of all: with it, the backup shows the data of a volume that comes late as succeeded.
         _check_held(target, node.data_dir)
         if claim is not None:

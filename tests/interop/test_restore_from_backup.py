@@ -25,7 +25,6 @@ from programs import need, program
 from typer.testing import CliRunner
 
 from actd import Client, errors
-from actors.supervisor.data_dir import read_timeline
 from backup.archive import Archive, zstd
 from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError
@@ -122,7 +121,6 @@ def test_a_restore_claims_no_entry_after_the_backups_end(saved: Backup, tmp_path
         source = (str(tmp_path / "file"),)
     run(restore.app, *source, "--name=n1", f"--data-dir={tmp_path / 'n1'}", "--initial-cluster=n1=http://127.0.0.1:1")
     child = Configuration.decode(whole_log(tmp_path / "n1").mark.configuration).lineage[-1]
-    assert through_file or read_timeline(tmp_path / "n1") == child.id, "or its start would look for no successor"
     assert covers(child, LogPosition(end.term, end.index))
     assert not any(covers(child, LogPosition(end.term + later, end.index + 1)) for later in (0, 1))
 

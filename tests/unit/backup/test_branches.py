@@ -232,8 +232,11 @@ def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
     production, child = production_and_child(Origin.RECOVERY)
     find = partial(succession.successor_of, production.archive, GENERATION.cluster, production.lineage[-1].id, 1)
     assert find() is None
+    recovered = child.history()
     child.branch(Origin.RESTORE, HOUR_MS)
     assert find() == child.generation
+    child.archive.write_about(recovered, recovered.about.model_copy(update={"branches": (child.generation.began_ms,)}))
+    assert find() is None, "it is a drill, beside which the recovered cluster runs"
 
 
 def test_a_full_bucket_keeps_no_member_with_data_from_starting(monkeypatch: pytest.MonkeyPatch) -> None:
