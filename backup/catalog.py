@@ -76,7 +76,7 @@ class About(BaseModel):
     voters: tuple[int, ...] = Field((), fail_fast=True)
     """Any of them can be the next to write."""
     branches: tuple[int, ...] = Field((), fail_fast=True)
-    """The generations of its own or a later timeline that it has seen while it still ran."""
+    """The generations that it has seen while it still ran, except those of earlier timelines."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     vanished_ms: Count = 0
@@ -466,15 +466,21 @@ class Catalog:
         found = self.with_data()
         return [each for each in found if each.about and [last.id for last in each.about.lineage[-1:]] == [timeline]]
 
-    def ancestors(self, history: History) -> list[History]:
-        """Return the other generations that `history` follows, oldest first; also those beyond its own lineage."""
-        lineages = {each: [int(at.id) for at in each.about.lineage] for each in self.histories.values() if each.about}
+    def line(self, lineage: Lineage) -> set[int]:
+        """Return the ids in a lineage, and those of the earlier timelines that only other generations remember."""
+        lineages = [[int(at.id) for at in each.about.lineage] for each in self.histories.values() if each.about]
         ids: set[int] = set()
-        more: set[int] = set(lineages.get(history, ()))
+        more: set[int] = {each.id for each in lineage}
         while more:
             ids |= more
-            more = {each for lineage in lineages.values() if more.intersection(lineage[-1:]) for each in lineage} - ids
-        return [each for each, lineage in lineages.items() if each is not history and ids.intersection(lineage[-1:])]
+            more = {each for other in lineages if more.intersection(other[-1:]) for each in other} - ids
+        return ids
+
+    def ancestors(self, history: History) -> list[History]:
+        """Return the other generations that `history` follows, oldest first; also those beyond its own lineage."""
+        line = self.line(history.about.lineage if history.about else ())
+        others = [each for each in self.histories.values() if each is not history]
+        return [each for each in others if each.about and any(last.id in line for last in each.about.lineage[-1:])]
 
     def tips(self) -> list[History]:
         """Return the generations with data that no other one continues."""

@@ -11,14 +11,13 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import dropwhile
 from typing import Final
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
 from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
-from protocol.timeline import Origin
+from protocol.timeline import NO_TIMELINE, Lineage, Origin, TimelineId, may_be_same
 
 BEAT_MS: Final = 5000
 SILENT_BEATS: Final = 3
@@ -99,8 +98,8 @@ def renewing(renew: Callable[[], object]) -> Iterator[None]:
         ended.set()
 
 
-def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> Generation | None:
-    """Return a generation that was restored from `timeline` or a descendant, and beside which that one has not run.
+def successor_of(archive: Archive, cluster: int, lineage: Lineage, member: int) -> Generation | None:
+    """Return a generation that comes from a restore which `lineage` lacks, unless its cluster has run beside that.
 
     If there is none, the member shows that it is back and looks again, so a node that restores now either is found or
     gives up. A bucket that refuses this note, because it is full, refuses that node's claim too.
@@ -109,24 +108,31 @@ def successor_of(archive: Archive, cluster: int, timeline: int, member: int) -> 
         ActdError: the backup, or what a later generation says about itself, cannot be read.
     """
     catalog = archive.catalog(cluster, with_unknown=True)
-    if found := _successor(catalog, timeline):
+    if found := _successor(catalog, lineage):
         return found
-    for history in catalog.of_timeline(timeline):
+    for history in catalog.of_timeline(lineage[-1].id):
         with suppress(BucketFailed):
             archive.write_note(history.generation, "seen", member)
-    return _successor(archive.catalog(cluster, with_unknown=True), timeline)
+    return _successor(archive.catalog(cluster, with_unknown=True), lineage)
 
 
-def _successor(catalog: Catalog, timeline: int) -> Generation | None:
-    abouts = {each.generation: each.about for each in catalog.with_data() if each.about and each.about.lineage}
-    later = {key: list(dropwhile(lambda each: each.id != timeline, about.lineage)) for key, about in abouts.items()}
-    restored = [key for key, line in later.items() if any(each.origin == Origin.RESTORE for each in line[1:])]
-    beside = {began_ms for key in abouts if later[key] and key not in restored for began_ms in abouts[key].branches}
-    for generation in reversed(restored):
-        if generation.began_ms not in beside:
+def _successor(catalog: Catalog, lineage: Lineage) -> Generation | None:
+    """No order is needed: a restore to an earlier moment leaves no trace of the timelines that it has given up."""
+    own, line = _last_restore(lineage), catalog.line(lineage)
+    abouts = {each.generation: each.about for each in catalog.with_data() if each.about}
+    # An earlier cluster can wake up and see a successor, so its notes excuse none.
+    kin = [about for about in abouts.values() if _last_restore(about.lineage) == own]
+    beside = {began_ms for about in kin if line & {each.id for each in about.lineage} for began_ms in about.branches}
+    for generation, about in reversed(abouts.items()):
+        restore = _last_restore(about.lineage)
+        if restore and generation.began_ms not in beside and not any(may_be_same(restore, each) for each in line):
             return generation
-    own_term = min([each.end.term for each in catalog.of_timeline(timeline)], default=0)
+    own_term = min([each.end.term for each in catalog.of_timeline(lineage[-1].id)], default=lineage[-1].branch.term)
     for history in catalog.with_data():
         if history.end.term > own_term:  # as after every restore
             history.check_about("see with `actd backup list` whether it is later, and then restore that --generation")
     return None
+
+
+def _last_restore(lineage: Lineage) -> TimelineId:
+    return next((each.id for each in reversed(lineage) if each.origin == Origin.RESTORE), NO_TIMELINE)

@@ -32,7 +32,6 @@ from actors.supervisor.data_dir import (
     RESTORING_DIR,
     TIMELINE_FILE,
     DataDirectory,
-    write_timeline,
 )
 from backup.archive import THREADS, Archive
 from backup.bucket import open_bucket
@@ -272,8 +271,6 @@ def restore_from_backup(
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with _with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(target / STORE_DIR)
-            if claim is not None:  # it has a generation, so also if it never runs, it can get a successor
-                write_timeline(target, configuration.lineage[-1].id)
         # Last of all: with it, the backup shows the data of a volume that comes late as succeeded.
         _check_held(target, node.data_dir)
         if claim is not None:

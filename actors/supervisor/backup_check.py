@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 LIST_TIMEOUT_S: Final = 5.0
 RETRY_S: Final = 2.0
 NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
+KEEP_DATA: Final = "if this data is surely the latest, start the node once without restore_at_start"
 
 
 def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
@@ -74,21 +75,26 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     from backup.archive import THREADS, Archive
     from backup.succession import successor_of
 
-    own = (directory.founding.cluster, directory.memory.timeline, directory.member)
+    logged = directory.logged_configuration()
+    if logged is None or not logged.timelines or directory.member not in logged.members:
+        return ""  # its log is damaged, or lacks its own timeline so far: it can serve nothing alone
+    own = (directory.founding.cluster, logged.timelines, directory.member)
+    waits = logged.all_voters() == (directory.member,)
     while True:
         try:
             found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config), threads=THREADS), *own))
-            successor = found.result(LIST_TIMEOUT_S if directory.voters else None)
+            successor = found.result(None if waits else LIST_TIMEOUT_S)
             break
         except (ActdError, OSError) as error:  # also a timeout
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"
-            structlog.get_logger().warning("backup_not_checked", reason=reason, waits=not directory.voters)
-            if directory.voters:
+            structlog.get_logger().warning("backup_not_checked", reason=reason, waits=waits, remedy=KEEP_DATA)
+            if not waits:
                 return ""
             time.sleep(RETRY_S)
     if successor is None:
         return ""
     return (
-        f"this data is older than generation {successor.began_ms} of the backup, which was restored after it. Move the "
-        "directory away, and the node restores that one; if that was a drill, delete its folder in the backup"
+        f"this data may be outdated: generation {successor.began_ms} of the backup comes from another restore. If that "
+        "is the right one, move the directory away, and the node restores it. If it is a drill, or was given up by "
+        f"`actd restore --to`, move its folder out of the backup; or, {KEEP_DATA}"
     )

@@ -484,11 +484,16 @@ class DataDirectory:
         is left to the WAL actor.
         """
         try:
-            if found := self._read_log(self.path / WAL_DIR):
-                found[1].require_supported(self.member)
+            if configuration := self.logged_configuration():
+                configuration.require_supported(self.member)
         except UnsupportedVersion:
             self._unlock()  # or `close` would empty the lock file
             raise
+
+    def logged_configuration(self) -> Configuration | None:
+        """Return the latest configuration in the log; None if that is damaged. Raises `UnsupportedVersion`."""
+        found = self._read_log(self.path / WAL_DIR)
+        return found[1] if found else None
 
     def _read_log(self, log: Path) -> tuple[int, Configuration] | None:
         """Return a log's member and latest configuration; None if it is damaged. Raises `UnsupportedVersion`."""

@@ -206,7 +206,7 @@ class Supervisor:
 
     def _check_not_succeeded(self) -> None:
         backup, directory = self._config.backup, self._directory
-        if backup is None or not backup.restore_at_start or directory.memory.timeline == NO_TIMELINE:
+        if backup is None or not backup.restore_at_start:
             return
         if reason := run_in_child_process(
             lambda: reason_not_to_serve(backup, directory).encode(), lambda: self._stopping

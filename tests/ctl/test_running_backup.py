@@ -281,7 +281,7 @@ def test_a_node_without_a_lasting_disk_restores_its_backup_at_each_start(backed:
     (backed.node.directory / "first").rename(backed.node.directory / "s1")
     backed.node.start()
     assert backed.node.await_end() != 0
-    assert "this data is older than generation" in backed.node.log
+    assert "this data may be outdated" in backed.node.log
 
 
 @pytest.mark.long
