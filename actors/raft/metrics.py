@@ -38,7 +38,7 @@ def _measure_configuration(core: Raft, metrics: ActorMetrics) -> None:
     for member, record in configuration.members.items():
         if record.spare:
             gauges[f'actd_spare_info{{member="{member:x}"}}'] = 1
-        if configuration.is_joining(member):
+        if record.auto_promote and not core.configuration.is_voter(member):  # from then on the quorum needs it
             gauges[f'actd_joining_info{{member="{member:x}"}}'] = 1
 
 
