@@ -63,7 +63,6 @@ SKIPPED_TERMS_BITS: Final = 12
 """Two copies of a cluster elect the same first term in one of 4,096 starts."""
 RIVALS_MAX: Final = 8
 TICKETS_MAX: Final = 32
-NAME_CHARS_MAX: Final = 100
 NEWBORN_MS: Final = 10 * 60_000
 """For so long a cluster that was founded empty gives way to an older one."""
 OLDER_BY_MS: Final = 1000
@@ -235,19 +234,23 @@ class Timelines:
             return
         # A member that runs release 0.3 would log each report as a fault.
         tells_all = bool(self.rivals) or (not is_old and (is_eager or core.leader == NO_MEMBER))
-        members = [*core.configuration.members, *core.configuration.awaited()]
-        asked = [
-            each for each in members if tells_all or each not in core.configuration.members or is_silent(core, each)
-        ]
-        if asked in ([], [core.member]) and not self.rivals:
+        members = core.configuration.members
+        asked = {
+            each: record.name
+            for each, record in (core.configuration.awaited() | members).items()
+            if each != core.member and (tells_all or each not in members or is_silent(core, each))
+        }
+        if not asked and not self.rivals:
             return
         addresses, self._ticket = self._addresses.addresses(core), self._ticket or self._random_bits(63) | 1
-        own_urls = [url for each in asked if each != core.member for url in addresses.get(each, ())]
-        their_urls = [url for rival in self.rivals.values() for url in rival.urls if url not in own_urls]
-        for urls, ticket in ((own_urls, self._ticket), (their_urls, 0)):
-            body = codec.encode(self._report(core, ticket)) if urls else b""
-            for url in dict.fromkeys(urls):
-                self._actor.emit(SendToUrl(url, body))
+        called = {url: name for each, name in asked.items() for url in addresses.get(each, ())}
+        their_urls = dict.fromkeys([url for rival in self.rivals.values() for url in rival.urls if url not in called])
+        report = self._report(core)
+        for url, name in called.items():
+            call = report.model_copy(update={"ticket": self._ticket, "called": (name, url)})
+            self._actor.emit(SendToUrl(url, codec.encode(call)))
+        for url in their_urls:
+            self._actor.emit(SendToUrl(url, codec.encode(report)))
 
     def _reported(self, core: Raft) -> tuple[TimelineId, Lineage]:
         """Return this member's timeline and lineage, as others are to see them."""
@@ -258,7 +261,7 @@ class Timelines:
             return BEFORE_UPGRADE.id, (BEFORE_UPGRADE,)
         return self.own, configuration.lineage
 
-    def _report(self, core: Raft, ticket: int) -> peer.TimelineReport:
+    def _report(self, core: Raft) -> peer.TimelineReport:
         identity, configuration = self._actor.identity, membership.committed_configuration(core)
         reported, lineage = self._reported(core)
         timeline = lineage[-1]
@@ -282,10 +285,9 @@ class Timelines:
             addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
             writes=tuple([(key, _counted(rival.writes)) for key, rival in self.rivals.items()]),
-            ticket=ticket,
+            ticket=0,
             proofs=tuple([_proof(secret, reported, urls) for secret in secrets if secret]),
             removed=tuple([_proof(each.store, reported, urls) for each in configuration.returning.values()]),
-            names=tuple([f"{record.name[:NAME_CHARS_MAX]}={url}" for record in records for url in record.peer_urls]),
         )
 
     def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
@@ -295,7 +297,7 @@ class Timelines:
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)
         if is_foreign := self._is_foreign(core, report):
-            if not any(f"{identity.name[:NAME_CHARS_MAX]}={url}" in report.names for url in identity.peer_urls):
+            if report.called[0] != identity.name:
                 return  # an address alone can have gone to any other cluster
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             return
@@ -385,7 +387,8 @@ class Timelines:
     def _claims_us(self, core: Raft, report: peer.TimelineReport) -> bool:
         # The first member of a grown cluster has only its own address, and the older cluster comes to it.
         # With further members, a claim without a leader can be that of a forgotten machine.
-        is_listed = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
+        own = report.urls_of(self._actor.identity.name, self._actor.identity.peer_urls)
+        is_listed = not own.isdisjoint([*report.addresses, *report.expected])
         return is_listed and (report.has_leader or len(core.configuration.members) == 1)
 
     def _has_quorum(self, core: Raft, now: Millis) -> bool:

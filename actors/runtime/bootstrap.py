@@ -228,6 +228,8 @@ class Inquiry:
         self._cluster, self._own, self._peer_urls = founding.cluster, own, own.peer_urls
         self._listens_ms = listens_ms
         self._has_met, self._backup = has_met, backup
+        self._called = ""
+        """How to join the cluster that has called. The answer of a member can still lead to a repair instead."""
 
     def receive(self, packet: bytes) -> None:
         """Note the answer or the question in a packet; ignore other packets.
@@ -260,17 +262,21 @@ class Inquiry:
         elif self._knows_this_node(header, message):
             raise Damaged(Damage.EMPTY, empty_directory(self._own.member))
         elif isinstance(message, peer.ClusterDescription) and self._is_awaited(header, message):
-            members = ",".join(
-                f"{self._own.name if view.member == header.receiver else view.name}={url}"
-                for view in message.members
-                for url in view.peer_urls
-            )
-            own = ",".join(url for view in message.members if view.member == header.receiver for url in view.peer_urls)
-            raise ClusterStarted(
-                f"this node has no data, and cluster {header.cluster:x} waits for it at this address. To join that, "
-                f"start it with --initial-advertise-peer-urls={own[:URL_CHARS_MAX]} --initial-cluster-state=existing "
-                f"--initial-cluster={members[:MEMBERS_CHARS_MAX]}"
-            )
+            own = [url for view in message.members if view.member == header.receiver for url in view.peer_urls]
+            others = [(view.name, view.peer_urls) for view in message.members if view.member != header.receiver]
+            self._on_called(header.cluster, own, others)
+        elif isinstance(message, peer.TimelineReport) and message.cluster != self._cluster:
+            name, url = message.called
+            if name == self._own.name:  # the only call for a member that is awaited after a recovery
+                self._on_called(message.cluster, [url], [(message.name, message.peer_urls)])
+
+    def _on_called(self, cluster: ClusterId, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]) -> None:
+        members = ",".join(f"{name}={url}" for name, urls in ((self._own.name, own), *others) for url in urls)
+        self._called = (
+            f"this node has no data, and cluster {cluster:x} waits for it at this address. To join that, start it with "
+            f"--initial-advertise-peer-urls={','.join(own)[:URL_CHARS_MAX]} --initial-cluster-state=existing "
+            f"--initial-cluster={members[:MEMBERS_CHARS_MAX]}"
+        )
 
     def _is_awaited(self, header: PeerHeader, described: peer.ClusterDescription) -> bool:
         """Whether a cluster has this node as another member than its flags say, which would found a second one."""
@@ -284,7 +290,7 @@ class Inquiry:
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""
         if isinstance(message, peer.TimelineReport):
-            is_listed = not set(self._peer_urls).isdisjoint(message.addresses)
+            is_listed = not message.urls_of(self._own.name, self._peer_urls).isdisjoint(message.addresses)
             return message.cluster == self._cluster and is_listed
         return isinstance(message, peer.ClusterDescription) and header.cluster == self._cluster and bool(message.store)
 
@@ -298,10 +304,13 @@ class Inquiry:
         """Return whether the node can start now; `reach` has the peer URLs of the members that have not answered.
 
         Raises:
+            ClusterStarted: a cluster has called it that its flags do not name.
             StartRefused: a member whose answer is needed has not answered in time.
             OnlyInBackup: only the backup has the cluster.
         """
         furthest = {each: max(reach[url] for url in each.peer_urls) for each in self.unanswered}
+        if self._called and elapsed_ms >= min(Reach.LISTENER, max(furthest.values(), default=0)):
+            raise ClusterStarted(self._called)
         needed = [each for each in furthest if furthest[each] is Reach.NODE or self._has_met]
         if needed and elapsed_ms >= Reach.NODE:
             raise StartRefused(self._has_met or _silence(needed[0]))

@@ -363,7 +363,7 @@ class TimelineReport(Message):
     `age_ms` is that of a cluster that was founded empty, and otherwise the largest number. `unix_ms` is the sender's
     time. `ticket` is a secret that the sender tells only the addresses in its member table. `proofs` shows the tickets
     that it has got and the data directories that its log has, `removed` those that may return
-    (`actors.raft.timelines`). `names` has `NAME=URL` for its members.
+    (`actors.raft.timelines`). `called` is the name and the URL of its member at whose address this arrives, if any.
     """
 
     cluster: ClusterId
@@ -381,7 +381,11 @@ class TimelineReport(Message):
     ticket: Count
     proofs: tuple[bytes, ...]
     removed: tuple[bytes, ...]
-    names: tuple[str, ...] = ()
+    called: tuple[str, str] = ("", "")
+
+    def urls_of(self, name: str, advertised: tuple[str, ...]) -> set[str]:
+        """Return the URLs of the node that has received this. Without its initial flags it advertises wrong ones."""
+        return {*advertised, self.called[1]} if self.called[0] == name else {*advertised}
 
 
 class TimelineChosen(Message):

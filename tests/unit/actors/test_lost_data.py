@@ -66,8 +66,9 @@ def test_node_whose_initial_flags_were_dropped_founds_nothing_when_its_cluster_c
     inquiry = Inquiry(InitialCluster(ClusterId(10), (own,)), own.member, listens_ms=1000)
     header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, N2, STORES[N1], NO_TIMELINE, "raft")
     call = peer.ClusterDescription(members=FIRST.views(), store=STORES[N2], refusal="")
+    inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
     with pytest.raises(ClusterStarted, match="--initial-advertise-peer-urls=http://n2:2380 "):
-        inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
+        inquiry.allows_start(0, {})
 
 
 @pytest.mark.parametrize(("earlier", "reach"), [("", Reach.NODE), ("as said before", Reach.NOTHING)])
@@ -102,8 +103,10 @@ def test_node_founds_nothing_while_a_cluster_calls_it(name: str, cluster: int, i
     inquiry = Inquiry(THREE._replace(cluster=ClusterId(9)), N2)
     view = peer.MemberView(MemberId(77), name, ("http://n2:2380",), (), is_learner=False)
     header = PeerHeader.unpack(ANONYMOUS_HEADER)._replace(cluster=cluster, receiver=view.member)
+    inquiry._on_message(header, peer.ClusterDescription(members=(view,), refusal="", store=StoreId(0)))
+    assert not inquiry.allows_start(0, everywhere(Reach.NODE)), "a member's answer may still start a repair"
     with pytest.raises(ClusterStarted, match="--initial-cluster=n2=http") if is_refused else nullcontext():
-        inquiry._on_message(header, peer.ClusterDescription(members=(view,), refusal="", store=StoreId(0)))
+        inquiry.allows_start(0, everywhere(Reach.NOTHING))
 
 
 def test_node_is_refused_if_it_would_found_a_second_cluster() -> None:
