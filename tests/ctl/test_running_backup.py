@@ -326,6 +326,51 @@ def test_a_node_that_restores_at_its_start_founds_only_at_an_empty_backup(backed
     assert "its backup has only cluster" in backed.node.log
 
 
+def test_a_node_that_waits_ends_when_its_volume_comes(backed: Backed) -> None:
+    """It would go on saying that it has no data."""
+    data = backed.node.directory / "s1"
+    backed.node.arguments.append("--backup-restore-at-start")
+    backed.node.start()
+    wait_until(lambda: "backup_not_checked" in backed.node.log, 60, lambda: backed.node.log)
+    data.rename(data.with_name("below"))
+    data.mkdir()
+    assert backed.node.await_end() != 0
+    assert "was mounted or replaced" in backed.node.log
+    assert not list(data.iterdir())
+
+
+@pytest.mark.long
+def test_a_restore_to_a_moment_before_a_move_needs_a_choice_and_then_stops_the_moved_disk(backed: Backed) -> None:
+    data, setting = backed.node.directory / "s1", "--backup-restore-at-start"
+
+    def move(away: str) -> None:
+        backed.put_and_await()
+        assert backed.node.stop() == 0
+        data.rename(data.with_name(away))
+
+    def is_refused() -> bool:
+        backed.node.start()
+        return backed.node.await_end() != 0 and "may be outdated" in backed.node.log.splitlines()[-1]
+
+    backed.bucket.mkdir()
+    backed.start(setting)
+    good = backed.put_and_await()
+    move("first")
+    backed.start()
+    move("moved")
+    flags = [each for each in backed.node.arguments if each.startswith(("--name", "--data-dir", "--initial"))]
+    subprocess.run([ACTD, "restore", backed.bucket.as_uri(), f"--to={good}", *flags], check=True, cwd=data.parent)
+    assert is_refused()
+    backed.node.arguments.remove(setting)
+    backed.start()
+    backed.put_and_await()
+    assert backed.node.stop() == 0
+    backed.start(setting)
+    move("chosen")
+    data.with_name("moved").rename(data)
+    assert is_refused()
+
+
 def test_helpers_still_start_after_the_sockets_were_deleted(backed: Backed) -> None:
     backed.start()
     backed.put_and_await()
