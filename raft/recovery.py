@@ -90,20 +90,23 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: boo
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
     is_doubted = is_copy and not states.keys() >= set(configuration.all_voters())
     votes = {member: True for member in states if not (is_doubted and member == asker)}
-    if vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON:
+    is_quorum = vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON
+    led = [state.name for state in states.values() if state.leader != NO_MEMBER]
+    if led and not is_quorum:
+        raise RecoveryRefused(
+            f"{led[0]} has a leader, so the cluster has a quorum that this member does not reach; repair the "
+            "network. If the members were lost only seconds ago, try again"
+        )
+    if is_quorum:
         urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
-        if all(state.leader != NO_MEMBER for state in states.values()):
-            urls = {}  # the table's URLs work, and nothing shows that of the others
         moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
-        if not moves:
-            raise RecoveryRefused("the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults")
-        return Move({each: nowhere for each, nowhere in displaced(members, moves).items() if each not in urls} | moves)
-    for state in states.values():
-        if state.leader != NO_MEMBER:
+        # With a leader the table's URLs work. Nothing shows that of the others, which can be guessed, or a drill's.
+        if led or not moves:
             raise RecoveryRefused(
-                f"{state.name} has a leader, so the cluster has a quorum that this member does not reach; repair the "
-                "network. If the members were lost only seconds ago, try again"
+                "the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults. For a member "
+                "that has moved, use `etcdctl member update`; for a copy, `actd fork`"
             )
+        return Move({each: nowhere for each, nowhere in displaced(members, moves).items() if each not in urls} | moves)
     if best.last.index == 0:
         raise RecoveryRefused("no member that answers has data; start one that has, or restore a backup")
     if best.member not in members:

@@ -77,8 +77,6 @@ def survey(node: Node, addresses: dict[str, tuple[str, ...]], wait_s: float) -> 
     members, own = table_of(states).members, next(iter(states.values()))
     if unknown := addresses.keys() - {record.name for record in members.values()}:
         raise ConfigError(f"--peer-urls: the cluster has no member {min(unknown)!r}")
-    if any(state.leader != NO_MEMBER for state in states.values()):
-        addresses = {}  # the table's URLs work, and nothing shows that of the given ones
     listed = members[own.member].peer_urls if own.member in members else ()
     if addresses and own.name not in addresses and set() < set(listed) < set(own.peer_urls):
         choices = " or ".join(f"{own.name}={url}" for url in own.peer_urls)

@@ -14,7 +14,7 @@ from protocol.damage import Damage, StoreDamage
 from protocol.entries import EntryKind
 from protocol.messages import gateway_raft, peer, raft_applier, recovery
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
-from protocol.types import NO_STORE, MemberId, Term
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Term
 from raft.configuration import MemberRecord
 from raft.recovery import RecoveryRefused, Restart, displaced, make_plan
 
@@ -285,3 +285,15 @@ def test_leader_that_the_old_members_have_added_is_not_followed() -> None:
     node.deliver(described, "raft", MemberId(4))
     node.deliver(peer.Heartbeat(term=Term(99), commit=0, round=0), "raft", MemberId(4))
     assert node.core.leader == node.member
+
+
+def test_nobody_is_moved_while_a_member_has_a_leader() -> None:
+    world = started(3)
+    node = next(iter(world.nodes.values()))
+    node.deliver(recovery.SurveyMembers(number=1, peer_urls={}), "supervisor")
+    world.settle()
+    answers = [each for each in node.to_operator if isinstance(each, peer.LogState)]
+    states = {each.member: each.model_copy(update={"peer_urls": (f"http://new-{each.name}:2380",)}) for each in answers}
+    states[node.member] = states[node.member].model_copy(update={"leader": NO_MEMBER})
+    with pytest.raises(RecoveryRefused, match="member update"):
+        make_plan(node.member, states)
