@@ -486,13 +486,8 @@ class BackupActor:
             self._on_stop(StopActor())  # the next actor compares the files with its log, or begins a generation
         if history.is_forked:
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
-        others = {each: each.about for each in catalog.with_data() if each is not history and each.about}
-        earlier = catalog.line(self._about.lineage) - {each.id for each in self._about.lineage[-1:]}
-        branches = [
-            each.generation.began_ms
-            for each, about in others.items()
-            if any(last.id not in earlier for last in about.lineage[-1:])
-        ]
+        others = [each.generation for each in catalog.beside(self._about.lineage) if each is not history]
+        branches = [each.began_ms for each in (*others, *catalog.strangers)]
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
         self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
         # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.

@@ -98,11 +98,8 @@ class Archive:
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
 
-    def catalog(self, cluster: int | None = None, *, with_unknown: bool = False) -> Catalog:
-        """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id.
-
-        `with_unknown`: a generation with an unread note can be a relative too.
-        """
+    def catalog(self, cluster: int | None = None) -> Catalog:
+        """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id."""
         stored = self._bucket.list("" if cluster is None else names.FORMAT_DIR)
         files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
         unread, self._unread = self._unread, set()
@@ -110,26 +107,24 @@ class Archive:
         self._contents = {name: content for name, content in self._contents.items() if name in stored}
         self._intact, self._written = (each.copy().intersection(stored) for each in (self._intact, self._written))
         self._check_files([file for _, file in files if isinstance(file, Note)], stored)
-        if cluster is not None:
-            unknown = {generation for generation, file in files if with_unknown and file.name in self._unread}
-            files = self._of_relatives(files, cluster, unknown)
+        listed = {generation for generation, _ in files}
+        files = files if cluster is None else self._of_relatives(files, cluster)
+        strangers = listed.difference(generation for generation, _ in files)
         self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
         stored_ms = {name: each.unix_ms for name, each in stored.items()}
         listing = Listing(self._contents, self.damaged, stored_ms, self._unread)
         has_newer = any(names.is_of_later_format(name, each.size) for name, each in stored.items())
         while True:
-            catalog = Catalog(files, listing, has_newer=has_newer)
+            catalog = Catalog(files, listing, has_newer=has_newer, strangers=strangers)
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
                 return catalog
 
-    def _of_relatives(
-        self, files: list[tuple[Generation, File]], cluster: int, more: set[Generation]
-    ) -> list[tuple[Generation, File]]:
+    def _of_relatives(self, files: list[tuple[Generation, File]], cluster: int) -> list[tuple[Generation, File]]:
         """Return the files of a cluster, and of the generations that have a timeline in common with one of its own."""
         abouts = [(generation, self._contents.get(file.name)) for generation, file in files if isinstance(file, Note)]
         ids = {key: {each.id for each in about.lineage} for key, about in abouts if isinstance(about, About)}
         own = {timeline for generation, each in ids.items() if generation.cluster == cluster for timeline in each}
-        related = more | {generation for generation, each in ids.items() if each & own}
+        related = {generation for generation, each in ids.items() if each & own}
         return [
             (generation, file) for generation, file in files if generation.cluster == cluster or generation in related
         ]

@@ -446,8 +446,16 @@ def _after_a_fork(moments: list[LogFile | Copy]) -> tuple[list[str], list[str]]:
 class Catalog:
     """The generations in an archive."""
 
-    def __init__(self, files: Iterable[tuple[Generation, File]], listing: Listing, *, has_newer: bool = False) -> None:
-        """`has_newer`: there are also folders of a later format."""
+    def __init__(
+        self,
+        files: Iterable[tuple[Generation, File]],
+        listing: Listing,
+        *,
+        has_newer: bool = False,
+        strangers: Iterable[Generation] = (),
+    ) -> None:
+        """`has_newer`: there are also folders of a later format. `strangers`: of unrelated clusters, and not read."""
+        self.strangers = sorted(strangers)
         grouped: dict[Generation, list[File]] = {}
         for generation, file in sorted(files, key=lambda each: (each[0].began_ms, each[1].name)):
             grouped.setdefault(generation, []).append(file)
@@ -466,7 +474,7 @@ class Catalog:
         found = self.with_data()
         return [each for each in found if each.about and [last.id for last in each.about.lineage[-1:]] == [timeline]]
 
-    def line(self, lineage: Lineage) -> set[int]:
+    def _line(self, lineage: Lineage) -> set[int]:
         """Return the ids in a lineage, and those of the earlier timelines that only other generations remember."""
         lineages = [[int(at.id) for at in each.about.lineage] for each in self.histories.values() if each.about]
         ids: set[int] = set()
@@ -478,9 +486,15 @@ class Catalog:
 
     def ancestors(self, history: History) -> list[History]:
         """Return the other generations that `history` follows, oldest first; also those beyond its own lineage."""
-        line = self.line(history.about.lineage if history.about else ())
+        line = self._line(history.about.lineage if history.about else ())
         others = [each for each in self.histories.values() if each is not history]
         return [each for each in others if each.about and any(last.id in line for last in each.about.lineage[-1:])]
+
+    def beside(self, lineage: Lineage) -> list[History]:
+        """Return the generations with data that are not known to be of an ancestor of the last timeline."""
+        earlier = self._line(lineage) - {each.id for each in lineage[-1:]}
+        found = {each: each.about.lineage[-1:] if each.about else () for each in self.with_data()}
+        return [each for each, last in found.items() if earlier.isdisjoint(at.id for at in last)]
 
     def tips(self) -> list[History]:
         """Return the generations with data that no other one continues."""

@@ -11,13 +11,13 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
 from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
-from protocol.timeline import NO_TIMELINE, Lineage, Origin, TimelineId, may_be_same
+from protocol.timeline import Lineage, Origin, Timeline
 
 BEAT_MS: Final = 5000
 SILENT_BEATS: Final = 3
@@ -98,41 +98,58 @@ def renewing(renew: Callable[[], object]) -> Iterator[None]:
         ended.set()
 
 
-def successor_of(archive: Archive, cluster: int, lineage: Lineage, member: int) -> Generation | None:
-    """Return a generation that comes from a restore which `lineage` lacks, unless its cluster has run beside that.
+class Directory(NamedTuple):
+    """What the log of a member says about its place in the backup."""
 
-    If there is none, the member shows that it is back and looks again, so a node that restores now either is found or
-    gives up. A bucket that refuses this note, because it is full, refuses that node's claim too.
+    member: int
+    lineage: Lineage
+    generation: int
+    last_index: int
+    is_only_voter: bool
+
+    def owns(self, history: History) -> bool:
+        """Return whether its cluster writes that generation. Other voters can be ahead, also by a recovery."""
+        is_named = history.generation.began_ms == self.generation
+        if self.is_only_voter:
+            return is_named and history.end.index <= self.last_index
+        theirs = history.about.lineage if history.about else ()
+        is_relative = not set(self.lineage).isdisjoint(theirs)
+        return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
+
+
+def _last_restore(lineage: Lineage) -> Timeline | None:
+    return next((each for each in reversed(lineage) if each.origin == Origin.RESTORE), None)
+
+
+def successor_of(archive: Archive, directory: Directory) -> Generation | None:
+    """Return a generation that can have later writes: any but its own, its ancestors, and those that it has run beside.
+
+    All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
+    that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
+    this note, because it is full, refuses that node's claim too.
 
     Raises:
         ActdError: the backup, or what a later generation says about itself, cannot be read.
     """
-    catalog = archive.catalog(cluster, with_unknown=True)
-    if found := _successor(catalog, lineage):
+    catalog = archive.catalog()
+    if found := _successor(catalog, directory):
         return found
-    for history in catalog.of_timeline(lineage[-1].id):
+    for history in catalog.of_timeline(directory.lineage[-1].id):
         with suppress(BucketFailed):
-            archive.write_note(history.generation, "seen", member)
-    return _successor(archive.catalog(cluster, with_unknown=True), lineage)
+            archive.write_note(history.generation, "seen", directory.member)
+    return _successor(archive.catalog(), directory)
 
 
-def _successor(catalog: Catalog, lineage: Lineage) -> Generation | None:
-    """No order is needed: a restore to an earlier moment leaves no trace of the timelines that it has given up."""
-    own, line = _last_restore(lineage), catalog.line(lineage)
-    abouts = {each.generation: each.about for each in catalog.with_data() if each.about}
+def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     # An earlier cluster can wake up and see a successor, so its notes excuse none.
-    kin = [about for about in abouts.values() if _last_restore(about.lineage) == own]
-    beside = {began_ms for about in kin if line & {each.id for each in about.lineage} for began_ms in about.branches}
-    for generation, about in reversed(abouts.items()):
-        restore = _last_restore(about.lineage)
-        if restore and generation.began_ms not in beside and not any(may_be_same(restore, each) for each in line):
-            return generation
-    own_term = min([each.end.term for each in catalog.of_timeline(lineage[-1].id)], default=lineage[-1].branch.term)
-    for history in catalog.with_data():
+    own, timeline = list(filter(directory.owns, catalog.with_data())), directory.lineage[-1]
+    seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
+    unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
+    for history in reversed(unseen):
+        if history not in own and not history.unread_about:
+            return history.generation
+    own_term = min([each.end.term for each in catalog.of_timeline(timeline.id)], default=timeline.branch.term)
+    for history in unseen:
         if history.end.term > own_term:  # as after every restore
             history.check_about("see with `actd backup list` whether it is later, and then restore that --generation")
     return None
-
-
-def _last_restore(lineage: Lineage) -> TimelineId:
-    return next((each.id for each in reversed(lineage) if each.origin == Origin.RESTORE), NO_TIMELINE)

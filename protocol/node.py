@@ -33,6 +33,8 @@ class InitialCluster(NamedTuple):
 
     cluster: ClusterId
     initial_members: tuple[InitialMember, ...]
+    is_guess: bool = False
+    """No flag has named a peer URL. People drop the initial flags after the first start."""
 
     def member_id(self, name: str) -> MemberId:
         """Return the id of the initial member with this name.
@@ -82,6 +84,8 @@ class NodeIdentity(NamedTuple):
     repair: RepairStory | None = None
     """The last repair of this node."""
     memory: Memory = Memory()
+    guesses_peer_urls: bool = False
+    """`peer_urls` are only a default; see `InitialCluster.is_guess`."""
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

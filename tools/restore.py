@@ -287,7 +287,13 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
     if any(each.recipients for each in catalog.with_data()) and not backup.recipients:
         raise ConfigError("the backup is encrypted, but this node has no recipients; set them")
     generation = Generation(node.founding.cluster, configuration.generation)
-    about = About(lineage=configuration.timelines, keep_ms=backup.keep_ms, voters=configuration.voters, beats=True)
+    about = About(
+        lineage=configuration.timelines,
+        keep_ms=backup.keep_ms,
+        voters=configuration.voters,
+        branches=tuple(each.began_ms for each in catalog.strangers),
+        beats=True,
+    )
     archive.write_note(generation, "seen", configuration.voters[0])
     archive.write_about(History(generation, []), about)
     with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:

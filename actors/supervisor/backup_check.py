@@ -10,7 +10,10 @@ import structlog
 from actors.supervisor.data_dir import DataDirectory
 from config.backup import BackupConfig
 from protocol.errors import ActdError, StartRefused
-from protocol.types import ClusterId
+from protocol.timeline import is_forked_from
+from protocol.types import ClusterId, MemberId
+from protocol.versions import V0_4
+from raft.configuration import Configuration
 
 if TYPE_CHECKING:
     from backup.bucket import Bucket
@@ -73,16 +76,17 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     voter has no other witness, so it waits for the bucket.
     """
     from backup.archive import THREADS, Archive
-    from backup.succession import successor_of
+    from backup.succession import Directory, successor_of
 
-    logged = directory.logged_configuration()
-    if logged is None or not logged.timelines or directory.member not in logged.members:
-        return ""  # its log is damaged, or lacks its own timeline so far: it can serve nothing alone
-    own = (directory.founding.cluster, logged.timelines, directory.member)
+    log = directory.read_log()
+    if log is None or not _can_be_outdated(log.configuration, directory.member):
+        return ""
+    logged = log.configuration
     waits = logged.all_voters() == (directory.member,)
+    own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_only_voter=waits)
     while True:
         try:
-            found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config), threads=THREADS), *own))
+            found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config), threads=THREADS), own))
             successor = found.result(None if waits else LIST_TIMEOUT_S)
             break
         except (ActdError, OSError) as error:  # also a timeout
@@ -94,7 +98,14 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     if successor is None:
         return ""
     return (
-        f"this data may be outdated: generation {successor.began_ms} of the backup comes from another restore. If that "
-        "is the right one, move the directory away, and the node restores it. If it is a drill, or was given up by "
-        f"`actd restore --to`, move its folder out of the backup; or, {KEEP_DATA}"
+        f"this data may be outdated: it does not know the end of generation {successor.began_ms} of the backup. If "
+        "that is the right one, move the directory away, and the node restores it. If it is a drill, or was given up "
+        f"by a restore, move its folder {successor.folder} to another URL"
     )
+
+
+def _can_be_outdated(logged: Configuration, member: MemberId) -> bool:
+    """Return whether the log shows a member that can serve, and that writes to the backup if it does."""
+    is_unwritten_fork = is_forked_from(logged.lineage, ()) and not logged.generation
+    has_begun = logged.lineage[-1].is_named or logged.all_voters() == (member,)
+    return logged.version >= V0_4 and member in logged.members and has_begun and not is_unwritten_fork

@@ -27,7 +27,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
 from struct import Struct
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import structlog
 from pydantic import TypeAdapter
@@ -40,7 +40,7 @@ from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same, timeline_text
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId
 from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
@@ -91,6 +91,14 @@ class MemberPath(StrEnum):
     NOTHING = "nothing"
     NOTE = "note"
     ETCD_DATA = "etcd"
+
+
+class LogSummary(NamedTuple):
+    """A log's member, its latest configuration and its last index."""
+
+    member: int
+    configuration: Configuration
+    last: Index
 
 
 def check_member_path(data_dir: Path) -> None:
@@ -315,6 +323,7 @@ class DataDirectory:
         self.path = path
         self.founding = founding or config.founding()
         """The initial cluster; after `open`, the one of the directory."""
+        self.guesses_peer_urls = self.founding.is_guess
         self._prefers_stored_identity = founding is not None or join is not None
         self._join = join
         self._inquire = inquire
@@ -337,6 +346,7 @@ class DataDirectory:
         self._origin_urls: list[str] = []
         """The peer URLs of the members of that one."""
         self._loss: Damaged | None = None
+        self._lacks_log = False
         self._place: list[int] = []
         """`place_of` the directory when it was made, or last had a leader."""
         self._led_urls: list[str] = []
@@ -423,6 +433,12 @@ class DataDirectory:
                 return
         raise StartRefused(f"{self.path}: was mounted or replaced after this node had started; start it again")
 
+    def check_mounts(self) -> None:
+        """As `check_locked`; also if the log that `open` has missed is there now."""
+        self.check_locked()
+        if self._lacks_log and (self.path / WAL_DIR).exists():
+            raise StartRefused(f"{(self.path / WAL_DIR).resolve()}: has come after this node started; start it again")
+
     def _take_lock(self) -> None:
         try:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -471,7 +487,8 @@ class DataDirectory:
         self._loss = known_loss(self.path)
         if self._loss is not None and not (is_forced and self._loss.damage is Damage.OUTDATED):
             raise self._loss
-        if self._incarnation > 0 and not (self.path / WAL_DIR).exists():
+        self._lacks_log = self._incarnation > 0 and not (self.path / WAL_DIR).exists()
+        if self._lacks_log:
             log = (self.path / WAL_DIR).resolve()
             # A log on a volume of its own can be missing because that is not mounted, as a whole directory can.
             damage = Damage.EMPTY if (self.path / WAL_DIR).is_symlink() else Damage.LOG
@@ -484,19 +501,15 @@ class DataDirectory:
         is left to the WAL actor.
         """
         try:
-            if configuration := self.logged_configuration():
-                configuration.require_supported(self.member)
+            if log := self.read_log():
+                log.configuration.require_supported(self.member)
         except UnsupportedVersion:
             self._unlock()  # or `close` would empty the lock file
             raise
 
-    def logged_configuration(self) -> Configuration | None:
-        """Return the latest configuration in the log; None if that is damaged. Raises `UnsupportedVersion`."""
-        found = self._read_log(self.path / WAL_DIR)
-        return found[1] if found else None
-
-    def _read_log(self, log: Path) -> tuple[int, Configuration] | None:
-        """Return a log's member and latest configuration; None if it is damaged. Raises `UnsupportedVersion`."""
+    def read_log(self, log: Path | None = None) -> LogSummary | None:
+        """Return what its own or another log says; None if that is damaged. Raises `UnsupportedVersion`."""
+        log = log or self.path / WAL_DIR
         reader, segments = LogReader(), sorted(log.glob("*.wal"))
         with suppress(OSError, Corruption):
             for segment in segments:
@@ -505,7 +518,7 @@ class DataDirectory:
             if not reader.problems and reader.segments and (head := reader.segments[0].head):
                 first = founding_configuration(self.founding.initial_members)
                 logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
-                return head.member, logged.entries[-1][1]
+                return LogSummary(head.member, logged.entries[-1][1], reader.replay.last_index)
         return None
 
     def repair(self, repair: Repair) -> RepairStory:
@@ -555,8 +568,8 @@ class DataDirectory:
         """Return whether the log in `wal_dir` was that of this directory. A fork or a peer can have the same flag."""
         if not (self.path / IDENTITY_FILE).exists():
             with suppress(UnsupportedVersion):
-                if found := self._read_log(self._log_parent / WAL_DIR):
-                    owner, latest = found
+                if found := self.read_log(self._log_parent / WAL_DIR):
+                    owner, latest, _ = found
                     is_ours = not latest.timelines or may_be_same(latest.timelines[-1].id, joined.timeline)
                     return is_ours and all(each.member != owner for each in joined.founding.initial_members)
         return False

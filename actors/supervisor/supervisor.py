@@ -179,7 +179,7 @@ class Supervisor:
 
     def _open_directory(self) -> None:
         while not self._open_unless_restore_is_due():
-            run_in_child_process(self._restore, lambda: self._stopping)
+            self._in_child(self._restore)
 
     def _open_unless_restore_is_due(self) -> bool:
         directory = self._directory
@@ -208,9 +208,7 @@ class Supervisor:
         backup, directory = self._config.backup, self._directory
         if backup is None or not backup.restore_at_start:
             return
-        if reason := run_in_child_process(
-            lambda: reason_not_to_serve(backup, directory).encode(), lambda: self._stopping
-        ):
+        if reason := self._in_child(lambda: reason_not_to_serve(backup, directory).encode()):
             raise StartRefused(reason.decode())
 
     @property
@@ -252,7 +250,7 @@ class Supervisor:
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
             return json.dumps([joined, damaged.unshared_after]).encode()
 
-        joined, damaged.unshared_after = json.loads(run_in_child_process(ask, self._stops_asking))
+        joined, damaged.unshared_after = json.loads(self._in_child(ask))
         if not joined:
             if is_leaving:
                 self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")
@@ -262,10 +260,14 @@ class Supervisor:
         replaced = f"{story.replaced:x}" if story.replaced else ""
         self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)
 
-    def _stops_asking(self) -> bool:
-        """Raise `StartRefused` if a volume has come meanwhile: the node would go on saying that it has no data."""
-        self._directory.check_locked()
-        return self._stopping
+    def _in_child(self, work: Callable[[], bytes]) -> bytes:
+        """Run a step of the start. End the node if a volume comes meanwhile: it would go on saying that it has none."""
+
+        def stops() -> bool:
+            self._directory.check_mounts()
+            return self._stopping
+
+        return run_in_child_process(work, stops)
 
     def _join(self) -> JoinedCluster:
         """Ask the members of the cluster for this node's member id."""
@@ -273,9 +275,7 @@ class Supervisor:
         contacts = [url for urls in self._other_peer_urls for url in connect_urls(urls)]
         self._log.info("joining", peer_urls=node.peer_urls, contacts=contacts)
         tls = self._peer_tls()
-        answer = run_in_child_process(
-            lambda: ask_members(node.peer_urls, node.peer_listeners, contacts, tls).pack(), lambda: self._stopping
-        )
+        answer = self._in_child(lambda: ask_members(node.peer_urls, node.peer_listeners, contacts, tls).pack())
         return JoinedCluster.unpack(answer)
 
     def _inquire(self) -> None:
@@ -324,7 +324,7 @@ class Supervisor:
                 self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
                 return b""
 
-        if run_in_child_process(ask, self._stops_asking):
+        if self._in_child(ask):
             raise _RestoreIsDue
 
     def _peer_tls(self) -> PeerTls:
@@ -339,7 +339,7 @@ class Supervisor:
         """Create the certificate of `auto_tls` before the first process needs it."""
         if is_self_signed(self._node.peer_transport_security):
             node, path = self._node, self._directory.path
-            run_in_child_process(lambda: make_peer_certificate(node, path), lambda: self._stopping)
+            self._in_child(lambda: make_peer_certificate(node, path))
 
     def _catch_signals(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):

@@ -191,6 +191,7 @@ def advertise_own_address(settings: Settings, own_address: str) -> None:
         named = parse_initial_cluster(settings.text("initial-cluster"), settings.source("initial-cluster"))
         urls = named.get(settings.text("name"), ())
     if urls:
+        settings.guessed.add("initial-advertise-peer-urls")
         settings.given["initial-advertise-peer-urls"] = ",".join(urls)
 
 
@@ -213,7 +214,8 @@ def founding_of(settings: Settings, resolve: Resolve) -> InitialCluster:
     for each, urls in named.items():
         initial_members.append(InitialMember(member_id_of(list(urls), token), each, urls, ()))
     cluster = cluster_id_of([initial_member.member for initial_member in initial_members])
-    return InitialCluster(cluster, tuple(initial_members))
+    is_guess = {"initial-advertise-peer-urls", "initial-cluster"}.isdisjoint(settings.given.keys() - settings.guessed)
+    return InitialCluster(cluster, tuple(initial_members), is_guess)
 
 
 def parse_initial_cluster(text: str, source: str) -> Mapping[str, tuple[str, ...]]:

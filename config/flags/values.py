@@ -98,6 +98,8 @@ class Settings:
 
     def __init__(self) -> None:
         self.given: dict[str, str] = {}
+        self.guessed: set[str] = set()
+        """The names in `given` whose values the node has chosen itself."""
         self.warnings: list[StartWarning] = []
         self.where: dict[str, str] = {}
         """The source of each value: a flag, a variable or a key of the file."""

@@ -341,7 +341,7 @@ def test_a_node_that_waits_ends_when_its_volume_comes(backed: Backed) -> None:
 
 @pytest.mark.long
 def test_a_restore_to_a_moment_before_a_move_needs_a_choice_and_then_stops_the_moved_disk(backed: Backed) -> None:
-    data, setting = backed.node.directory / "s1", "--backup-restore-at-start"
+    data = backed.node.directory / "s1"
 
     def move(away: str) -> None:
         backed.put_and_await()
@@ -353,7 +353,7 @@ def test_a_restore_to_a_moment_before_a_move_needs_a_choice_and_then_stops_the_m
         return backed.node.await_end() != 0 and "may be outdated" in backed.node.log.splitlines()[-1]
 
     backed.bucket.mkdir()
-    backed.start(setting)
+    backed.start("--backup-restore-at-start")
     good = backed.put_and_await()
     move("first")
     backed.start()
@@ -361,11 +361,8 @@ def test_a_restore_to_a_moment_before_a_move_needs_a_choice_and_then_stops_the_m
     flags = [each for each in backed.node.arguments if each.startswith(("--name", "--data-dir", "--initial"))]
     subprocess.run([ACTD, "restore", backed.bucket.as_uri(), f"--to={good}", *flags], check=True, cwd=data.parent)
     assert is_refused()
-    backed.node.arguments.remove(setting)
+    shutil.move(max(backed.bucket.glob("v1/*/*")), backed.bucket.with_name("given up"))
     backed.start()
-    backed.put_and_await()
-    assert backed.node.stop() == 0
-    backed.start(setting)
     move("chosen")
     data.with_name("moved").rename(data)
     assert is_refused()

@@ -16,7 +16,7 @@ class ConfigWithLearners(ClusterConfig):
     """A cluster whose last `max_learners` nodes are learners from the start."""
 
     def founding(self) -> InitialCluster:
-        cluster, members = super().founding()
+        cluster, members, _ = super().founding()
         voters = len(members) - self.raft.max_learners
         learners = [member._replace(is_learner=True) for member in members[voters:]]
         return InitialCluster(cluster, (*members[:voters], *learners))

@@ -14,7 +14,7 @@ from backup import plans, succession
 from backup.archive import THREADS, Archive
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Target
-from protocol.timeline import LINEAGE_MAX, Origin
+from protocol.timeline import EMPTY_LINEAGE, LINEAGE_MAX, Origin
 from testing.simulator.storage.recorder import START_MS
 
 DAY_MS = 24 * HOUR_MS
@@ -30,6 +30,10 @@ def production_and_child(origin: Origin, *, keep_ms: int = HOUR_MS, lost: int = 
     child.branch(origin, keep_ms)
     child.seconds(2)
     return production, child
+
+
+def directory_of(world: World, *, is_only_voter: bool = True) -> succession.Directory:
+    return succession.Directory(1, world.lineage, world.generation.began_ms, world.store.applied, is_only_voter)
 
 
 def run_for(world: World, hours: int, keep_ms: int = HOUR_MS) -> None:
@@ -206,22 +210,22 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
 def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way() -> None:
     production, child = twins()
     production.describe(HOUR_MS, beats=True)
-    archive, cluster, lineage = production.archive, GENERATION.cluster, production.lineage
+    archive, cluster, directory = production.archive, GENERATION.cluster, directory_of(production)
     claim = succession.await_claim(archive, cluster, 1, lambda _seconds: None)
     assert claim.holds()
-    assert succession.successor_of(archive, cluster, lineage, 1) is None
+    assert succession.successor_of(archive, directory) is None
     assert not claim.holds()
     child.lineage = production.lineage
     child.branch(Origin.RESTORE, HOUR_MS)
     files = set(production.bucket)
-    assert succession.successor_of(archive, cluster, lineage, 2) == child.generation
+    assert succession.successor_of(archive, directory) == child.generation
     assert set(production.bucket) == files, "or a pod that is started again and again keeps its generation young"
 
 
 def test_only_a_note_that_names_a_drill_shows_that_the_cluster_has_run_beside_it() -> None:
     """A later file can be a claim, the note of a member that returns, or one of a bucket that was copied."""
     production, drill = production_and_child(Origin.RESTORE)
-    find = partial(succession.successor_of, production.archive, GENERATION.cluster, production.lineage, 1)
+    find = partial(succession.successor_of, production.archive, directory_of(production))
     production.archive.write_note(GENERATION, "seen", 1)
     assert find() == drill.generation
     production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
@@ -230,8 +234,9 @@ def test_only_a_note_that_names_a_drill_shows_that_the_cluster_has_run_beside_it
 
 def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
     production, child = production_and_child(Origin.RECOVERY)
-    find = partial(succession.successor_of, production.archive, GENERATION.cluster, production.lineage, 1)
-    assert find() is None
+    assert succession.successor_of(production.archive, directory_of(production)) == child.generation
+    find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=False))
+    assert find() is None, "the recovered cluster repairs it"
     recovered = child.history()
     child.branch(Origin.RESTORE, HOUR_MS)
     assert find() == child.generation
@@ -244,35 +249,61 @@ def test_a_restore_to_a_moment_before_a_move_stops_both_disks_until_one_has_run_
     generations: str,
 ) -> None:
     first, world = production_and_child(Origin.RESTORE)
-    moved, given_up = world.lineage, world.history()
+    moved, given_up = directory_of(world), world.history()
     world.lineage = first.lineage
     world.branch(Origin.RESTORE, HOUR_MS)
     for name in [name for name in world.bucket if generations != "kept" and world.generation.folder not in name]:
         del world.bucket[name]
-    find = partial(succession.successor_of, world.archive, GENERATION.cluster, member=1)
+    find = partial(succession.successor_of, world.archive)
     assert find(moved) == world.generation
-    assert find(world.lineage) == (given_up.generation if generations == "kept" else None)
+    assert find(directory_of(world)) == (given_up.generation if generations == "kept" else None)
     world.describe(HOUR_MS, branches=(given_up.generation.began_ms,))
-    assert (find(moved), find(world.lineage)) == (world.generation, None)
+    assert (find(moved), find(directory_of(world))) == (world.generation, None)
 
 
 def test_an_ancestor_that_wakes_up_excuses_no_successor_of_its_child() -> None:
     first, world = production_and_child(Origin.RESTORE)
-    second = world.lineage
+    second = directory_of(world, is_only_voter=False)
     world.branch(Origin.RESTORE, HOUR_MS)
     first.describe(HOUR_MS, branches=(world.generation.began_ms,))
-    assert succession.successor_of(world.archive, GENERATION.cluster, second, 1) == world.generation
+    assert succession.successor_of(world.archive, second) == world.generation
 
 
 def test_after_more_restores_than_a_lineage_has_only_the_last_disk_serves() -> None:
     first, world = production_and_child(Origin.RESTORE)
     for _ in range(LINEAGE_MAX + 2):
         world.branch(Origin.RESTORE, HOUR_MS)
-    find = partial(succession.successor_of, world.archive, GENERATION.cluster, member=1)
-    assert find(world.lineage) is None
+    find = partial(succession.successor_of, world.archive)
+    assert find(directory_of(world)) is None
     for name in [name for name in world.bucket if world.generation.folder not in name]:
         del world.bucket[name]
-    assert (find(first.lineage), find(world.lineage)) == (world.generation, None)
+    assert (find(directory_of(first)), find(directory_of(world))) == (world.generation, None)
+
+
+@pytest.mark.parametrize("other", ["another id", "no lineage", "unrelated"])
+@pytest.mark.parametrize("is_only_voter", [True, False])
+def test_a_generation_stops_a_disk_whatever_it_has_lost_of_their_relation(other: str, is_only_voter: bool) -> None:
+    production, child = twins()
+    production.describe(HOUR_MS)
+    child.generation = child.generation._replace(cluster=GENERATION.cluster + (other == "another id"))
+    child.branch(Origin.FOUNDING, HOUR_MS)
+    child.lineage = () if other == "no lineage" else child.lineage
+    child.describe(HOUR_MS)
+    find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=is_only_voter))
+    assert find() == child.generation
+    production.describe(HOUR_MS, branches=(child.generation.began_ms,))
+    assert find() is None
+
+
+def test_an_only_voter_lacks_no_entry_of_its_own_generation() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    copied = directory_of(world)
+    world.seconds(1)
+    assert succession.successor_of(world.archive, copied) == world.generation
+    assert succession.successor_of(world.archive, copied._replace(is_only_voter=False)) is None
+    never_led = succession.Directory(1, EMPTY_LINEAGE, 0, 0, is_only_voter=True)
+    assert succession.successor_of(world.archive, never_led) == world.generation
 
 
 def test_a_full_bucket_keeps_no_member_with_data_from_starting(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -283,7 +314,7 @@ def test_a_full_bucket_keeps_no_member_with_data_from_starting(monkeypatch: pyte
         raise BucketFailed("full")
 
     monkeypatch.setattr(world.bucket, "put", refuse)
-    assert succession.successor_of(world.archive, GENERATION.cluster, world.lineage, 1) is None
+    assert succession.successor_of(world.archive, directory_of(world)) is None
 
 
 def test_a_later_upload_refutes_an_invalid_file_that_claims_to_follow_the_end() -> None:
@@ -360,7 +391,7 @@ def test_notes_that_are_not_delivered_hide_no_successor_and_no_keep(unread: int)
     child.tidy()
     notes, get = [note.name for note in child.history().notes("about")], child.bucket.get
     archive = Archive(child.bucket)
-    find = partial(succession.successor_of, archive, GENERATION.cluster, production.lineage, 1)
+    find = partial(succession.successor_of, archive, directory_of(production))
     with mock.patch.object(child.bucket, "get", side_effect=lambda name: get(name + "?" * (name in notes[-unread:]))):
         for step in (find, lambda: list(archive.tidy(archive.catalog(), child.generation, child.unix_ms, 1 << 40))):
             with pytest.raises(ArchiveError, match="about") if unread == 2 else nullcontext():
@@ -397,7 +428,7 @@ def test_a_successor_with_another_cluster_id_and_unread_notes_is_not_overlooked(
     for note in child.archive.catalog().histories[child.generation].notes("about"):
         child.bucket[note.name] = bytes(note.size)
     with pytest.raises(ArchiveError, match="restore that --generation"):
-        succession.successor_of(Archive(child.bucket), GENERATION.cluster, production.lineage, 1)
+        succession.successor_of(Archive(child.bucket), directory_of(production))
 
 
 def test_a_second_leap_of_the_clock_does_not_vouch_for_the_first() -> None:
