@@ -32,7 +32,8 @@ class Echo:
     def __init__(self, actor: ActorEffects, random_bits: Callable[[int], int]) -> None:
         self._actor, self._random_bits = actor, random_bits
         self._advertised = actor.identity.peer_urls
-        self._has_new_settings = actor.identity.memory.has_moved or actor.identity.memory.is_copy
+        memory = actor.identity.memory
+        self._has_new_settings = (memory.has_moved or memory.is_copy) and not actor.identity.guesses_peer_urls
         self._is_at_advertised = self._has_echo = False
         self._tickets: dict[tuple[str, ...], int] = {}
         self._until: Millis | None = None

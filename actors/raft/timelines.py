@@ -297,8 +297,8 @@ class Timelines:
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)
         if is_foreign := self._is_foreign(core, report):
-            if report.called[0] != identity.name:
-                return  # an address alone can have gone to any other cluster
+            if not self._is_called(report):
+                return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             return
         store_proof = _proof(identity.store, report.timeline, report.peer_urls)
@@ -342,6 +342,10 @@ class Timelines:
             is_known = _proof(identity.store, report.timeline, report.peer_urls) in report.proofs
             if not is_known and set(identity.peer_urls) & set(report.addresses):
                 self._actor.halt(halt_for_loss(core, PeerFault(f"{report.name} knows it with another one")))
+
+    def _is_called(self, report: peer.TimelineReport) -> bool:
+        identity = self._actor.identity
+        return report.calls(identity.name, identity.peer_urls, is_guess=identity.guesses_peer_urls)
 
     def _is_foreign(self, core: Raft, report: peer.TimelineReport) -> bool:
         """Whether no repair can lead there: it has another cluster id, or only one of the two was founded at 0.4."""
@@ -387,9 +391,8 @@ class Timelines:
     def _claims_us(self, core: Raft, report: peer.TimelineReport) -> bool:
         # The first member of a grown cluster has only its own address, and the older cluster comes to it.
         # With further members, a claim without a leader can be that of a forgotten machine.
-        own = report.urls_of(self._actor.identity.name, self._actor.identity.peer_urls)
-        is_listed = not own.isdisjoint([*report.addresses, *report.expected])
-        return is_listed and (report.has_leader or len(core.configuration.members) == 1)
+        is_listed = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
+        return (is_listed or self._is_called(report)) and (report.has_leader or len(core.configuration.members) == 1)
 
     def _has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at

@@ -226,7 +226,7 @@ class Inquiry:
         self.request = codec.encode(peer.JoinRequest(peer_urls=own.peer_urls, founds=founding.cluster))
         self.unanswered = [each for each in founding.initial_members if each is not own]
         self._cluster, self._own, self._peer_urls = founding.cluster, own, own.peer_urls
-        self._listens_ms = listens_ms
+        self._listens_ms, self._is_guess = listens_ms, founding.is_guess
         self._has_met, self._backup = has_met, backup
         self._called = ""
         """How to join the cluster that has called. The answer of a member can still lead to a repair instead."""
@@ -265,10 +265,12 @@ class Inquiry:
             own = [url for view in message.members if view.member == header.receiver for url in view.peer_urls]
             others = [(view.name, view.peer_urls) for view in message.members if view.member != header.receiver]
             self._on_called(header.cluster, own, others)
-        elif isinstance(message, peer.TimelineReport) and message.cluster != self._cluster:
-            name, url = message.called
-            if name == self._own.name:  # the only call for a member that is awaited after a recovery
-                self._on_called(message.cluster, [url], [(message.name, message.peer_urls)])
+        elif isinstance(message, peer.TimelineReport) and message.cluster != self._cluster and self._is_called(message):
+            # The only call for a member that is awaited after a recovery.
+            self._on_called(message.cluster, message.called[1:], [(message.name, message.peer_urls)])
+
+    def _is_called(self, report: peer.TimelineReport) -> bool:
+        return report.calls(self._own.name, self._peer_urls, is_guess=self._is_guess)
 
     def _on_called(self, cluster: ClusterId, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]) -> None:
         members = ",".join(f"{name}={url}" for name, urls in ((self._own.name, own), *others) for url in urls)
@@ -284,13 +286,14 @@ class Inquiry:
             return False
         names = [view.name for view in described.members if view.member == header.receiver]
         is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
-        # People drop the initial flags after the first start. Then it advertises another URL, but the call has come.
-        return names == [self._own.name] or (is_here and names == [""] and header.cluster == self._cluster)
+        is_added = is_here and names == [""] and header.cluster == self._cluster
+        return is_added or (names == [self._own.name] and (is_here or self._is_guess))
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""
         if isinstance(message, peer.TimelineReport):
-            is_listed = not message.urls_of(self._own.name, self._peer_urls).isdisjoint(message.addresses)
+            own = message.called[1:] if self._is_called(message) else self._peer_urls
+            is_listed = not set(own).isdisjoint(message.addresses)
             return message.cluster == self._cluster and is_listed
         return isinstance(message, peer.ClusterDescription) and header.cluster == self._cluster and bool(message.store)
 

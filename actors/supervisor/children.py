@@ -145,6 +145,7 @@ class ActorProcesses:
             self._node.served_peer_urls,
             repair=self._directory.last_repair,
             memory=self._directory.memory,
+            guesses_peer_urls=self._directory.guesses_peer_urls,
         )
         directory = self._directory
         return ProcessContext(

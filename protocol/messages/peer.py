@@ -383,9 +383,12 @@ class TimelineReport(Message):
     removed: tuple[bytes, ...]
     called: tuple[str, str] = ("", "")
 
-    def urls_of(self, name: str, advertised: tuple[str, ...]) -> set[str]:
-        """Return the URLs of the node that has received this. Without its initial flags it advertises wrong ones."""
-        return {*advertised, self.called[1]} if self.called[0] == name else {*advertised}
+    def calls(self, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
+        """Return whether it is for this node. An address alone can have gone to any other cluster, and to a namesake.
+
+        So the name alone counts only if the node's URLs are a guess.
+        """
+        return self.called[0] == name and (is_guess or self.called[1] in peer_urls)
 
 
 class TimelineChosen(Message):

@@ -267,17 +267,16 @@ def test_empty_members_stop_for_a_restored_one_and_found_nothing_beside_their_ba
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("listens_on", ["0.0.0.0", "127.0.0.1"], ids=["listens first", "founds and gives way"])
-def test_awaited_member_without_data_and_initial_flags_serves_nothing(running: Running, listens_on: str) -> None:
+def test_awaited_member_without_data_and_initial_flags_serves_nothing(running: Running) -> None:
     survivor, lost = running(2, *QUICK)
     lost.lose_disk()
     recover(survivor)
     lost.arguments = [each for each in lost.arguments if not each.startswith("--initial")]
-    lost.arguments.append(f"--listen-peer-urls={lost.peer_url.replace('127.0.0.1', listens_on)}")
+    lost.start()  # on a loopback address it does not listen first
+    lost.await_line("serving_stopped")
+    lost.lose_disk()
+    lost.arguments.append(f"--listen-peer-urls={lost.peer_url.replace('127.0.0.1', '0.0.0.0')}")
     lost.start()
-    if listens_on == "127.0.0.1":
-        lost.await_line("serving_stopped")
-        return
     assert lost.await_end() != 0
     lost.arguments += re.findall(r'--initial[^ "]+', lost.log.rpartition("start it with")[2])
     start(lost)

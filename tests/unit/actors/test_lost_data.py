@@ -8,6 +8,7 @@ from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.links.zmtp import pack_packet
+from actors.raft.echo import _blank_report
 from actors.runtime.bootstrap import ClusterStarted, Inquiry, Reach, listening_ms
 from actors.runtime.effects import Halt, Log, SendPeer
 from protocol import codec
@@ -60,15 +61,21 @@ def test_silent_member_is_awaited_by_what_is_at_its_address(reach: Reach) -> Non
     assert inquiry.allows_start(reach, everywhere(reach))
 
 
-@pytest.mark.parametrize(("member", "url"), [(77, "http://localhost:2380"), (N2, "http://n2:2380")])
-def test_node_whose_initial_flags_were_dropped_founds_nothing_when_its_cluster_calls(member: int, url: str) -> None:
-    own = THREE.initial_members[1]._replace(member=MemberId(member), peer_urls=(url,))
-    inquiry = Inquiry(InitialCluster(ClusterId(10), (own,)), own.member, listens_ms=1000)
+@pytest.mark.parametrize(
+    ("url", "is_guess", "is_meant"),
+    [("http://localhost:2380", True, True), ("http://n2:2380", False, True), ("http://staging:2380", False, False)],
+)
+def test_a_call_by_name_alone_stops_only_a_node_without_initial_flags(url: str, is_guess: bool, is_meant: bool) -> None:
+    own = THREE.initial_members[1]._replace(member=MemberId(77), peer_urls=(url,))
     header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, N2, STORES[N1], NO_TIMELINE, "raft")
-    call = peer.ClusterDescription(members=FIRST.views(), store=STORES[N2], refusal="")
-    inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
-    with pytest.raises(ClusterStarted, match="--initial-advertise-peer-urls=http://n2:2380 "):
-        inquiry.allows_start(0, {})
+    described = peer.ClusterDescription(members=FIRST.views(), store=STORES[N2], refusal="")
+    report = _blank_report(0).model_copy(update={"called": ("n2", "http://n2:2380")})
+    for call in (described, report):
+        inquiry = Inquiry(InitialCluster(ClusterId(10), (own,), is_guess), own.member)
+        inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
+        advice = "--initial-advertise-peer-urls=http://n2:2380 "
+        with pytest.raises(ClusterStarted, match=advice) if is_meant else nullcontext():
+            assert inquiry.allows_start(0, {})
 
 
 @pytest.mark.parametrize(("earlier", "reach"), [("", Reach.NODE), ("as said before", Reach.NOTHING)])
