@@ -14,7 +14,7 @@ from backup.archive import PIECE_BYTES, Archive, FileDamaged
 from backup.catalog import ArchiveError, History, StoreFile, Target, point_text
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import Origin, decode_kinds_and_bodies, encode_batch
-from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has_doubtful_time, time_of, without_time
+from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has_doubtful_time, time_of, with_time_of
 from protocol.errors import Corruption, DiskFailed, InvariantViolation
 from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
@@ -295,7 +295,7 @@ def _has_arrived(store: MvccStore, to: Target) -> bool:
 
 def _steps(store: MvccStore, entry: Entry) -> Iterator[Entry]:
     """Yield an entry as one entry for each command or expiry, so that a restore can end between its revisions."""
-    time = entry.data.removesuffix(without_time(entry.data))
+    time = with_time_of(entry.data, b"")
     if entry.kind == EntryKind.LEASE_UPKEEP:
         upkeep = decode_upkeep(entry.data)
         yield entry._replace(data=time + encode_upkeep(upkeep._replace(expired=())))

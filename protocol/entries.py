@@ -12,7 +12,8 @@ each is msgpack that begins with a version:
 
 A leader that knows the time puts it before the data of the entries that can change keys, COMMANDS and LEASE_UPKEEP:
 `TIME_MARK`, and milliseconds since 1970 in 8 bytes. From cluster version 0.4 on, their highest bit says that the
-leader doubts its time, and times can decrease (`storage.mvcc.stamps`).
+leader doubts its time, and times can decrease (`storage.mvcc.stamps`). The next bit says that the data ends with its
+CRC-32C. That is the author's, and travels with the entry: each log has checksums too, but of whatever it was given.
 """
 
 from collections.abc import Iterable
@@ -20,11 +21,12 @@ from enum import IntEnum
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
 
+import google_crc32c
 import msgpack
 from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
-from protocol.errors import Corruption
+from protocol.errors import ActdError, Corruption
 from protocol.packer import unpack_fields
 from protocol.types import NO_MEMBER, Index, LeaseId, MemberId, Term
 
@@ -47,9 +49,13 @@ STEP_MS_MAX: Final = 2000
 """The members' time can change by so much without a jump of any clock, because two leaders can differ so."""
 ZONES_MS: Final = 26 * 3_600_000
 """The most by which a clock is wrong that shows the time of another zone."""
-_DOUBTFUL_TIME: Final = TIME_MARK + b"\x80"
-_JUMPED_TIME: Final = TIME_MARK + b"\x81"
+_DOUBTFUL: Final = 0x80
+_HAS_CHECKSUM: Final = 0x40
+_JUMPED: Final = 0x01
 _TIME_BYTES: Final = 9
+_CHECKSUM_BYTES: Final = 4
+_CHECKSUM_RESIDUE: Final = 0x48674BC7
+"""The CRC-32C of any bytes that end with their own, least significant byte first. So a check copies nothing."""
 
 
 def validated_by_position(cls: type[Named]) -> type[Named]:
@@ -109,24 +115,46 @@ class Entry(NamedTuple):
         return LogPosition(self.term, self.index)
 
 
-def with_time(data: bytes, unix_ms: int, *, is_doubtful: bool = False, has_jumped: bool = False) -> bytes:
-    packed = unix_ms.to_bytes(8, "big")
-    if is_doubtful or has_jumped:
-        return (_JUMPED_TIME if has_jumped else _DOUBTFUL_TIME) + packed[1:] + data
-    return TIME_MARK + packed + data
+def with_time(
+    data: bytes, unix_ms: int, *, is_doubtful: bool = False, has_jumped: bool = False, has_checksum: bool = False
+) -> bytes:
+    flags = _DOUBTFUL * (is_doubtful or has_jumped) | _JUMPED * has_jumped | _HAS_CHECKSUM * has_checksum
+    timed = TIME_MARK + (flags << 56 | unix_ms).to_bytes(8, "big") + data
+    return timed + int(google_crc32c.value(timed)).to_bytes(_CHECKSUM_BYTES, "little") if has_checksum else timed
+
+
+def with_time_of(original: bytes, data: bytes) -> bytes:
+    """Return `data` with the time of `original`, if that has one."""
+    if original[:1] != TIME_MARK:
+        return data
+    return TIME_MARK + bytes((_flags(original) & ~_HAS_CHECKSUM,)) + original[2:_TIME_BYTES] + data
+
+
+def _flags(data: bytes) -> int:
+    return data[1] if len(data) >= _TIME_BYTES and data[0] == TIME_MARK[0] else 0
 
 
 def has_doubtful_time(entry: Entry) -> bool:
-    return entry.data.startswith((_DOUBTFUL_TIME, _JUMPED_TIME))
+    return bool(_flags(entry.data) & _DOUBTFUL)
 
 
 def has_jumped_time(entry: Entry) -> bool:
     """Return whether it is the first entry after a jump of the members' time."""
-    return entry.data.startswith(_JUMPED_TIME)
+    return bool(_flags(entry.data) & _JUMPED)
 
 
 def without_time(data: bytes) -> bytes:
-    return data[_TIME_BYTES:] if data[:1] == TIME_MARK else data
+    """Return the data without its time and its checksum."""
+    if data[:1] != TIME_MARK:
+        return data
+    return data[_TIME_BYTES:-_CHECKSUM_BYTES] if _flags(data) & _HAS_CHECKSUM else data[_TIME_BYTES:]
+
+
+def check_checksums(entries: Iterable[Entry], fault: type[ActdError]) -> None:
+    """Raise `fault` if an entry has other data than its author has written."""
+    for _, index, _, data in entries:
+        if _flags(data) & _HAS_CHECKSUM and google_crc32c.value(data) != _CHECKSUM_RESIDUE:
+            raise fault(f"entry {index} does not match the checksum of its author; suspect the memory or the network")
 
 
 def time_of(entry: Entry) -> int | None:

@@ -7,7 +7,7 @@ nothing.
 
 from typing import Final
 
-from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
+from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, check_checksums
 from protocol.errors import EntriesLost, LogsDiverged, PeerFault
 from protocol.messages.peer import (
     AppendEntries,
@@ -45,7 +45,8 @@ def check_term_step(state: MemberState, sender: MemberId, message: PeerMessage) 
 
 
 def check_entries(message: AppendEntries, newest_version: Version) -> None:
-    """Refuse entries with a gap in their indexes, an impossible term, or an invalid kind or configuration."""
+    """Refuse entries with a gap, an impossible term, an invalid kind or configuration, or changed data."""
+    check_checksums(message.entries, PeerFault)
     term, index = message.previous
     for entry in message.entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:

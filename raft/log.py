@@ -6,7 +6,8 @@ Invariants: the entries are contiguous after `mark.index`; terms never decrease;
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from protocol.entries import LOG_START, Entry, LogPosition, time_of
+from protocol.entries import LOG_START, Entry, LogPosition, check_checksums, time_of
+from protocol.errors import InvariantViolation
 from protocol.types import Index, Term
 
 
@@ -57,14 +58,21 @@ class Log:
         return self.term_at(position.index) == position.term
 
     def slice(self, first: Index, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return the entries from `first` on within both limits, but at least one if there is one."""
+        """Return the entries from `first` on within both limits, but at least one if there is one.
+
+        Raises:
+            InvariantViolation: one has changed in memory. The next start reads it from the disk.
+        """
         assert first > self.mark.index, f"entry {first} was cut at {self.mark.index}"
         start = first - self.mark.index - 1
-        if start == len(self._entries) - 1:
-            return tuple(self._entries[start:])
-        begin = self._ends[start - 1] if start else self._begin
-        fitting = bisect_right(self._ends, begin + bytes_max, start) - start
-        return tuple(self._entries[start : start + min(max(fitting, 1), entries_max)])
+        count = 1
+        if start != len(self._entries) - 1:
+            begin = self._ends[start - 1] if start else self._begin
+            fitting = bisect_right(self._ends, begin + bytes_max, start) - start
+            count = min(max(fitting, 1), entries_max)
+        entries = tuple(self._entries[start : start + count])
+        check_checksums(entries, InvariantViolation)
+        return entries
 
     def between(self, first: Index, last: Index) -> tuple[Entry, ...]:
         """Return the entries `first..last`, both included."""

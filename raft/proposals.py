@@ -170,7 +170,7 @@ class ProposalQueue(RequestTable[bytes]):
             return with_time(data, max(unix_ms, last_ms))
         has_jumped, state.has_time_jumped = state.has_time_jumped, False
         unix_ms = last_ms if 0 < last_ms - unix_ms <= STEP_MS_MAX else unix_ms
-        return with_time(data, unix_ms, is_doubtful=not is_sure, has_jumped=has_jumped)
+        return with_time(data, unix_ms, is_doubtful=not is_sure, has_jumped=has_jumped, has_checksum=True)
 
     def on_probe_proposal(self, sender: MemberId, message: ProbeProposal) -> None:
         """Tell a follower that its batch has not arrived; do not reply if it has."""

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 import msgpack
 
-from protocol.entries import Entry, HardState, LogMark
+from protocol.entries import Entry, HardState, LogMark, check_checksums
 from protocol.errors import Corruption, UnsupportedVersion
 from protocol.packer import pack
 from protocol.types import Index
@@ -184,16 +184,18 @@ def unpack_frame(payload: bytes) -> Frame:
     """Return the frame in a payload whose CRC is valid.
 
     Raises:
-        Corruption: the payload is not a frame of this version.
+        Corruption: the payload is not a frame of this version, or an entry was wrong when it was written.
     """
     try:
         restart, hard_state, mark, entries, sealed = msgpack.unpackb(payload, use_list=False)
-        return Frame(
+        frame = Frame(
             restart,
             HardState(*hard_state) if hard_state is not None else None,
             LogMark(*mark) if mark is not None else None,
             tuple(Entry(*entry) for entry in entries),
             sealed,
         )
+        check_checksums(frame.entries, Corruption)
+        return frame
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise Corruption(f"a WAL frame with a valid CRC cannot be decoded: {error}") from error

@@ -9,7 +9,7 @@ import random
 from typing import Final
 
 from protocol.commands import CommandKind, ReadKind, decode_batch, encode_batch
-from protocol.entries import EntryKind, without_time
+from protocol.entries import EntryKind, with_time_of
 from protocol.message import Message
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.peer import HeartbeatReply
@@ -45,5 +45,4 @@ def _with_unknown_fields(batch: bytes, rng: random.Random, chance: float) -> byt
     for kind, body in commands:
         is_skipped = kind in _RECOGNISED_BY_BYTES and rng.random() < chance
         kinds_and_bodies += kind, body + _UNKNOWN_FIELD if is_skipped else body
-    time = batch[: len(batch) - len(without_time(batch))]
-    return time + encode_batch(origin, kinds_and_bodies)
+    return with_time_of(batch, encode_batch(origin, kinds_and_bodies))
