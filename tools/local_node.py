@@ -75,8 +75,8 @@ class Node:
         elsewhere = earlier.peer_urls
         if (named := self._peer_urls.get(state.name)) and set(named).isdisjoint(state.peer_urls):
             record = configuration_of(state).members.get(state.member)
-            is_listed = record is not None and moved_urls(record, state.peer_urls) == record.peer_urls
-            elsewhere = named if is_listed else elsewhere
+            listed = record.peer_urls if record and moved_urls(record, state.peer_urls) == record.peer_urls else named
+            elsewhere = named if set(named).isdisjoint(listed) else elsewhere
         if elsewhere != state.peer_urls:
             raise ActdError(
                 f"{state.name} is at {elsewhere[0]}, but answers from {state.peer_urls[0]}, so one may be a copy; stop "
