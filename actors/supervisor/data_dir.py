@@ -40,7 +40,7 @@ from protocol.damage import Damage, Damaged, RepairStory
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same, timeline_text
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
@@ -94,11 +94,12 @@ class MemberPath(StrEnum):
 
 
 class LogSummary(NamedTuple):
-    """A log's member, its latest configuration and its last index."""
+    """A log's member, its latest configuration, its last index, and the member's term."""
 
     member: int
     configuration: Configuration
     last: Index
+    term: Term
 
 
 def check_member_path(data_dir: Path) -> None:
@@ -318,7 +319,7 @@ class DataDirectory:
             name: the node's name.
             founding: the initial cluster of a new directory. An existing one keeps its own, as with etcd's flags.
             join: returns the initial cluster and member id of a new directory. An existing one keeps its own.
-            inquire: called before a new directory founds a cluster; raises `StartRefused` if it must not.
+            inquire: called before a directory founds a cluster; raises `StartRefused` if it must not.
         """
         self.path = path
         self.founding = founding or config.founding()
@@ -388,6 +389,8 @@ class DataDirectory:
             if not self._is_version_checked:
                 self._check_version()
             self._check_log_place()
+            if self._may_found():
+                self._inquire()
         else:
             self._check_empty()
             self.memory = Memory()
@@ -494,6 +497,14 @@ class DataDirectory:
             damage = Damage.EMPTY if (self.path / WAL_DIR).is_symlink() else Damage.LOG
             raise Damaged(damage, f"{log} is missing, so this member has lost its votes and entries")
 
+    def _may_found(self) -> bool:
+        """Return whether its first start has ended before any election. The cluster can have begun elsewhere since."""
+        is_founder = any(each.member == self.member and not each.is_learner for each in self.founding.initial_members)
+        if self.memory.timeline != NO_TIMELINE or not is_founder:
+            return False
+        log = self.read_log()
+        return log.term == 0 if log else not (self.path / WAL_DIR).exists()
+
     def _check_version(self) -> None:
         """Refuse a log of a cluster version that this build does not support, while no byte has changed.
 
@@ -518,7 +529,9 @@ class DataDirectory:
             if not reader.problems and reader.segments and (head := reader.segments[0].head):
                 first = founding_configuration(self.founding.initial_members)
                 logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
-                return LogSummary(head.member, logged.entries[-1][1], reader.replay.last_index)
+                return LogSummary(
+                    head.member, logged.entries[-1][1], reader.replay.last_index, reader.replay.hard_state.term
+                )
         return None
 
     def repair(self, repair: Repair) -> RepairStory:
@@ -569,7 +582,7 @@ class DataDirectory:
         if not (self.path / IDENTITY_FILE).exists():
             with suppress(UnsupportedVersion):
                 if found := self.read_log(self._log_parent / WAL_DIR):
-                    owner, latest, _ = found
+                    owner, latest = found.member, found.configuration
                     is_ours = not latest.timelines or may_be_same(latest.timelines[-1].id, joined.timeline)
                     return is_ours and all(each.member != owner for each in joined.founding.initial_members)
         return False

@@ -191,6 +191,8 @@ class Supervisor:
                 directory.check_address()
                 self._check_not_succeeded()
                 return True
+            if directory.store != NO_STORE:
+                raise StartRefused(f"{directory.path}: has never had data; empty it, and the node restores its backup")
             directory.check_locked()
             directory.close()
             (directory.path / LOCK_FILE).unlink()
@@ -285,11 +287,13 @@ class Supervisor:
         has_met = f"this node has no data, and has met its cluster before. If that is gone for good, remove {note}"
         listens = not all(address.is_local for address in node.peer_listeners)
         names = [each.name for each in directory.founding.initial_members if each.member != directory.member]
-        if note.exists() and not names:
+        is_new = directory.store == NO_STORE  # otherwise raft finds the members, and only the backup has to be asked
+        has_met *= is_new and note.exists()
+        if has_met and not names:
             raise Damaged(Damage.EMPTY, has_met)
-        if not names and not listens and backup is None:
+        if backup is None and not (is_new and (names or listens)):
             return
-        self._log.info("asking_whether_cluster_has_started", members=names, has_met_it=note.exists())
+        self._log.info("asking_whether_cluster_has_started", members=names, has_met_it=bool(has_met))
         tls = self._peer_tls()
 
         def ask() -> bytes:
@@ -301,7 +305,7 @@ class Supervisor:
                     directory.founding,
                     directory.member,
                     listens_ms=listening_ms(self._config.raft.election_timeout_ms) * (listens or is_repeated),
-                    has_met=has_met * note.exists(),
+                    has_met=has_met,
                     backup=in_backup,
                 )
                 try:

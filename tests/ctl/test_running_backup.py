@@ -1,6 +1,7 @@
 """The backup of a real node outlasts crashes, outages and damage, says so, and never continues a forked history."""
 
 import contextlib
+import json
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from command_line import ctl
 from flag_nodes import ACTD, FlagCluster, FlagNode, single_node
 
 from actd import ActdError, Client
-from actors.supervisor.data_dir import RESTORING_DIR, sockets_directory
+from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR, sockets_directory
 from backup.archive import Archive
 from backup.bucket import open_bucket
 from backup.catalog import ArchiveError
@@ -324,6 +325,20 @@ def test_a_node_that_restores_at_its_start_founds_only_at_an_empty_backup(backed
     backed.node.start()
     assert backed.node.await_end() != 0
     assert "its backup has only cluster" in backed.node.log
+
+
+def test_a_directory_that_has_never_had_an_election_founds_nothing_beside_the_backup(backed: Backed) -> None:
+    data = backed.node.directory / "s1"
+    backed.start()
+    backed.put_and_await()
+    assert backed.node.stop() == 0
+    identity = json.loads((data / IDENTITY_FILE).read_text())
+    shutil.rmtree(data)
+    data.mkdir()
+    (data / IDENTITY_FILE).write_text(json.dumps(identity | {"incarnation": 0, "member_path": "nothing"}))
+    backed.node.start()
+    assert backed.node.await_end() != 0
+    assert "the backup has a history of cluster" in backed.node.log
 
 
 def test_a_node_that_waits_ends_when_its_volume_comes(backed: Backed) -> None:
