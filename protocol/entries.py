@@ -21,11 +21,11 @@ from enum import IntEnum
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
 
-import google_crc32c
 import msgpack
 from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
+from protocol.checksum import CHECKSUM_BYTES, checksum_of, ends_with_checksum
 from protocol.errors import ActdError, Corruption
 from protocol.packer import unpack_fields
 from protocol.types import NO_MEMBER, Index, LeaseId, MemberId, Term
@@ -53,9 +53,6 @@ _DOUBTFUL: Final = 0x80
 _HAS_CHECKSUM: Final = 0x40
 _JUMPED: Final = 0x01
 _TIME_BYTES: Final = 9
-_CHECKSUM_BYTES: Final = 4
-_CHECKSUM_RESIDUE: Final = 0x48674BC7
-"""The CRC-32C of any bytes that end with their own, least significant byte first. So a check copies nothing."""
 
 
 def validated_by_position(cls: type[Named]) -> type[Named]:
@@ -120,7 +117,7 @@ def with_time(
 ) -> bytes:
     flags = _DOUBTFUL * (is_doubtful or has_jumped) | _JUMPED * has_jumped | _HAS_CHECKSUM * has_checksum
     timed = TIME_MARK + (flags << 56 | unix_ms).to_bytes(8, "big") + data
-    return timed + int(google_crc32c.value(timed)).to_bytes(_CHECKSUM_BYTES, "little") if has_checksum else timed
+    return timed + checksum_of([timed]) if has_checksum else timed
 
 
 def with_time_of(original: bytes, data: bytes) -> bytes:
@@ -147,14 +144,14 @@ def without_time(data: bytes) -> bytes:
     """Return the data without its time and its checksum."""
     if data[:1] != TIME_MARK:
         return data
-    return data[_TIME_BYTES:-_CHECKSUM_BYTES] if _flags(data) & _HAS_CHECKSUM else data[_TIME_BYTES:]
+    return data[_TIME_BYTES:-CHECKSUM_BYTES] if _flags(data) & _HAS_CHECKSUM else data[_TIME_BYTES:]
 
 
 def check_checksums(entries: Iterable[Entry], fault: type[ActdError]) -> None:
     """Raise `fault` if an entry has other data than its author has written."""
     for _, index, _, data in entries:
-        if _flags(data) & _HAS_CHECKSUM and google_crc32c.value(data) != _CHECKSUM_RESIDUE:
-            raise fault(f"entry {index} does not match the checksum of its author; suspect the memory or the network")
+        if _flags(data) & _HAS_CHECKSUM and not ends_with_checksum(data):
+            raise fault(f"entry {index} does not match the checksum of its author; suspect the memory")
 
 
 def time_of(entry: Entry) -> int | None:

@@ -1,7 +1,8 @@
 """The header of packets between members, the version of the peer protocol, and which headers are refused.
 
 A packet is one ZeroMQ frame: a `PeerHeader` of fixed size, then encoded messages, each after its length.
-The first packet of a connection has no messages: its header identifies the sender.
+The first packet of a connection has no messages: its header identifies the sender. If the header of another one has a
+named timeline, which release 0.3 never has, the last message is the checksum of all before it.
 """
 
 import struct

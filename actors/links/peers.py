@@ -2,7 +2,8 @@
 
 The listener checks the headers of packets, and limits unknown senders.
 
-Invariant: packets that cannot be sent immediately are dropped and counted.
+Invariant: packets that cannot be sent immediately are dropped and counted, and so are those that have changed on their
+way. TCP's checksum misses some changes, and every member would store one in a forwarded write.
 """
 
 import time
@@ -17,6 +18,7 @@ from actors.links.push import PushSocket, has_listener
 from actors.links.sockets import Connect
 from actors.links.zmtp import packet_parts, total_bytes, unpack_packet
 from actors.runtime.actor import ActorMetrics
+from protocol.checksum import CHECKSUM_BYTES, checksum_of, ends_with_checksum
 from protocol.codec import MESSAGE_BYTES_MAX
 from protocol.errors import PeerFault, StartRefused
 from protocol.node import NodeIdentity
@@ -28,7 +30,7 @@ from protocol.peer_header import (
     is_from_joining_node,
     refusal,
 )
-from protocol.timeline import TimelineId
+from protocol.timeline import TimelineId, is_named
 from protocol.types import NO_MEMBER, MemberId, StoreId
 
 PEER_QUEUE_MESSAGES_MAX: Final = 256
@@ -129,13 +131,20 @@ class PeerLinks:
             head, sent_key, failed_key = self._heads.get((to, actor)) or self._head(to, actor)
             while bodies:
                 count = _first_packet_count(bodies)
-                parts = packet_parts(head, bodies if count == len(bodies) else bodies[:count])
+                parts = self._parts(head, bodies if count == len(bodies) else bodies[:count])
                 del bodies[:count]
                 if (not link.unsent or link.unsent_bytes < QUEUE_BYTES_MAX) and link.send(parts):
                     self._metrics.count(sent_key, total_bytes(parts))
                 else:
                     self._metrics.count(failed_key)
                     self.unreachable.add(to)
+
+    def _parts(self, head: bytes, bodies: list[bytes]) -> list[bytes]:
+        if not is_named(self._timeline):
+            return packet_parts(head, bodies)
+        parts = packet_parts(head, [*bodies, bytes(CHECKSUM_BYTES)])
+        parts[-1] = checksum_of(parts[:-1])
+        return parts
 
     def update_timeline(self, timeline: TimelineId) -> None:
         self.flush()
@@ -153,7 +162,11 @@ class PeerLinks:
         else:
             return
         self._url_links[url] = (link, time.monotonic())
-        if not link.send(packet_parts(ANONYMOUS_HEADER if to == NO_MEMBER else self._head(to, "raft")[0], [body])):
+        is_anonymous = to == NO_MEMBER
+        parts = (
+            packet_parts(ANONYMOUS_HEADER, [body]) if is_anonymous else self._parts(self._head(to, "raft")[0], [body])
+        )
+        if not link.send(parts):
             link.dial_now()
 
     def close_unused(self) -> None:
@@ -267,6 +280,14 @@ def listen_to_peers(pull_socket: PullSocket, address: str) -> None:
         raise StartRefused(f"peer address {address}: {error.strerror}") from error
 
 
+def _messages(header: PeerHeader, packet: bytes) -> list[bytes]:
+    if not is_named(header.timeline):
+        return unpack_packet(packet, PEER_HEADER_BYTES)
+    if not ends_with_checksum(packet):
+        raise PeerFault(f"a packet of {header.sender:x} has changed on its way; suspect the network")
+    return unpack_packet(packet, PEER_HEADER_BYTES)[:-1]
+
+
 class PeerListener:
     """Receives the packets of other members; used by the raft process."""
 
@@ -352,7 +373,7 @@ class PeerListener:
                     continue
                 header, key = known
                 if len(packet) > PEER_HEADER_BYTES:
-                    arrived.append((header, unpack_packet(packet, PEER_HEADER_BYTES)))
+                    arrived.append((header, _messages(header, packet)))
                 elif head in self._accepted_headers:
                     self.connected.append(header.sender)
             except (PeerFault, ValueError) as error:

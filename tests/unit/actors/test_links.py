@@ -6,6 +6,7 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from actors.runtime.actor import ActorMetrics
 from protocol.errors import StartRefused
 from protocol.node import NodeIdentity
 from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
-from protocol.timeline import NO_TIMELINE
+from protocol.timeline import NO_TIMELINE, TimelineId
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
 Sender = Callable[..., LocalLinks]
@@ -348,6 +349,20 @@ def test_peer_packets_contain_the_senders_identity(sockets: SocketPoller) -> Non
     assert pair.listener_metrics.counters[f'etcd_network_peer_received_bytes_total{{From="{ONE:x}"}}'] == len(
         first_message + pack_packet(header.pack(), bodies)
     )
+
+
+def test_packet_with_any_changed_bit_delivers_nothing(sockets: SocketPoller, monkeypatch: pytest.MonkeyPatch) -> None:
+    pair, taken = PeerPair(sockets), list[bytes]()
+    pair.links.update_timeline(TimelineId(0x1234_5678_9ABC_DEF1))
+    pair.send_message(b"balance=100", b"")
+    port = pair.peer_listener.pull_socket
+    wait_until(lambda: sockets.wait(5) or taken.extend(port.take()) or b"balance" in b"".join(taken), 10, "it arrives")
+    packet, changed = taken[-1], list[bytes]()
+    monkeypatch.setattr(pair.peer_listener, "pull_socket", SimpleNamespace(take=lambda: changed))
+    for bit in range(8 * len(packet)):
+        changed.append((int.from_bytes(packet) ^ 1 << bit).to_bytes(len(packet)))
+    changed.append(packet)
+    assert [bodies for _, bodies in pair.peer_listener.receive()] == [[b"balance=100", b""]]
 
 
 def test_peers_connect_over_ipv6(sockets: SocketPoller) -> None:
