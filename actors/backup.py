@@ -494,7 +494,7 @@ class BackupActor:
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
         self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
-        self._rivals += len(catalog.lost_after(history))
+        self._rivals += len(catalog.lost_after(history)) + len(catalog.strangers) * self._config.restore_at_start
         self._about = with_keep(self._about, history, self._config.keep_ms)
         self._note_losses(catalog, written)
         return catalog

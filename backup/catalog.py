@@ -76,7 +76,7 @@ class About(BaseModel):
     voters: tuple[int, ...] = Field((), fail_fast=True)
     """Any of them can be the next to write."""
     branches: tuple[int, ...] = Field((), fail_fast=True)
-    """The generations that it has seen while it still ran, except those of earlier timelines."""
+    """The generations that it has seen while it still ran, except the ancestors that it continues."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     vanished_ms: Count = 0
@@ -491,10 +491,17 @@ class Catalog:
         return [each for each in others if each.about and any(last.id in line for last in each.about.lineage[-1:])]
 
     def beside(self, lineage: Lineage) -> list[History]:
-        """Return the generations with data that are not known to be of an ancestor of the last timeline."""
-        earlier = self._line(lineage) - {each.id for each in lineage[-1:]}
-        found = {each: each.about.lineage[-1:] if each.about else () for each in self.with_data()}
-        return [each for each, last in found.items() if earlier.isdisjoint(at.id for at in last)]
+        """Return the generations with data, except the ancestors whose entries the last timeline has inherited."""
+        ids, line = [each.id for each in lineage], self._line(lineage)
+
+        def is_inherited(history: History) -> bool:
+            timeline = history.about.lineage[-1].id if history.about and history.about.lineage else None
+            if timeline not in ids:
+                return timeline in line
+            later = lineage[ids.index(timeline) + 1 :]
+            return bool(later) and _has_all(later, history.end)
+
+        return [each for each in self.with_data() if not is_inherited(each)]
 
     def tips(self) -> list[History]:
         """Return the generations with data that no other one continues."""

@@ -33,6 +33,12 @@ def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict
         raise ArchiveError("at cluster version 0.3 nothing would stop an older disk; restore it with `actd restore`")
     if len(history.about.voters) > members:
         raise ArchiveError("the cluster in the backup has members that this node cannot ask; start those first")
+    end = Directory(0, history.about.lineage, history.generation.began_ms, history.end.index, is_only_voter=True)
+    if catalog.strangers and (other := _successor(archive.catalog(), end)):  # etcdutl keeps neither id nor lineage
+        raise ArchiveError(
+            f"the backup also has {other.folder}, which can be later. If that is the right one, give this node the "
+            "initial flags of that cluster; move the folder of the other one to another URL"
+        )
     return history, {name: unix_ms for each in catalog.histories.values() for name, unix_ms in each.stored_ms.items()}
 
 
@@ -122,7 +128,7 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
 
 
 def successor_of(archive: Archive, directory: Directory) -> Generation | None:
-    """Return a generation that can have later writes: any but its own, its ancestors, and those that it has run beside.
+    """Return a generation that can have later writes: any but its own, those it continues, and those it has seen.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses

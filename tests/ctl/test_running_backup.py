@@ -376,7 +376,7 @@ def test_a_restore_to_a_moment_before_a_move_needs_a_choice_and_then_stops_the_m
     flags = [each for each in backed.node.arguments if each.startswith(("--name", "--data-dir", "--initial"))]
     subprocess.run([ACTD, "restore", backed.bucket.as_uri(), f"--to={good}", *flags], check=True, cwd=data.parent)
     assert is_refused()
-    shutil.move(max(backed.bucket.glob("v1/*/*")), backed.bucket.with_name("given up"))
+    shutil.move(backed.bucket / "v1", backed.bucket.with_name("given up"))
     backed.start()
     move("chosen")
     data.with_name("moved").rename(data)

@@ -295,6 +295,25 @@ def test_a_generation_stops_a_disk_whatever_it_has_lost_of_their_relation(other:
     assert find() is None
 
 
+def test_an_ancestor_that_has_gone_on_stops_a_disk() -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    assert succession.successor_of(child.archive, directory_of(child)) is None
+    production.seconds(1)
+    assert succession.successor_of(child.archive, directory_of(child)) == production.generation
+
+
+def test_no_restore_at_the_start_beside_a_cluster_that_the_restored_one_has_not_seen() -> None:
+    production, other = twins()
+    production.describe(HOUR_MS, beats=True)
+    other.generation = other.generation._replace(cluster=GENERATION.cluster + 1)
+    other.branch(Origin.FOUNDING, HOUR_MS)
+    claim = partial(succession.await_claim, production.archive, GENERATION.cluster, 1, lambda _seconds: None)
+    with pytest.raises(ArchiveError, match=other.generation.folder):
+        claim()
+    production.describe(HOUR_MS, beats=True, branches=(other.generation.began_ms,))
+    assert claim() is not None
+
+
 def test_an_only_voter_lacks_no_entry_of_its_own_generation() -> None:
     world = World()
     world.describe(HOUR_MS)
