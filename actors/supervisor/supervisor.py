@@ -314,11 +314,12 @@ class Supervisor:
                     if in_backup == NOT_CHECKED:  # meanwhile it listens, because running members can repair it
                         is_repeated = True
                         continue
-                    if not self._restores:
-                        raise
-                    if not inquiry.unanswered:
+                    unanswered = [each.name for each in inquiry.unanswered]
+                    if self._restores and not unanswered:
                         return b"restore"
-                    self._log.warning("restore_waits", may_have_data=[each.name for each in inquiry.unanswered])
+                    if not self._restores and (is_new or not names):  # else their quorum may need this late founder
+                        raise
+                    self._log.warning("restore_waits", reason=in_backup, may_have_data=unanswered)
                     is_repeated = True
                     continue
                 except (ClusterStarted, Damaged):
