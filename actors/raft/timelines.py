@@ -345,7 +345,7 @@ class Timelines:
 
     def _is_called(self, report: peer.TimelineReport) -> bool:
         identity = self._actor.identity
-        return report.calls(identity.name, identity.peer_urls, is_guess=identity.guesses_peer_urls)
+        return report.calls(identity.cluster, identity.name, identity.peer_urls, is_guess=identity.guesses_peer_urls)
 
     def _is_foreign(self, core: Raft, report: peer.TimelineReport) -> bool:
         """Whether no repair can lead there: it has another cluster id, or only one of the two was founded at 0.4."""

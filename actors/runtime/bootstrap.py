@@ -270,7 +270,7 @@ class Inquiry:
             self._on_called(message.cluster, message.called[1:], [(message.name, message.peer_urls)])
 
     def _is_called(self, report: peer.TimelineReport) -> bool:
-        return report.calls(self._own.name, self._peer_urls, is_guess=self._is_guess)
+        return report.calls(self._cluster, self._own.name, self._peer_urls, is_guess=self._is_guess)
 
     def _on_called(self, cluster: ClusterId, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]) -> None:
         members = ",".join(f"{name}={url}" for name, urls in ((self._own.name, own), *others) for url in urls)
@@ -286,8 +286,10 @@ class Inquiry:
             return False
         names = [view.name for view in described.members if view.member == header.receiver]
         is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
-        is_added = is_here and names == [""] and header.cluster == self._cluster
-        return is_added or (names == [self._own.name] and (is_here or self._is_guess))
+        has_same_id = header.cluster == self._cluster
+        if names == [self._own.name]:  # as `TimelineReport.calls`
+            return is_here or has_same_id or self._is_guess
+        return names == [""] and is_here and has_same_id
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""

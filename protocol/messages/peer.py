@@ -383,12 +383,12 @@ class TimelineReport(Message):
     removed: tuple[bytes, ...]
     called: tuple[str, str] = ("", "")
 
-    def calls(self, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
-        """Return whether it is for this node. An address alone can have gone to any other cluster, and to a namesake.
+    def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
+        """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.
 
-        So the name alone counts only if the node's URLs are a guess.
+        So the name alone counts only if the node has the caller's cluster id, or its URLs are a guess.
         """
-        return self.called[0] == name and (is_guess or self.called[1] in peer_urls)
+        return self.called[0] == name and (is_guess or self.cluster == cluster or self.called[1] in peer_urls)
 
 
 class TimelineChosen(Message):
