@@ -98,9 +98,12 @@ class Archive:
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
 
-    def catalog(self, cluster: int | None = None) -> Catalog:
-        """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id."""
-        stored = self._bucket.list("" if cluster is None else names.FORMAT_DIR)
+    def catalog(self, cluster: int | None = None, *, is_for_node: bool = False) -> Catalog:
+        """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id.
+
+        Only commands look for later formats. A node does not, because anything can lie beside the folder of this one.
+        """
+        stored = self._bucket.list("" if cluster is None and not is_for_node else names.FORMAT_DIR)
         files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
         unread, self._unread = self._unread, set()
         self.damaged = {name: why for name, why in self.damaged.copy().items() if name in stored and name not in unread}

@@ -491,7 +491,7 @@ class Catalog:
         return [each for each in others if each.about and any(last.id in line for last in each.about.lineage[-1:])]
 
     def beside(self, lineage: Lineage) -> list[History]:
-        """Return the generations with data, except the ancestors whose entries the last timeline has inherited."""
+        """Return the generations that have had data, except ancestors of which `lineage` has all entries."""
         ids, line = [each.id for each in lineage], self._line(lineage)
 
         def is_inherited(history: History) -> bool:
@@ -501,7 +501,8 @@ class Catalog:
             later = lineage[ids.index(timeline) + 1 :]
             return bool(later) and _has_all(later, history.end)
 
-        return [each for each in self.with_data() if not is_inherited(each)]
+        used = [each for each in self.histories.values() if each.end != NOWHERE or each.is_lost]
+        return [each for each in used if not is_inherited(each)]
 
     def tips(self) -> list[History]:
         """Return the generations with data that no other one continues."""

@@ -34,7 +34,9 @@ def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict
     if len(history.about.voters) > members:
         raise ArchiveError("the cluster in the backup has members that this node cannot ask; start those first")
     end = Directory(0, history.about.lineage, history.generation.began_ms, history.end.index, is_only_voter=True)
-    if catalog.strangers and (other := _successor(archive.catalog(), end)):  # etcdutl keeps neither id nor lineage
+    if catalog.strangers and (
+        other := _successor(archive.catalog(is_for_node=True), end)
+    ):  # etcdutl keeps neither id nor lineage
         raise ArchiveError(
             f"the backup also has {other.folder}, which can be later. If that is the right one, give this node the "
             "initial flags of that cluster; move the folder of the other one to another URL"
@@ -53,9 +55,9 @@ class Claim:
         return self._archive.write_note(self._history.generation, "seen", self._number)
 
     def next_generation(self, unix_ms: int) -> int:
-        """Return the name of a generation that begins now, and after all others."""
-        generations = self._archive.catalog(self._history.generation.cluster).histories
-        return max([unix_ms, *(each.began_ms + 1 for each in generations)])
+        """Return the name of a generation that begins now, and after all others that have a valid file."""
+        histories = self._archive.catalog(self._history.generation.cluster).histories.values()
+        return max([unix_ms, *(each.generation.began_ms + 1 for each in histories if each.about or each.points)])
 
     def holds(self) -> bool:
         """Return whether nobody else has written to the generation since it was listed."""
@@ -137,18 +139,18 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     Raises:
         ActdError: the backup, or what a later generation says about itself, cannot be read.
     """
-    catalog = archive.catalog()
+    catalog = archive.catalog(is_for_node=True)
     if found := _successor(catalog, directory):
         return found
     for history in catalog.of_timeline(directory.lineage[-1].id):
         with suppress(BucketFailed):
             archive.write_note(history.generation, "seen", directory.member)
-    return _successor(archive.catalog(), directory)
+    return _successor(archive.catalog(is_for_node=True), directory)
 
 
 def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     # An earlier cluster can wake up and see a successor, so its notes excuse none.
-    own, timeline = list(filter(directory.owns, catalog.with_data())), directory.lineage[-1]
+    own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
     seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
     unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
     for history in reversed(unseen):

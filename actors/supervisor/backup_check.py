@@ -12,7 +12,6 @@ from config.backup import BackupConfig
 from protocol.errors import ActdError, StartRefused
 from protocol.timeline import is_forked_from
 from protocol.types import ClusterId, MemberId
-from protocol.versions import V0_4
 from raft.configuration import Configuration
 
 if TYPE_CHECKING:
@@ -108,4 +107,4 @@ def _can_be_outdated(logged: Configuration, member: MemberId) -> bool:
     """Return whether the log shows a member that can serve, and that writes to the backup if it does."""
     is_unwritten_fork = is_forked_from(logged.lineage, ()) and not logged.generation
     has_begun = logged.lineage[-1].is_named or logged.all_voters() == (member,)
-    return logged.version >= V0_4 and member in logged.members and has_begun and not is_unwritten_fork
+    return member in logged.members and has_begun and not is_unwritten_fork

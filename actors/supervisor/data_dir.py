@@ -503,7 +503,7 @@ class DataDirectory:
         if self.memory.timeline != NO_TIMELINE or not is_founder:
             return False
         log = self.read_log()
-        return log.term == 0 if log else not (self.path / WAL_DIR).exists()
+        return log.term == 0 if log else not any(os.path.lexists(self.path / name) for name in DATA)
 
     def _check_version(self) -> None:
         """Refuse a log of a cluster version that this build does not support, while no byte has changed.

@@ -295,6 +295,26 @@ def test_a_generation_stops_a_disk_whatever_it_has_lost_of_their_relation(other:
     assert find() is None
 
 
+def test_a_successor_that_has_lost_its_data_still_stops_a_disk() -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    child.describe(HOUR_MS, copied=1)
+    for name in [name for name in child.bucket if child.generation.folder in name and "/about/" not in name]:
+        del child.bucket[name]
+    assert succession.successor_of(production.archive, directory_of(production)) == child.generation
+    assert succession.successor_of(child.archive, directory_of(child)) is None
+
+
+def test_a_node_neither_lists_what_lies_beside_the_backup_nor_follows_an_invalid_name() -> None:
+    world = World()
+    world.describe(HOUR_MS, beats=True)
+    world.bucket.put(f"{GENERATION._replace(began_ms=10**14 - 1).folder}/seen/1-0-00000000.json", b"")
+    with mock.patch.object(world.bucket, "list", wraps=world.bucket.list) as listed:
+        assert succession.successor_of(world.archive, directory_of(world)) is None
+        claim = succession.await_claim(world.archive, GENERATION.cluster, 1, lambda _seconds: None)
+    assert {call.args for call in listed.call_args_list} == {("v1",)}
+    assert claim.next_generation(START_MS) == START_MS + 1
+
+
 def test_an_ancestor_that_has_gone_on_stops_a_disk() -> None:
     production, child = production_and_child(Origin.RESTORE)
     assert succession.successor_of(child.archive, directory_of(child)) is None
