@@ -75,10 +75,13 @@ def displaced(members: dict[MemberId, MemberRecord], moves: Moves) -> Moves:
     return found
 
 
-def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: bool = False) -> Move | Restart:
+def make_plan(
+    asker: MemberId, states: dict[MemberId, LogState], *, is_copy: bool = False, has_plan: bool = False
+) -> Move | Restart:
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
 
     An asker that `is_copy` is no part of a quorum while a voter is silent: its original may be one with that voter.
+    If it `has_plan` from an interrupted command, a leader may depend on addresses that the table does not have yet.
 
     Raises:
         RecoveryRefused: nothing needs to be done, or not from this member.
@@ -101,7 +104,7 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, is_copy: boo
         urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
         moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
         # With a leader the table's URLs work. Nothing shows that of the others, which can be guessed, or a drill's.
-        if led or not moves:
+        if (led and not has_plan) or not moves:
             raise RecoveryRefused(
                 "the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults. For a member "
                 "that has moved, use `etcdctl member update`; for a copy, `actd fork`"

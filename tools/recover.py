@@ -92,7 +92,7 @@ def plan_for(node: Node, states: States) -> Move | Restart:
     if node.circumstances.is_withdrawn:
         raise RecoveryRefused("this member has stopped for an older timeline; `actd timeline show` has the choice")
     known = node.circumstances
-    return make_plan(next(iter(states)), states, is_copy=known.is_copy and known.is_elsewhere)
+    return make_plan(next(iter(states)), states, is_copy=known.is_copy and known.is_elsewhere, has_plan=known.has_plan)
 
 
 def print_doubts(known: Circumstances, states: States) -> None:

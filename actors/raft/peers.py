@@ -175,6 +175,10 @@ class PeerAddresses:
             urls[member] = urls.get(member, ()) + tuple([url for url in announced if url not in taken])
         return {member: each for member, each in (urls | self._replaced).items() if each}
 
+    @property
+    def has_plan(self) -> bool:
+        return bool(self._planned)
+
     def address_of(self, core: Raft, member: MemberId) -> dict[str, object]:
         """Return the `peer_urls` argument for a helper that connects to `member`; empty if none is known."""
         urls = self.addresses(core).get(member)

@@ -297,3 +297,4 @@ def test_nobody_is_moved_while_a_member_has_a_leader() -> None:
     states[node.member] = states[node.member].model_copy(update={"leader": NO_MEMBER})
     with pytest.raises(RecoveryRefused, match="member update"):
         make_plan(node.member, states)
+    assert len(make_plan(node.member, states, has_plan=True).peer_urls) == 3, "an interrupted move is finished"
