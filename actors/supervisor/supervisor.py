@@ -287,11 +287,11 @@ class Supervisor:
         has_met = f"this node has no data, and has met its cluster before. If that is gone for good, remove {note}"
         listens = not all(address.is_local for address in node.peer_listeners)
         names = [each.name for each in directory.founding.initial_members if each.member != directory.member]
-        is_new = directory.store == NO_STORE  # otherwise raft finds the members, and only the backup has to be asked
+        is_new = directory.store == NO_STORE
         has_met *= is_new and note.exists()
         if has_met and not names:
             raise Damaged(Damage.EMPTY, has_met)
-        if backup is None and not (is_new and (names or listens)):
+        if not names and not listens and backup is None:
             return
         self._log.info("asking_whether_cluster_has_started", members=names, has_met_it=bool(has_met))
         tls = self._peer_tls()
