@@ -49,9 +49,9 @@ STEP_MS_MAX: Final = 2000
 """The members' time can change by so much without a jump of any clock, because two leaders can differ so."""
 ZONES_MS: Final = 26 * 3_600_000
 """The most by which a clock is wrong that shows the time of another zone."""
-_DOUBTFUL: Final = 0x80
-_HAS_CHECKSUM: Final = 0x40
-_JUMPED: Final = 0x01
+_DOUBTFUL_MASK: Final = 0x80
+_CHECKSUM_MASK: Final = 0x40
+_JUMPED_MASK: Final = 0x01
 _TIME_BYTES: Final = 9
 
 
@@ -115,7 +115,7 @@ class Entry(NamedTuple):
 def with_time(
     data: bytes, unix_ms: int, *, is_doubtful: bool = False, has_jumped: bool = False, has_checksum: bool = False
 ) -> bytes:
-    flags = _DOUBTFUL * (is_doubtful or has_jumped) | _JUMPED * has_jumped | _HAS_CHECKSUM * has_checksum
+    flags = _DOUBTFUL_MASK * (is_doubtful or has_jumped) | _JUMPED_MASK * has_jumped | _CHECKSUM_MASK * has_checksum
     timed = TIME_MARK + (flags << 56 | unix_ms).to_bytes(8, "big") + data
     return timed + checksum_of([timed]) if has_checksum else timed
 
@@ -124,7 +124,7 @@ def with_time_of(original: bytes, data: bytes) -> bytes:
     """Return `data` with the time of `original`, if that has one."""
     if original[:1] != TIME_MARK:
         return data
-    return TIME_MARK + bytes((_flags(original) & ~_HAS_CHECKSUM,)) + original[2:_TIME_BYTES] + data
+    return TIME_MARK + bytes((_flags(original) & ~_CHECKSUM_MASK,)) + original[2:_TIME_BYTES] + data
 
 
 def _flags(data: bytes) -> int:
@@ -132,25 +132,25 @@ def _flags(data: bytes) -> int:
 
 
 def has_doubtful_time(entry: Entry) -> bool:
-    return bool(_flags(entry.data) & _DOUBTFUL)
+    return bool(_flags(entry.data) & _DOUBTFUL_MASK)
 
 
 def has_jumped_time(entry: Entry) -> bool:
     """Return whether it is the first entry after a jump of the members' time."""
-    return bool(_flags(entry.data) & _JUMPED)
+    return bool(_flags(entry.data) & _JUMPED_MASK)
 
 
 def without_time(data: bytes) -> bytes:
     """Return the data without its time and its checksum."""
     if data[:1] != TIME_MARK:
         return data
-    return data[_TIME_BYTES:-CHECKSUM_BYTES] if _flags(data) & _HAS_CHECKSUM else data[_TIME_BYTES:]
+    return data[_TIME_BYTES:-CHECKSUM_BYTES] if _flags(data) & _CHECKSUM_MASK else data[_TIME_BYTES:]
 
 
 def check_checksums(entries: Iterable[Entry], fault: type[ActdError]) -> None:
     """Raise `fault` if an entry has other data than its author has written."""
     for _, index, _, data in entries:
-        if _flags(data) & _HAS_CHECKSUM and not ends_with_checksum(data):
+        if _flags(data) & _CHECKSUM_MASK and not ends_with_checksum(data):
             raise fault(f"entry {index} does not match the checksum of its author; suspect the memory")
 
 

@@ -52,6 +52,7 @@ EXEMPT: Final = {
     "actors.supervisor.link.PACKET_BYTES_MAX": "the metrics of an idle actor must fit",
     "actors.tls.peers.RECORD_BYTES_MAX": "TLS fixes it",
     "config.srv.*": "DNS fixes them",
+    "protocol.checksum.*": "CRC-32C fixes it",
     "storage.engine.rocksdb.*": "options of RocksDB, which refuses no request",
     "storage.v2.records.INDEXES_PER_REVISION": "part of the indexes that v2 clients see",
     "storage.dedup.WINDOW_BITS": "part of the store's format",
