@@ -416,14 +416,18 @@ class BackupActor:
             generation = generation._replace(began_ms=generation.began_ms + 1)
         self._generation = generation._replace(began_ms=0)
         history = History(generation, [])
-        while self._stop_at is None and not (yield from self._attempt("log", _call(partial(self._introduce, history)))):
+        while self._may_lead and not (yield from self._attempt("log", _call(partial(self._introduce, history)))):
             yield self._pace.log_ms
-        # If this member leads again after a stop, another one may have begun a generation.
-        while self._stop_at is None and not self._generation.began_ms:
+        while self._may_lead and not self._generation.began_ms:
             self._effects.append(Send("raft", BeginGeneration(generation=generation.began_ms)))
             yield SOON_MS
             if (yield from self._read(NOWHERE)).generation == generation.began_ms:
                 self._generation = generation
+
+    @property
+    def _may_lead(self) -> bool:
+        """After a stop another member may have begun a generation. But an only voter's writes have no other copy."""
+        return self._stop_at is None or self._about.voters == (self._member,)
 
     def _introduce(self, history: History) -> bool:
         """Bring the notes of a generation up to date."""

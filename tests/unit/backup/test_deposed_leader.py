@@ -77,6 +77,12 @@ def test_deposed_leader_no_longer_proposes_its_generation() -> None:
     assert not begins_generation(effects)
 
 
+def test_only_voter_begins_its_generation_also_at_a_stop() -> None:
+    leader = Leader(generation=0)
+    leader.read = leader.read.model_copy(update={"voters": (1,)})
+    assert begins_generation(leader.run(1000, StopActor()))
+
+
 @pytest.mark.parametrize(("term", "is_damage"), [(1, True), (2, False)])
 def test_files_of_a_later_leader_beyond_a_gap_are_no_damage(term: int, *, is_damage: bool) -> None:
     leader = Leader(GENERATION.began_ms)
