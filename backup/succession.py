@@ -34,9 +34,8 @@ def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict
     if len(history.about.voters) > members:
         raise ArchiveError("the cluster in the backup has members that this node cannot ask; start those first")
     end = Directory(0, history.about.lineage, history.generation.began_ms, history.end.index, is_only_voter=True)
-    if catalog.strangers and (
-        other := _successor(archive.catalog(is_for_node=True), end)
-    ):  # etcdutl keeps neither id nor lineage
+    # A stranger can be its successor: etcdutl keeps neither id nor lineage.
+    if catalog.strangers and (other := _successor(archive.catalog(is_for_node=True), end)):
         raise ArchiveError(
             f"the backup also has {other.folder}, which can be later. If that is the right one, give this node the "
             "initial flags of that cluster; move the folder of the other one to another URL"

@@ -140,7 +140,7 @@ class PeerLinks:
                     self.unreachable.add(to)
 
     def _parts(self, head: bytes, bodies: list[bytes]) -> list[bytes]:
-        if not is_named(self._timeline):
+        if head == ANONYMOUS_HEADER or not is_named(self._timeline):
             return packet_parts(head, bodies)
         parts = packet_parts(head, [*bodies, bytes(CHECKSUM_BYTES)])
         parts[-1] = checksum_of(parts[:-1])
@@ -162,11 +162,7 @@ class PeerLinks:
         else:
             return
         self._url_links[url] = (link, time.monotonic())
-        is_anonymous = to == NO_MEMBER
-        parts = (
-            packet_parts(ANONYMOUS_HEADER, [body]) if is_anonymous else self._parts(self._head(to, "raft")[0], [body])
-        )
-        if not link.send(parts):
+        if not link.send(self._parts(ANONYMOUS_HEADER if to == NO_MEMBER else self._head(to, "raft")[0], [body])):
             link.dial_now()
 
     def close_unused(self) -> None:

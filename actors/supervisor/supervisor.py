@@ -284,11 +284,11 @@ class Supervisor:
         """Find out whether this node can start without data; remember that it has met its cluster."""
         node, directory, backup = self._node, self._directory, self._config.backup
         note = directory.path / TIMELINE_FILE
-        has_met = f"this node has no data, and has met its cluster before. If that is gone for good, remove {note}"
+        reason = f"this node has no data, and has met its cluster before. If that is gone for good, remove {note}"
         listens = not all(address.is_local for address in node.peer_listeners)
         names = [each.name for each in directory.founding.initial_members if each.member != directory.member]
         is_new = directory.store == NO_STORE
-        has_met *= is_new and note.exists()
+        has_met = reason if is_new and note.exists() else ""
         if has_met and not names:
             raise Damaged(Damage.EMPTY, has_met)
         if not names and not listens and backup is None:

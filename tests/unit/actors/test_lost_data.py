@@ -78,6 +78,15 @@ def test_a_call_by_name_alone_stops_only_a_node_without_initial_flags(url: str, 
             assert inquiry.allows_start(0, {})
 
 
+def test_a_cluster_with_the_nodes_own_id_knows_it_by_its_name_at_a_later_url() -> None:
+    later = "http://later:2380"
+    update = {"cluster": THREE.cluster, "called": ("n2", later), "addresses": (later,)}
+    with pytest.raises(Damaged):
+        Inquiry(THREE, N2).receive(
+            pack_packet(ANONYMOUS_HEADER, [codec.encode(_blank_report(0).model_copy(update=update))])
+        )
+
+
 @pytest.mark.parametrize(("earlier", "reach"), [("", Reach.NODE), ("as said before", Reach.NOTHING)])
 def test_running_member_must_answer_and_all_must_after_a_refusal(earlier: str, reach: Reach) -> None:
     """The questions of three other nodes without data do not make up for the fifth member."""
