@@ -501,13 +501,22 @@ class Catalog:
             later = lineage[ids.index(timeline) + 1 :]
             return bool(later) and _has_all(later, history.end)
 
-        used = [each for each in self.histories.values() if each.end != NOWHERE or each.is_lost]
+        used = [each for each in self.histories.values() if each.end != NOWHERE or (each.is_lost and each.about)]
         return [each for each in used if not is_inherited(each)]
 
     def tips(self) -> list[History]:
-        """Return the generations with data that no other one continues."""
+        """Return the generations with data that no other one is known to continue.
+
+        A child names only its parent's timeline. If clones have written several of that, it is unknown which it has.
+        """
         found = self.with_data()
-        return [each for each in found if not any(other.continues(each) for other in found)]
+
+        def is_continued(history: History) -> bool:
+            own = history.about.lineage[-1:] if history.about else ()
+            is_unique = all(len(self.of_timeline(each.id)) == 1 for each in own)
+            return is_unique and any(other.continues(history) for other in found)
+
+        return [each for each in found if not is_continued(each)]
 
     def lost_after(self, tip: History) -> list[History]:
         """Return the generations that have lost all their data, and descend from `tip` or have begun after it."""

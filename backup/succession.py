@@ -17,7 +17,7 @@ from backup.archive import Archive
 from backup.bucket import BucketFailed
 from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
-from protocol.timeline import Lineage, Origin, Timeline
+from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
 
 BEAT_MS: Final = 5000
 SILENT_BEATS: Final = 3
@@ -117,9 +117,9 @@ class Directory(NamedTuple):
     def owns(self, history: History) -> bool:
         """Return whether its cluster writes that generation. Other voters can be ahead, also by a recovery."""
         is_named = history.generation.began_ms == self.generation
-        if self.is_only_voter:
-            return is_named and history.end.index <= self.last_index
         theirs = history.about.lineage if history.about else ()
+        if self.is_only_voter:  # at version 0.3 its parent cannot be told from a successor
+            return history.end.index <= self.last_index if is_named else not theirs and self.lineage == EMPTY_LINEAGE
         is_relative = not set(self.lineage).isdisjoint(theirs)
         return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
 

@@ -315,6 +315,28 @@ def test_a_node_neither_lists_what_lies_beside_the_backup_nor_follows_an_invalid
     assert claim.next_generation(START_MS) == START_MS + 1
 
 
+def test_a_child_continues_neither_of_two_generations_of_its_parents_timeline() -> None:
+    production, clone = twins()
+    production.describe(HOUR_MS)
+    clone.lineage, clone.generation = production.lineage, GENERATION._replace(began_ms=START_MS + 1)
+    clone.describe(HOUR_MS)
+    clone.seconds(1)
+    clone.copy()
+    production.seconds(3)
+    production.branch(Origin.RESTORE, HOUR_MS)
+    with pytest.raises(ArchiveError, match="several branches"):
+        production.archive.catalog().choose(Target(revision=clone.store.revision))
+
+
+def test_invalid_files_stop_no_disk() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    folder = GENERATION._replace(began_ms=START_MS + 5).folder
+    for name in ("about/1-9-00000000.json", "log/000000000002-000000000009-t1-r5-1-100-00000000.zst"):
+        world.bucket.put(f"{folder}/{name}", b"")
+    assert succession.successor_of(world.archive, directory_of(world)) is None
+
+
 def test_an_ancestor_that_has_gone_on_stops_a_disk() -> None:
     production, child = production_and_child(Origin.RESTORE)
     assert succession.successor_of(child.archive, directory_of(child)) is None
