@@ -354,6 +354,11 @@ class BackupActor:
         )
         if is_forked_from(read.lineage, ()) and not is_own:
             raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
+        if catalog.strangers and not self._archive.recipients:  # a parent with another id is one, until the first note
+            everything: Catalog = yield partial(self._archive.catalog, is_for_node=True)
+            others += [
+                each for each in everything.with_data() if each.about and set(each.about.lineage) & set(read.lineage)
+            ]
         if any(history.recipients for history in others) and not self._archive.recipients:
             raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
         return catalog

@@ -83,6 +83,17 @@ def test_only_voter_begins_its_generation_also_at_a_stop() -> None:
     assert begins_generation(leader.run(1000, StopActor()))
 
 
+def test_child_under_another_id_writes_nothing_in_clear_beside_its_encrypted_parent() -> None:
+    leader = Leader(generation=0)
+    store = leader.store
+    store.archive = Archive(store.archive._bucket, [str(pyrage.x25519.Identity.generate().to_public())])
+    store.generation = GENERATION._replace(cluster=GENERATION.cluster + 1)
+    store.describe(1000)
+    store.copy()
+    leader.read = leader.read.model_copy(update={"lineage": store.lineage})
+    assert not begins_generation(leader.run(1000))
+
+
 @pytest.mark.parametrize(("term", "is_damage"), [(1, True), (2, False)])
 def test_files_of_a_later_leader_beyond_a_gap_are_no_damage(term: int, *, is_damage: bool) -> None:
     leader = Leader(GENERATION.began_ms)
