@@ -175,9 +175,10 @@ class PeerAddresses:
             urls[member] = urls.get(member, ()) + tuple([url for url in announced if url not in taken])
         return {member: each for member, each in (urls | self._replaced).items() if each}
 
-    @property
-    def has_plan(self) -> bool:
-        return bool(self._planned)
+    def has_plan(self, core: Raft) -> bool:
+        """Return whether the addresses of a confirmed plan are in use, or the announcements that it has caused."""
+        announced_ms = ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        return self._planned_until > max(0, core.now - announced_ms)
 
     def address_of(self, core: Raft, member: MemberId) -> dict[str, object]:
         """Return the `peer_urls` argument for a helper that connects to `member`; empty if none is known."""

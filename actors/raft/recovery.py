@@ -50,7 +50,7 @@ class Recovery:
             is_elsewhere=timelines.is_elsewhere(core),
             is_replaced=timelines.is_replaced,
             is_withdrawn=bool(timelines.memory.withdrawn_for),
-            has_plan=self._addresses.has_plan,
+            has_plan=self._addresses.has_plan(core),
             listening=tuple([member for member in members if self._actor.is_connected(member)]),
             repairs=self._repairs.causes(),
             lineage=committed_configuration(core).lineage,
