@@ -286,10 +286,8 @@ class Inquiry:
             return False
         names = [view.name for view in described.members if view.member == header.receiver]
         is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
-        has_same_id = header.cluster == self._cluster
-        if names == [self._own.name]:  # as `TimelineReport.calls`
-            return is_here or has_same_id or self._is_guess
-        return names == [""] and is_here and has_same_id
+        # As `TimelineReport.calls`. A member that was added has no name before its first start.
+        return names in ([self._own.name], [""]) and (is_here or header.cluster == self._cluster or self._is_guess)
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""

@@ -112,7 +112,7 @@ def test_member_that_has_never_run_can_start_late() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "cluster", "is_refused"), [("n2", 8, True), ("", 9, True), ("", 8, False), ("another", 8, False)]
+    ("name", "cluster", "is_refused"), [("n2", 8, True), ("", 9, True), ("", 8, True), ("another", 8, False)]
 )
 def test_node_founds_nothing_while_a_cluster_calls_it(name: str, cluster: int, is_refused: bool) -> None:
     """Its flags give another member id: they name only itself, or it was removed and added again."""
