@@ -202,6 +202,7 @@ def test_client_with_invalid_certificate_is_refused(
     config = files.config(trusted_ca_file=str(files.ca_file), client_cert_auth=True, **settings)
     with echo_gateway(tls=config) as gateway:
         assert error in refusal(gateway, files.context("mallory")).lower()
+        wait_until(lambda: failures(gateway), 10, "it is counted, which follows the alert")
         assert failures(gateway) == {reason: 1}
         assert page(gateway, files.context("alice")) == 200
 
