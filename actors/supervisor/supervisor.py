@@ -291,7 +291,7 @@ class Supervisor:
         has_met = reason if is_new and note.exists() else ""
         if has_met and not names:
             raise Damaged(Damage.EMPTY, has_met)
-        # With an identity and other members it needs their votes, and may be needed for their quorum.
+        # A late founder with an identity does not ask the members: their quorum may need it before they can answer.
         if backup is None and not (is_new if names else listens):
             return
         self._log.info("asking_whether_cluster_has_started", members=names, has_met_it=bool(has_met))
