@@ -4,11 +4,14 @@ import os
 import socket
 import ssl
 import time
+from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
 File = str | os.PathLike[str]
+last_addresses: deque[tuple[str, int]] = deque(maxlen=32)
+"""This end of the last connections of `exchange`. They are so short that the system has forgotten them when asked."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,7 @@ class TlsFiles:
         parts = urlsplit(url)
         connection = socket.create_connection((parts.hostname, parts.port or 0), timeout_s)
         try:
+            last_addresses.append(connection.getsockname()[:2])
             if parts.scheme == "https":
                 connection = self.context().wrap_socket(connection, server_hostname=parts.hostname)
             connection.sendall(request)

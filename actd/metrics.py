@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from actd._diagnosis import explain
 from actd._tls import TlsFiles, http_get
+from actd._tls import last_addresses as last_addresses
 from actd.errors import CallTimedOut, TooLarge, Unavailable, Unsupported
 
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024

@@ -6,6 +6,7 @@ from typing import Any
 import psutil
 
 from actd import ActdError, AsyncClient, Member, RequestRefused
+from actd.metrics import last_addresses
 from actd.usage import clients
 from dashboard.keys.text import range_text
 from dashboard.logins import Login
@@ -14,7 +15,7 @@ from dashboard.logins import Login
 def own_addresses() -> list[str]:
     """Return the addresses of the dashboard's connections, as members see them. A name could be anybody's."""
     found = [connection.laddr for connection in psutil.Process().net_connections("tcp") if connection.raddr]
-    hosts = [(address.ip.removeprefix("::ffff:"), address.port) for address in found]  # grpcio uses IPv6 sockets
+    hosts = [(ip.removeprefix("::ffff:"), port) for ip, port in (*found, *last_addresses)]  # grpcio uses IPv6 sockets
     return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in hosts]
 
 

@@ -2,12 +2,15 @@
 
 import asyncio
 import json
+import socket
 from typing import Any
 
 import pytest
 
+from actd._tls import TlsFiles
 from actd.ctl.connection import Connection
 from dashboard.application import STATIC, VIEWS, build_app
+from dashboard.clients.connections import own_addresses
 from dashboard.listener import ListenRefused, open_listener, url_of
 from dashboard.settings import DashboardSettings
 
@@ -130,3 +133,12 @@ def test_address_in_use_is_refused() -> None:
         address = url_of(listener).removeprefix("http://").rstrip("/")
         with pytest.raises(ListenRefused, match="Address already in use"):
             open_listener(address)
+
+
+def test_the_connection_of_a_scrape_counts_as_the_dashboards_own_after_its_end() -> None:
+    """A member can have listed it a moment ago."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        TlsFiles().exchange(f"http://127.0.0.1:{server.getsockname()[1]}", b"", 60, 0)
+        connection, (host, port) = server.accept()
+        connection.close()
+    assert f"{host}:{port}" in own_addresses()
