@@ -165,8 +165,13 @@ class PeerLinks:
         if not link.send(self._parts(ANONYMOUS_HEADER if to == NO_MEMBER else self._head(to, "raft")[0], [body])):
             link.dial_now()
 
-    def close_unused(self) -> None:
-        """Close the links of `send_to_url` that are no longer used."""
+    def check(self) -> None:
+        """Connect again where a link has stalled, and close those of `send_to_url` that are no longer used."""
+        running = {to for (to, _), link in self._links.items() if link.is_answered}
+        for (to, _), link in self._links.items():
+            if not link.ping(time.monotonic(), receiver_runs=to in running):
+                self._metrics.count(self._head(to, "raft")[2])
+                self.unreachable.add(to)
         for url, (link, used_at) in list(self._url_links.items()):
             if time.monotonic() - used_at > URL_LINK_UNUSED_S:
                 del self._url_links[url]

@@ -194,7 +194,7 @@ class PullSocket:
             try:
                 data = self._sockets.receive(connection)
             except BlockingIOError:
-                return
+                break
             except OSError:
                 data = b""
             if not data:

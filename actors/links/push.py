@@ -30,7 +30,7 @@ from typing import Final
 from actors.links.poller import SocketPoller
 from actors.links.pull import try_send
 from actors.links.sockets import Connect, Connection, connect
-from actors.links.zmtp import ZmtpParser, frame_head, handshake, total_bytes
+from actors.links.zmtp import PING_FRAME, ZmtpParser, frame_head, handshake, total_bytes
 from protocol.errors import PeerFault
 
 WINDOW_BYTES_MIN: Final = 16 * 1024
@@ -45,6 +45,9 @@ ATTEMPT_MS_MAX: Final = 4000
 PROMPT_ATTEMPTS: Final = 3
 """Attempts without a pause that find out whether the receiver has died. One is not enough: the kernel can close the
 listener of a dead process after its connections, and until then it accepts new ones."""
+PONG_TIMEOUT_S: Final = 5.0
+"""For a ping that the other machine has acknowledged. It doubles with each miss: a proxy can have a long queue."""
+PONG_TIMEOUT_S_MAX: Final = 160.0
 COMMAND_BYTES_MAX: Final = 4096
 """Limit of a command from the PULL socket, which sends nothing else."""
 _IN: Final = int(select.EPOLLIN)
@@ -155,6 +158,8 @@ class PushSocket:
         """The time before `dial_now` ends an attempt that is in progress."""
         self._connection: Connection | None = None
         self._parser = ZmtpParser(COMMAND_BYTES_MAX)
+        self._pings = 0
+        self._pong_due, self._pong_timeout_s = math.inf, PONG_TIMEOUT_S
         self._queue: deque[memoryview] = deque()
         self._waits_to_write = False
         self._yielding = yielding
@@ -218,6 +223,33 @@ class PushSocket:
         """The number of accepted bytes that are not sent yet."""
         return sum(map(len, self._queue))
 
+    @property
+    def is_answered(self) -> bool:
+        """Whether the receiver has answered all pings."""
+        return self._parser.established and self._parser.pongs >= self._pings
+
+    def ping(self, now: float, *, receiver_runs: bool) -> bool:
+        """Return False, and connect again, if a running receiver does not get to the last ping. Call it each second.
+
+        TCP sees nothing wrong if a proxy has stopped forwarding, or the receiver waits for the rest of a frame whose
+        length has changed on its way. The connection to a frozen receiver stays: it tells `actd recover` of that.
+        """
+        if self._connection is None or not self._parser.established or self._closing:
+            return True
+        if self.is_answered:
+            self._pings, self._pong_due = self._pings + 1, math.inf
+            self._queue.append(memoryview(PING_FRAME))
+            self._write()
+        elif not receiver_runs:
+            self._pong_due = math.inf
+        elif now >= self._pong_due:
+            self._pong_timeout_s = min(2 * self._pong_timeout_s, PONG_TIMEOUT_S_MAX)
+            self._on_connection_lost()
+            return False
+        elif not self._queue and not unacknowledged_bytes(self._connection.fileno()):
+            self._pong_due = min(self._pong_due, now + self._pong_timeout_s)
+        return True
+
     def change_addresses(self, addresses: tuple[str, ...]) -> bool:
         """Use `addresses` from now on if the socket is connected to one of them; return whether it is."""
         if not self._parser.established or self._address not in addresses:
@@ -242,7 +274,7 @@ class PushSocket:
     def use_connection(self, connection: Connection) -> None:
         self._connection = connection
         self._parser = ZmtpParser(COMMAND_BYTES_MAX)
-        self._waits_to_write = False
+        self._waits_to_write, self._pings = False, 0
         self._window = SendWindow() if self._yielding and not self._address.startswith("ipc://") else None
         self._sockets.register(connection, _IN, self._on_ready)
         if not try_send(connection, handshake("PUSH")):

@@ -23,6 +23,8 @@ _LONG: Final = 2
 _COMMAND: Final = 4
 _SHORT_BYTES_MAX: Final = 255
 _PING: Final = b"\x04PING"
+_PONG: Final = b"\x04PONG"
+PING_FRAME: Final = bytes((_COMMAND, len(_PING) + 2)) + _PING + bytes(2)
 _TLS_HANDSHAKE: Final = b"\x16"
 """The first byte of a TLS connection."""
 _PING_TTL_BYTES: Final = 2
@@ -69,6 +71,7 @@ class ZmtpParser:
         """Whether the handshake is complete; messages may follow."""
         self.reply = b""
         """Bytes to send back to the peer. The caller sends and clears them."""
+        self.pongs = 0
         self._message_bytes_max = message_bytes_max
         self._message_bytes_min = message_bytes_min
         self._greeted = False
@@ -153,7 +156,9 @@ class ZmtpParser:
         elif body.startswith(_PING):
             context = body[len(_PING) + _PING_TTL_BYTES :][:_PONG_CONTEXT_BYTES_MAX]
             # One reply is kept, even after many PINGs: a flood of PINGs uses no memory.
-            self.reply = bytes((_COMMAND, 5 + len(context))) + b"\x04PONG" + context
+            self.reply = bytes((_COMMAND, len(_PONG) + len(context))) + _PONG + context
+        elif body.startswith(_PONG):
+            self.pongs += 1
 
 
 def check_greeting(greeting: bytes) -> None:

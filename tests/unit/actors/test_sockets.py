@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from zmq_sockets import Context
 from actors.links import pull as module
 from actors.links.poller import SocketPoller
 from actors.links.pull import PullSocket
-from actors.links.push import PushSocket
+from actors.links.push import PONG_TIMEOUT_S, PushSocket
 from actors.links.sockets import connect
 from actors.links.zmtp import frame_head, handshake
 
@@ -517,3 +517,25 @@ def test_invalid_host_name_fails_like_one_that_does_not_resolve() -> None:
     """Links try again after an `OSError`; any other error ends their thread."""
     with pytest.raises(OSError, match="not a valid host name"):
         connect("tcp://c..d:2380")
+
+
+@pytest.mark.parametrize("is_stalled", [True, False])
+def test_link_is_dialled_again_if_its_receiver_waits_for_a_frame_that_never_ends(
+    sockets: SocketPoller, address: str, is_stalled: bool
+) -> None:
+    pull_socket, clock = PullSocket(sockets, 1 << 30), count()
+    pull_socket.listen(address)
+    connection = connect(address)
+    push_socket = PushSocket(sockets, "ipc://run/missing", 4, RETRY_MS)
+    push_socket.use_connection(connection)
+    serve_until(sockets, lambda: push_socket.is_connected)
+    if is_stalled:
+        connection.sendall(frame_head(1 << 25))
+        assert all(push_socket.ping(next(clock), receiver_runs=False) for _ in range(100))
+        serve_until(sockets, lambda: not push_socket.ping(next(clock), receiver_runs=True))
+        assert next(clock) > 100 + PONG_TIMEOUT_S
+    for _ in range(0 if is_stalled else 30):
+        assert push_socket.ping(next(clock), receiver_runs=True)
+        assert push_socket.send([b"after the ping"])
+        serve_until(sockets, pull_socket.take)
+    assert push_socket.is_connected != is_stalled
