@@ -270,12 +270,14 @@ class Inquiry:
             self._on_called(message.cluster, message.called[1:], [(message.name, message.peer_urls)])
 
     def _is_called(self, report: peer.TimelineReport) -> bool:
-        return report.calls(self._cluster, self._own.name, self._peer_urls, is_guess=self._is_guess)
+        """The name is enough, since id and URL in the flags can be outdated. A refused namesake loses nothing."""
+        return report.called[0] == self._own.name
 
     def _on_called(self, cluster: ClusterId, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]) -> None:
         members = ",".join(f"{name}={url}" for name, urls in ((self._own.name, own), *others) for url in urls)
         self._called = (
-            f"this node has no data, and cluster {cluster:x} waits for it at this address. To join that, start it with "
+            f"this node has no data, and cluster {cluster:x} waits for it at this address. If that means another node, "
+            "give this one another peer port. To join, start it with "
             f"--initial-advertise-peer-urls={','.join(own)[:URL_CHARS_MAX]} --initial-cluster-state=existing "
             f"--initial-cluster={members[:MEMBERS_CHARS_MAX]}"
         )
@@ -286,8 +288,8 @@ class Inquiry:
             return False
         names = [view.name for view in described.members if view.member == header.receiver]
         is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
-        # As `TimelineReport.calls`. A member that was added has no name before its first start.
-        return names in ([self._own.name], [""]) and (is_here or header.cluster == self._cluster or self._is_guess)
+        is_added = names == [""] and (is_here or header.cluster == self._cluster or self._is_guess)  # no name yet
+        return names == [self._own.name] or is_added
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""

@@ -61,20 +61,18 @@ def test_silent_member_is_awaited_by_what_is_at_its_address(reach: Reach) -> Non
     assert inquiry.allows_start(reach, everywhere(reach))
 
 
-@pytest.mark.parametrize(
-    ("url", "is_guess", "is_meant"),
-    [("http://localhost:2380", True, True), ("http://n2:2380", False, True), ("http://staging:2380", False, False)],
-)
-def test_a_call_by_name_alone_stops_only_a_node_without_initial_flags(url: str, is_guess: bool, is_meant: bool) -> None:
-    own = THREE.initial_members[1]._replace(member=MemberId(77), peer_urls=(url,))
+@pytest.mark.parametrize("url", ["http://localhost:2380", "http://n2:2380", "http://earlier:2380"])
+@pytest.mark.parametrize("name", ["n2", "staging"])
+def test_a_call_by_its_name_keeps_a_node_from_founding_whatever_id_and_url_its_flags_give(url: str, name: str) -> None:
+    own = THREE.initial_members[1]._replace(member=MemberId(77), name=name, peer_urls=(url,))
     header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, N2, STORES[N1], NO_TIMELINE, "raft")
     described = peer.ClusterDescription(members=FIRST.views(), store=STORES[N2], refusal="")
     report = _blank_report(0).model_copy(update={"called": ("n2", "http://n2:2380")})
     for call in (described, report):
-        inquiry = Inquiry(InitialCluster(ClusterId(10), (own,), is_guess), own.member)
+        inquiry = Inquiry(InitialCluster(ClusterId(10), (own,)), own.member)
         inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
         advice = "--initial-advertise-peer-urls=http://n2:2380 "
-        with pytest.raises(ClusterStarted, match=advice) if is_meant else nullcontext():
+        with pytest.raises(ClusterStarted, match=advice) if name == "n2" else nullcontext():
             assert inquiry.allows_start(0, {})
 
 
