@@ -1,9 +1,10 @@
 """What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import structlog
 
@@ -17,7 +18,11 @@ from raft.configuration import Configuration
 if TYPE_CHECKING:
     from backup.bucket import Bucket
 
-LIST_TIMEOUT_S: Final = 5.0
+Result = TypeVar("Result")
+
+ANSWER_TIMEOUT_S: Final = 5.0
+READ_TIMEOUT_S: Final = 300.0
+"""For a bucket that has answered: its listing can have hundreds of pages."""
 RETRY_S: Final = 2.0
 NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 KEEP_DATA: Final = "if this data is surely the latest, start the node once without restore_at_start"
@@ -35,8 +40,8 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     from backup.names import FORMAT_DIR, clusters_in  # only here, because the buckets start threads
 
     try:
-        listing = ThreadPoolExecutor(1).submit(lambda: _open(config).list(FORMAT_DIR))  # a new token changes the id
-        names = listing.result(None if config.restore_at_start else LIST_TIMEOUT_S)
+        # All clusters count, because a new token changes the id.
+        names = _read(config, lambda bucket: bucket.list(FORMAT_DIR), waits=config.restore_at_start)
     except (ActdError, OSError) as error:  # also a timeout
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
         structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
@@ -55,6 +60,16 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
         f"this node has no data, and the backup has a history of cluster {found:x}. {remedy}; to begin with an empty "
         "store, give another backup URL"
     )
+
+
+def _read(config: BackupConfig, read: Callable[["Bucket"], Result], *, waits: bool) -> Result:
+    """Return what `read` finds. Unless it `waits`, raise `TimeoutError` soon if the bucket does not answer at all."""
+    from backup.names import FORMAT_DIR
+
+    thread = ThreadPoolExecutor(1)
+    if not waits:
+        thread.submit(lambda: _open(config).list(f"{FORMAT_DIR}/none")).result(ANSWER_TIMEOUT_S)
+    return thread.submit(lambda: read(_open(config))).result(None if waits else READ_TIMEOUT_S)
 
 
 def _open(config: BackupConfig) -> "Bucket":
@@ -85,8 +100,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_only_voter=waits)
     while True:
         try:
-            found = ThreadPoolExecutor(1).submit(lambda: successor_of(Archive(_open(config), threads=THREADS), own))
-            successor = found.result(None if waits else LIST_TIMEOUT_S)
+            successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), waits=waits)
             break
         except (ActdError, OSError) as error:  # also a timeout
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"

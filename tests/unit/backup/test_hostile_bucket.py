@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 from test_archive import KEY, World, hash_of
 
+from actors.supervisor import backup_check
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
 from backup.archive import JSON_BYTES_MAX, Archive, zstd
@@ -173,6 +174,20 @@ def test_a_web_page_is_no_empty_bucket_and_a_bad_variable_no_silence(
         assert found == NOT_CHECKED
         assert reason in logs[0]["reason"]
         server.shutdown()
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_start_waits_for_a_long_listing_but_not_for_a_silent_bucket(answers: bool) -> None:
+    world, ended = World(), threading.Event()
+
+    def listed(prefix: str) -> dict[str, bucket.Stored]:
+        if not answers or prefix == names.FORMAT_DIR:
+            ended.wait(0.6 if answers else None)
+        return world.bucket.list(prefix)
+
+    with mock.patch.multiple(backup_check, ANSWER_TIMEOUT_S=0.5, _open=lambda _config: mock.Mock(list=listed)):
+        assert bool(reason_not_to_found(BackupConfig(url="s3://bucket"), ClusterId(1))) is answers
+    ended.set()
 
 
 @pytest.mark.parametrize("variable", ["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT_KEY"])
