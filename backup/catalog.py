@@ -412,6 +412,8 @@ class History:
 def _has_all(later: Lineage, end: Point) -> bool:
     """Whether a line of timelines has the entries up to `end` of the one from which it branches."""
     last = LogPosition(Term(end.term), Index(end.index))
+    if 0 < later[0].branch_ms < end.unix_ms:  # an older image of the parent has gone on, and is still shorter
+        return False
     # A restore from a file begins a new log, and its source may have been another history.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]
     return all(

@@ -261,6 +261,19 @@ def test_a_restore_to_a_moment_before_a_move_stops_both_disks_until_one_has_run_
     assert (find(moved), find(directory_of(world))) == (world.generation, None)
 
 
+def test_an_older_image_of_a_parent_that_has_gone_on_is_no_ancestor_although_it_is_shorter() -> None:
+    image, moved = World(), World()
+    for world in (image, moved):
+        world.lineage = image.lineage
+        world.describe(HOUR_MS)
+    moved.seconds(9)
+    moved.branch(Origin.RESTORE, HOUR_MS)
+    moved.lineage = (*image.lineage, moved.lineage[-1]._replace(branch_ms=moved.point.unix_ms))
+    assert succession.successor_of(image.archive, directory_of(moved)) is None
+    image.seconds(1, HOUR_MS)
+    assert succession.successor_of(image.archive, directory_of(moved)) == image.generation
+
+
 def test_an_ancestor_that_wakes_up_excuses_no_successor_of_its_child() -> None:
     first, world = production_and_child(Origin.RESTORE)
     second = directory_of(world, is_only_voter=False)
