@@ -46,7 +46,7 @@ PROMPT_ATTEMPTS: Final = 3
 """Attempts without a pause that find out whether the receiver has died. One is not enough: the kernel can close the
 listener of a dead process after its connections, and until then it accepts new ones."""
 PONG_TIMEOUT_S: Final = 5.0
-"""For a ping that the other machine has acknowledged. It doubles with each miss: a proxy can have a long queue."""
+"""From when the kernel has a ping. It doubles with each miss: a proxy can have a long queue."""
 PONG_TIMEOUT_S_MAX: Final = 160.0
 COMMAND_BYTES_MAX: Final = 4096
 """Limit of a command from the PULL socket, which sends nothing else."""
@@ -246,7 +246,7 @@ class PushSocket:
             self._pong_timeout_s = min(2 * self._pong_timeout_s, PONG_TIMEOUT_S_MAX)
             self._on_connection_lost()
             return False
-        elif not self._queue and not unacknowledged_bytes(self._connection.fileno()):
+        elif memoryview(PING_FRAME) not in self._queue:
             self._pong_due = min(self._pong_due, now + self._pong_timeout_s)
         return True
 

@@ -532,8 +532,9 @@ def test_link_is_dialled_again_if_its_receiver_waits_for_a_frame_that_never_ends
     if is_stalled:
         connection.sendall(frame_head(1 << 25))
         assert all(push_socket.ping(next(clock), receiver_runs=False) for _ in range(100))
-        serve_until(sockets, lambda: not push_socket.ping(next(clock), receiver_runs=True))
-        assert next(clock) > 100 + PONG_TIMEOUT_S
+        while push_socket.send([b"unacknowledged"]) and push_socket.ping(next(clock), receiver_runs=True):
+            pass
+        assert next(clock) == 101 + PONG_TIMEOUT_S
     for _ in range(0 if is_stalled else 30):
         assert push_socket.ping(next(clock), receiver_runs=True)
         assert push_socket.send([b"after the ping"])
