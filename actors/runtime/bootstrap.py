@@ -173,7 +173,7 @@ def parse_join_reply(packet: bytes) -> JoinedCluster | None:
 
 
 class ClusterStarted(StartRefused):
-    """A member has answered that its cluster has started."""
+    """A member has answered that its cluster has started. The node remembers that."""
 
 
 class OnlyInBackup(Damaged):
@@ -228,7 +228,7 @@ class Inquiry:
         self._cluster, self._own, self._peer_urls = founding.cluster, own, own.peer_urls
         self._listens_ms, self._is_guess = listens_ms, founding.is_guess
         self._has_met, self._backup = has_met, backup
-        self._called = ""
+        self._called: StartRefused | None = None
         """How to join the cluster that has called. The answer of a member can still lead to a repair instead."""
 
     def receive(self, packet: bytes) -> None:
@@ -275,7 +275,8 @@ class Inquiry:
 
     def _on_called(self, cluster: ClusterId, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]) -> None:
         members = ",".join(f"{name}={url}" for name, urls in ((self._own.name, own), *others) for url in urls)
-        self._called = (
+        is_sure = self._is_guess or cluster == self._cluster or not set(own).isdisjoint(self._peer_urls)
+        self._called = (ClusterStarted if is_sure else StartRefused)(
             f"this node has no data, and cluster {cluster:x} waits for it at this address. If that means another node, "
             "give this one another peer port. To join, start it with "
             f"--initial-advertise-peer-urls={','.join(own)[:URL_CHARS_MAX]} --initial-cluster-state=existing "
@@ -287,9 +288,7 @@ class Inquiry:
         if (header.cluster, header.receiver) == (self._cluster, self._own.member):
             return False
         names = [view.name for view in described.members if view.member == header.receiver]
-        is_here = any(set(view.peer_urls) & set(self._peer_urls) for view in described.members)
-        is_added = names == [""] and (is_here or header.cluster == self._cluster or self._is_guess)  # no name yet
-        return names == [self._own.name] or is_added
+        return names in ([self._own.name], [""])  # a member that was added has no name before its first start
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""
@@ -310,12 +309,12 @@ class Inquiry:
 
         Raises:
             ClusterStarted: a cluster has called it that its flags do not name.
-            StartRefused: a member whose answer is needed has not answered in time.
+            StartRefused: that call can be for a namesake; or a member whose answer is needed has not answered in time.
             OnlyInBackup: only the backup has the cluster.
         """
         furthest = {each: max(reach[url] for url in each.peer_urls) for each in self.unanswered}
         if self._called and elapsed_ms >= min(Reach.LISTENER, max(furthest.values(), default=0)):
-            raise ClusterStarted(self._called)
+            raise self._called
         needed = [each for each in furthest if furthest[each] is Reach.NODE or self._has_met]
         if needed and elapsed_ms >= Reach.NODE:
             raise StartRefused(self._has_met or _silence(needed[0]))

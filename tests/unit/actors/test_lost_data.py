@@ -72,8 +72,9 @@ def test_a_call_by_its_name_keeps_a_node_from_founding_whatever_id_and_url_its_f
         inquiry = Inquiry(InitialCluster(ClusterId(10), (own,)), own.member)
         inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
         advice = "--initial-advertise-peer-urls=http://n2:2380 "
-        with pytest.raises(ClusterStarted, match=advice) if name == "n2" else nullcontext():
+        with pytest.raises(StartRefused, match=advice) if name == "n2" else nullcontext() as raised:
             assert inquiry.allows_start(0, {})
+        assert not raised or (raised.type is ClusterStarted) == (url == "http://n2:2380"), "a stray call is forgotten"
 
 
 def test_a_cluster_with_the_nodes_own_id_knows_it_by_its_name_at_a_later_url() -> None:
