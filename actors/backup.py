@@ -349,16 +349,15 @@ class BackupActor:
         read = yield from self._read(NOWHERE)
         forks = [each.id for each in read.lineage if each.origin == Origin.FORK]
         others = catalog.with_data()
-        is_own = any(each.began_ms == read.generation for each in catalog.histories) or all(
+        has_begun = any(each.began_ms == read.generation for each in catalog.histories)
+        is_own = has_begun or all(
             each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
         )
         if is_forked_from(read.lineage, ()) and not is_own:
             raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
-        if catalog.strangers and not self._archive.recipients:  # a parent with another id is one, until the first note
+        if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             everything: Catalog = yield partial(self._archive.catalog, is_for_node=True)
-            others += [
-                each for each in everything.with_data() if each.about and set(each.about.lineage) & set(read.lineage)
-            ]
+            others = everything.with_data()
         if any(history.recipients for history in others) and not self._archive.recipients:
             raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
         return catalog

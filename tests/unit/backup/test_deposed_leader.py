@@ -30,7 +30,7 @@ class Leader:
 
     def __init__(self, generation: int, recipients: Sequence[str] = (), **arguments: int) -> None:
         disk, bucket = SimDisk(random.Random(1)), MemoryBucket()
-        open_engine = partial(SimEngine, disk)
+        self.bucket, open_engine = bucket, partial(SimEngine, disk)
         self.store = store = Recorder(Archive(bucket), disk, open_engine)
         store.seconds(1)
         store.copy()
@@ -135,6 +135,17 @@ def test_new_recipients_leave_the_wish_for_a_copy_to_the_next_leader() -> None:
     leader = Leader(GENERATION.began_ms, [str(pyrage.x25519.Identity.generate().to_public())])
     leader.run(2000)
     assert leader.store.archive.catalog().histories[GENERATION].notes("wanted")
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_no_generation_begins_in_clear_beside_an_encrypted_one_of_any_cluster(has_begun: bool) -> None:
+    leader, disk = Leader(GENERATION.began_ms * has_begun), SimDisk(random.Random(2))
+    recipient = str(pyrage.x25519.Identity.generate().to_public())
+    other = Recorder(Archive(leader.bucket, [recipient]), disk, partial(SimEngine, disk))
+    other.generation = GENERATION._replace(cluster=GENERATION.cluster + 1, began_ms=1)
+    other.copy()
+    reasons = [str(each.fields.get("reason")) for each in leader.run(2000) if isinstance(each, Log)]
+    assert any("is encrypted" in reason for reason in reasons) != has_begun
 
 
 @pytest.mark.parametrize("skipped", [0, 1])
