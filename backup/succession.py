@@ -4,7 +4,7 @@ A cluster with this setting rewrites a note every `BEAT_MS`, also when it is idl
 node goes on only after the bucket has not changed for three beats, and still has not after its own first note. Of two
 that try at once, at least one sees the note of the other, and begins again.
 
-Invariant: no clock is compared with another one.
+Invariant: that silence is found without comparing two clocks.
 """
 
 import random
@@ -113,6 +113,13 @@ class Directory(NamedTuple):
     generation: int
     last_index: int
     is_only_voter: bool
+    later_ms: range = range(0)
+    """The times after all in its log, as far as they have come."""
+
+    def is_older_than(self, history: History) -> bool:
+        """Return whether a generation that it should have as a whole ends later: an earlier image has gone on there."""
+        is_sure = bool(history.about and history.about.lineage) and not history.end.is_doubtful
+        return is_sure and history.end.unix_ms in self.later_ms
 
     def owns(self, history: History) -> bool:
         """Return whether its cluster writes that generation. Other voters can be ahead, also by a recovery."""
@@ -151,7 +158,11 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     # An earlier cluster can wake up and see a successor, so its notes excuse none.
     own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
     seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
-    unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
+    beside = catalog.beside(directory.lineage)
+    for history in catalog.with_data():
+        if (history not in beside or (history in own and directory.is_only_voter)) and directory.is_older_than(history):
+            return history.generation
+    unseen = [each for each in beside if each.generation.began_ms not in seen]
     for history in reversed(unseen):
         if history not in own and not history.unread_about:
             return history.generation

@@ -163,7 +163,9 @@ class BackupFeed:
         unix_ms, is_sure = core.wall_clock(now) or (None, False)
         found: dict[str, object] = {}
         end = next((point for point in self.points if point[0] > after), None)
-        if after < max(log.mark.index, self.skipped) or message.after[1] == 0:
+        if after < log.mark.index and _is_later(message.after, log, self.points[-1]):
+            found = {"is_foreign": True}
+        elif after < max(log.mark.index, self.skipped) or message.after[1] == 0:
             found = {"is_cut": True, "end": self.points[-1]}
         elif _contradicts(log, message.after):
             found = {"is_foreign": True}
@@ -211,6 +213,14 @@ class BackupFeed:
 def _may_have_files(configuration: Configuration) -> bool:
     """Whether the cluster has a generation, or goes on from a timeline that had the same settings."""
     return configuration.generation != 0 or configuration.lineage[-1].origin in (Origin.RECOVERY, Origin.FORCE)
+
+
+def _is_later(point: PointFields, log: RaftLog, applied: PointFields) -> bool:
+    """Whether a point before the log has a later time than its first entry, although no time was doubtful since."""
+    if point[4] != applied[4] or point[4] % 2 or applied[0] <= log.mark.index:
+        return False
+    first = Index(log.mark.index + 1)
+    return point[3] > (time_of(log.between(first, first)[0]) or point[3])
 
 
 def _contradicts(log: RaftLog, point: PointFields) -> bool:

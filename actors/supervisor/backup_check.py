@@ -1,6 +1,7 @@
 """What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
 import time
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +15,7 @@ from protocol.errors import ActdError, StartRefused
 from protocol.timeline import is_forked_from
 from protocol.types import ClusterId, MemberId
 from raft.configuration import Configuration
+from storage.mvcc.stamps import ASKER_SKEW_MS
 
 if TYPE_CHECKING:
     from backup.bucket import Bucket
@@ -21,28 +23,31 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 ANSWER_TIMEOUT_S: Final = 5.0
-READ_TIMEOUT_S: Final = 300.0
+READ_TIMEOUT_S: Final = 120.0
 """For a bucket that has answered: its listing can have hundreds of pages."""
 RETRY_S: Final = 2.0
 NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 KEEP_DATA: Final = "if this data is surely the latest, start the node once without restore_at_start"
 
 
-def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
+def reason_not_to_found(config: BackupConfig, cluster: ClusterId, *, can_be_repeated: bool = False) -> str:
     """Return why the node must not found `cluster`; "" if the backup has no cluster at all. Call it in a child process.
 
     A bucket that does not answer stops no cluster, not even a new one. But with `restore_at_start` an empty directory
-    is normal and says nothing, so the answer is `NOT_CHECKED`.
+    is normal and says nothing, so the answer is `NOT_CHECKED`. So it is after a short wait if the call
+    `can_be_repeated`: running members may repair the node sooner than a long listing ends.
 
     Raises:
         StartRefused: it is to restore at its start, and the backup has only other clusters.
     """
     from backup.names import FORMAT_DIR, clusters_in  # only here, because the buckets start threads
 
+    limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None if config.restore_at_start else READ_TIMEOUT_S
     try:
-        # All clusters count, because a new token changes the id.
-        names = _read(config, lambda bucket: bucket.list(FORMAT_DIR), waits=config.restore_at_start)
-    except (ActdError, OSError) as error:  # also a timeout
+        names = _read(config, lambda bucket: bucket.list(FORMAT_DIR), limit_s)  # a new token changes the id
+    except (ActdError, OSError) as error:
+        if can_be_repeated and isinstance(error, TimeoutError):
+            return NOT_CHECKED
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
         structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
         return NOT_CHECKED if config.restore_at_start else ""
@@ -62,14 +67,14 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId) -> str:
     )
 
 
-def _read(config: BackupConfig, read: Callable[["Bucket"], Result], *, waits: bool) -> Result:
-    """Return what `read` finds. Unless it `waits`, raise `TimeoutError` soon if the bucket does not answer at all."""
+def _read(config: BackupConfig, read: Callable[["Bucket"], Result], limit_s: float | None) -> Result:
+    """Return what `read` finds, or raise `TimeoutError`; with a limit soon, if the bucket does not answer at all."""
     from backup.names import FORMAT_DIR
 
     thread = ThreadPoolExecutor(1)
-    if not waits:
-        thread.submit(lambda: _open(config).list(f"{FORMAT_DIR}/none")).result(ANSWER_TIMEOUT_S)
-    return thread.submit(lambda: read(_open(config))).result(None if waits else READ_TIMEOUT_S)
+    if limit_s is not None:
+        thread.submit(lambda: _open(config).list(f"{FORMAT_DIR}/{uuid.uuid4()}")).result(ANSWER_TIMEOUT_S)
+    return thread.submit(lambda: read(_open(config))).result(limit_s)
 
 
 def _open(config: BackupConfig) -> "Bucket":
@@ -97,10 +102,12 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
         return ""
     logged = log.configuration
     waits = logged.all_voters() == (directory.member,)
-    own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_only_voter=waits)
+    later_ms = range(log.unix_ms + 1, time.time_ns() // 1_000_000 + ASKER_SKEW_MS) if log.unix_ms else range(0)
+    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, later_ms)
+    limit_s = None if waits else READ_TIMEOUT_S
     while True:
         try:
-            successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), waits=waits)
+            successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), limit_s)
             break
         except (ActdError, OSError) as error:  # also a timeout
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"

@@ -37,6 +37,7 @@ from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.repair import DATA, Repair
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged, RepairStory
+from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same, timeline_text
@@ -94,12 +95,13 @@ class MemberPath(StrEnum):
 
 
 class LogSummary(NamedTuple):
-    """A log's member, its latest configuration, its last index, and the member's term."""
+    """A log's member, its latest configuration, its last index, the member's term, and its latest time or 0."""
 
     member: int
     configuration: Configuration
     last: Index
     term: Term
+    unix_ms: int
 
 
 def check_member_path(data_dir: Path) -> None:
@@ -529,9 +531,9 @@ class DataDirectory:
             if not reader.problems and reader.segments and (head := reader.segments[0].head):
                 first = founding_configuration(self.founding.initial_members)
                 logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
-                return LogSummary(
-                    head.member, logged.entries[-1][1], reader.replay.last_index, reader.replay.hard_state.term
-                )
+                latest, replay = logged.entries[-1][1], reader.replay
+                unix_ms = max([latest.lineage[-1].branch_ms, *filter(None, map(time_of, replay.entries))])
+                return LogSummary(head.member, latest, replay.last_index, replay.hard_state.term, unix_ms)
         return None
 
     def repair(self, repair: Repair) -> RepairStory:

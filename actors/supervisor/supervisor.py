@@ -301,7 +301,7 @@ class Supervisor:
             in_backup, is_repeated = "" if backup is None else NOT_CHECKED, False
             while True:
                 if backup is not None and in_backup == NOT_CHECKED:
-                    in_backup = reason_not_to_found(backup, directory.founding.cluster)
+                    in_backup = reason_not_to_found(backup, directory.founding.cluster, can_be_repeated=not is_repeated)
                 inquiry = Inquiry(
                     directory.founding,
                     directory.member,

@@ -7,12 +7,13 @@ from typing import Any, TypeVar
 import pytest
 
 from actors.raft.actor import REPLAY_LOG_INTERVAL_MS, RaftActor
+from actors.raft.backup import _is_later
 from actors.raft.snapshots import FAILED_BUILDS_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from config.cluster import RaftConfig
 from protocol import codec
-from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark, LogPosition
+from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark, LogPosition, with_time
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
@@ -20,6 +21,7 @@ from protocol.messages.raft_backup import LogRead, PointApplied, ReadLog
 from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.configuration import founding_configuration
+from raft.log import Log as RaftLog
 from raft.progress import ProgressState
 from raft.roles import Role
 
@@ -825,3 +827,11 @@ def test_entries_without_a_point_between_them_are_one_file_of_the_backup_or_a_ga
     driver.turn(PointApplied(point=(core.log.last.index, core.term, 2, 0, 0)), ReadLog(after=(1, core.term, 1, 0, 0)))
     (read,) = driver.sent(LogRead)
     assert (read.is_cut, bool(read.entries)) == (is_cut, not is_cut)
+
+
+@pytest.mark.parametrize(("unix_ms", "doubts", "is_foreign"), [(1000, 0, False), (1001, 0, True), (1001, 2, False)])
+def test_a_backup_that_ends_before_the_log_but_at_a_later_time_is_of_another_history(
+    unix_ms: int, doubts: int, *, is_foreign: bool
+) -> None:
+    log = RaftLog(LogPosition(Term(1), Index(9)), (Entry(Term(1), Index(10), 0, with_time(b"", 1000)),))
+    assert _is_later((5, 1, 2, unix_ms, 0), log, (10, 1, 3, 1000, doubts)) is is_foreign
