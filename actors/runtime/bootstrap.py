@@ -271,7 +271,7 @@ class Inquiry:
 
     def _is_called(self, report: peer.TimelineReport) -> bool:
         """The name is enough, since id and URL in the flags can be outdated. A refused namesake loses nothing."""
-        return report.called[0] == self._own.name
+        return report.called[0] in (self._own.name, "") and bool(report.called[1])
 
     def _on_called(self, cluster: ClusterId, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]) -> None:
         members = ",".join(f"{name}={url}" for name, urls in ((self._own.name, own), *others) for url in urls)
