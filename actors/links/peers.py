@@ -107,6 +107,7 @@ class PeerLinks:
         """For each receiver: the packet header, and the names of the counters of sent bytes and of failures."""
         self.unreachable: set[MemberId] = set()
         """Members to which a packet could not be sent since the last `dial_now`."""
+        self._pings = True
         self.refusing: set[MemberId] = set()
         """Members that have refused a connection, until `take_gone` decides. The threads that connect add to it."""
 
@@ -165,11 +166,14 @@ class PeerLinks:
         if not link.send(self._parts(ANONYMOUS_HEADER if to == NO_MEMBER else self._head(to, "raft")[0], [body])):
             link.dial_now()
 
+    def stop_pinging(self) -> None:
+        self._pings = False
+
     def check(self) -> None:
         """Connect again where a link has stalled, and close those of `send_to_url` that are no longer used."""
         running = {to for (to, _), link in self._links.items() if link.is_answered}
         for (to, _), link in self._links.items():
-            if not link.ping(time.monotonic(), receiver_runs=to in running):
+            if self._pings and not link.ping(time.monotonic(), receiver_runs=to in running):
                 self._metrics.count(self._head(to, "raft")[2])
                 self.unreachable.add(to)
         for url, (link, used_at) in list(self._url_links.items()):

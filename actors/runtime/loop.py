@@ -427,7 +427,7 @@ class ActorLoop(BaseActorLoop):
         self._metrics_due = Millis(now + METRICS_INTERVAL_MS)
         self._report_progress()
         self._measure()
-        if self._peers is not None and self._peer_listener is not None:  # a snapshot's sender has its own timeout
+        if self._peers is not None:
             self._peers.check()
         metrics = self._actor.metrics
         state = (dict(metrics.counters), dict(metrics.gauges))

@@ -221,7 +221,10 @@ def run_snapshot_sender(context: ProcessContext) -> int:
     from actors.snapshot_transfer import SnapshotSender
 
     actor = SnapshotSender(context.identity, context.disk(), context.open_checkpoint, context.arguments)
-    return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
+    # In a slow proxy a ping would wait behind a whole window of chunks. A stalled transfer ends by its own timeout.
+    return run_actor_loop(
+        context, actor, connects_to_peers=True, listens_to_peers=False, on_peer_links=PeerLinks.stop_pinging
+    )
 
 
 def run_snapshot_receiver(context: ProcessContext) -> int:
