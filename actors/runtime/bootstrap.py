@@ -264,18 +264,22 @@ class Inquiry:
         elif isinstance(message, peer.ClusterDescription) and self._is_awaited(header, message):
             own = [url for view in message.members if view.member == header.receiver for url in view.peer_urls]
             others = [(view.name, view.peer_urls) for view in message.members if view.member != header.receiver]
-            self._on_called(header.cluster, own, others)
-        elif isinstance(message, peer.TimelineReport) and message.cluster != self._cluster and self._is_called(message):
-            # The only call for a member that is awaited after a recovery.
-            self._on_called(message.cluster, message.called[1:], [(message.name, message.peer_urls)])
+            self._on_called(header.cluster, _name_of(header.receiver, message), own, others)
+        elif isinstance(message, peer.TimelineReport) and self._is_called(message):
+            # The only call for a member that is awaited after a recovery. A late founder has this id and its name.
+            name, url = message.called
+            if message.cluster != self._cluster or not name:
+                self._on_called(message.cluster, name, [url], [(message.name, message.peer_urls)])
 
     def _is_called(self, report: peer.TimelineReport) -> bool:
         """The name is enough, since id and URL in the flags can be outdated. A refused namesake loses nothing."""
         return report.called[0] in (self._own.name, "") and bool(report.called[1])
 
-    def _on_called(self, cluster: ClusterId, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]) -> None:
-        members = ",".join(f"{name}={url}" for name, urls in ((self._own.name, own), *others) for url in urls)
-        is_sure = self._is_guess or cluster == self._cluster or not set(own).isdisjoint(self._peer_urls)
+    def _on_called(
+        self, cluster: ClusterId, name: str | None, own: Sequence[str], others: Sequence[tuple[str, Sequence[str]]]
+    ) -> None:
+        members = ",".join(f"{each}={url}" for each, urls in ((self._own.name, own), *others) for url in urls)
+        is_sure = not name or self._is_guess or cluster == self._cluster or not set(own).isdisjoint(self._peer_urls)
         self._called = (ClusterStarted if is_sure else StartRefused)(
             f"this node has no data, and cluster {cluster:x} waits for it at this address. If that means another node, "
             "give this one another peer port. To join, start it with "
@@ -287,8 +291,7 @@ class Inquiry:
         """Whether a cluster has this node as another member than its flags say, which would found a second one."""
         if (header.cluster, header.receiver) == (self._cluster, self._own.member):
             return False
-        names = [view.name for view in described.members if view.member == header.receiver]
-        return names in ([self._own.name], [""])  # a member that was added has no name before its first start
+        return _name_of(header.receiver, described) in (self._own.name, "")
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
         """Whether a member that was not asked shows that this cluster has had a data directory at this address."""
@@ -322,6 +325,11 @@ class Inquiry:
         if has_waited and self._backup:
             raise OnlyInBackup(self._backup)
         return has_waited
+
+
+def _name_of(member: MemberId, described: peer.ClusterDescription) -> str | None:
+    """Return "" for a member that was added and has not started yet, and None for a stranger."""
+    return next((view.name for view in described.members if view.member == member), None)
 
 
 def _silence(member: InitialMember) -> str:

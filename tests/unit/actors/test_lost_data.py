@@ -77,6 +77,15 @@ def test_a_call_by_its_name_keeps_a_node_from_founding_whatever_id_and_url_its_f
         assert not raised or (raised.type is ClusterStarted) == (url == "http://n2:2380"), "a stray call is forgotten"
 
 
+@pytest.mark.parametrize("cluster", [THREE.cluster, ClusterId(10)])
+def test_a_call_for_an_added_member_is_remembered_whatever_its_id_and_url(cluster: ClusterId) -> None:
+    report = _blank_report(0).model_copy(update={"cluster": cluster, "called": ("", "http://added:2380")})
+    inquiry = Inquiry(THREE, N2)
+    inquiry.receive(pack_packet(ANONYMOUS_HEADER, [codec.encode(report)]))
+    with pytest.raises(ClusterStarted):
+        inquiry.allows_start(0, everywhere(Reach.NOTHING))
+
+
 def test_a_cluster_with_the_nodes_own_id_knows_it_by_its_name_at_a_later_url() -> None:
     later = "http://later:2380"
     update = {"cluster": THREE.cluster, "called": ("n2", later), "addresses": (later,)}
