@@ -355,10 +355,10 @@ class BackupActor:
         )
         if is_forked_from(read.lineage, ()) and not is_own:
             raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
+        seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
-            everything: Catalog = yield partial(self._archive.catalog, is_for_node=True)
-            others = everything.with_data()
-        if any(history.recipients for history in others) and not self._archive.recipients:
+            seen = yield partial(self._archive.catalog, is_for_node=True)
+        if any(each.is_encrypted for each in seen.histories.values()) and not self._archive.recipients:
             raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
         return catalog
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from backup.names import Copy, File, Generation, LogFile, Note, Piece, Point, parse
+from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import ActdError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers
@@ -242,6 +242,13 @@ class History:
         """Those of the newest copy."""
         return self.manifests[self.copies[-1]].recipients if self.copies else []
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether its newest copy is, also if that has lost files."""
+        if newest := max(self.manifests, key=lambda copy: (copy.point, copy.taken_ms), default=None):
+            return bool(self.manifests[newest].recipients)
+        return any(piece.size and name.endswith(ENCRYPTED) for name, piece in self.pieces.items())
+
     def knows_skip(self, index: int) -> bool:
         """Return whether the newest copy was made since the entry at `index` was skipped; 0 is no entry."""
         return index <= max([self.manifests[copy].skipped for copy in self.copies[-1:]], default=0)
@@ -412,8 +419,8 @@ class History:
 def _has_all(later: Lineage, end: Point) -> bool:
     """Whether a line of timelines has the entries up to `end` of the one from which it branches."""
     last = LogPosition(Term(end.term), Index(end.index))
-    if 0 < later[0].branch_ms < end.unix_ms:  # an older image of the parent has gone on, and is still shorter
-        return False
+    if 0 < later[0].branch_ms < end.unix_ms and not end.is_doubtful:
+        return False  # an older image of the parent has gone on, and is still shorter
     # A restore from a file begins a new log, and its source may have been another history.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]
     return all(

@@ -116,15 +116,13 @@ class Directory(NamedTuple):
     later_ms: range = range(0)
     """The times after all in its log, as far as they have come."""
 
-    def is_older_than(self, history: History) -> bool:
-        """Return whether a generation that it should have as a whole ends later: an earlier image has gone on there."""
-        return not history.end.is_doubtful and history.end.unix_ms in self.later_ms
-
     def owns(self, history: History) -> bool:
         """Return whether its cluster writes that generation. Other voters can be ahead, also by a recovery."""
         is_named = history.generation.began_ms == self.generation
         theirs = history.about.lineage if history.about else ()
-        if self.is_only_voter:  # at version 0.3 only the time tells its parent from a successor
+        if self.is_only_voter:
+            if history.end.unix_ms in self.later_ms and not history.end.is_doubtful:
+                return False  # an older image has gone on there; at version 0.3 only this tells a successor
             return history.end.index <= self.last_index if is_named else not theirs and self.lineage == EMPTY_LINEAGE
         is_relative = not set(self.lineage).isdisjoint(theirs)
         return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
@@ -157,12 +155,7 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     # An earlier cluster can wake up and see a successor, so its notes excuse none.
     own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
     seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
-    beside = catalog.beside(directory.lineage)
-    for history in catalog.with_data():
-        is_whole = history not in beside or (history in own and directory.is_only_voter)
-        if is_whole and history.generation.began_ms not in seen and directory.is_older_than(history):
-            return history.generation
-    unseen = [each for each in beside if each.generation.began_ms not in seen]
+    unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
     for history in reversed(unseen):
         if history not in own and not history.unread_about:
             return history.generation

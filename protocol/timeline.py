@@ -57,7 +57,7 @@ class Timeline(NamedTuple):
     first: Index = Index(0)
     """The index of `branch` in its own log. It differs after a restore from a file, which begins a new log."""
     branch_ms: Count = 0
-    """The time of the moment that a restore has begun with, by the clock of its parent; 0 if it is unknown."""
+    """The time of the moment that it has begun with, by the clock of its parent; 0 if it is unknown."""
 
     @property
     def is_named(self) -> bool:
@@ -88,9 +88,11 @@ BEFORE_UPGRADE: Final = Timeline(TimelineId(EMPTY_LINEAGE[0].id | 2), int(Origin
 """What a member reports whose data has cluster version 0.3. No leader gives this id, because theirs are odd."""
 
 
-def branched(parent: Lineage, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int) -> Lineage:
+def branched(
+    parent: Lineage, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, branch_ms: int = 0
+) -> Lineage:
     """Return the lineage of one member that goes on alone after the entry `last`. `bits` are 64 random ones."""
-    timeline = Timeline(TimelineId(bits | _HALF | 1), int(origin), unix_ms, last, commit, last.index)
+    timeline = Timeline(TimelineId(bits | _HALF | 1), int(origin), unix_ms, last, commit, last.index, branch_ms)
     return (*parent, timeline)[-LINEAGE_MAX:]
 
 

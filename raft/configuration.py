@@ -262,11 +262,13 @@ class Configuration:
             generation=0,  # the others may have committed more, so the history forks here
         )
 
-    def branched(self, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int) -> "Configuration":
+    def branched(
+        self, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, branch_ms: int = 0
+    ) -> "Configuration":
         """Return a copy with a new timeline, if the cluster version has timelines. See `protocol.timeline.branched`."""
         if self.version < V0_4:
             return self
-        return replace(self, timelines=branched(self.lineage, origin, last, commit, bits, unix_ms))
+        return replace(self, timelines=branched(self.lineage, origin, last, commit, bits, unix_ms, branch_ms))
 
     def views(self) -> tuple[MemberView, ...]:
         """Return the members as `MemberList` shows them, sorted by id; one with `auto_promote` appears as a voter."""

@@ -261,11 +261,10 @@ def restore_from_backup(
         configuration = alone.with_returning(replace(first, members=first.members | lost), lost)
         last, unix_ms = LogPosition(state.term, state.applied), time.time_ns() // 1_000_000
         configuration = configuration.branched(
-            Origin.RESTORE, last, source.last_whole.index, secrets.randbits(64), unix_ms
+            Origin.RESTORE, last, source.last_whole.index, secrets.randbits(64), unix_ms, state.unix_ms
         )
         if configuration.timelines:
-            own = configuration.timelines[-1]._replace(branch_ms=state.unix_ms)
-            configuration = replace(configuration, timelines=(*parent, own)[-LINEAGE_MAX:])
+            configuration = replace(configuration, timelines=(*parent, configuration.timelines[-1])[-LINEAGE_MAX:])
         if claim is not None:
             configuration = replace(configuration, generation=claim.next_generation(unix_ms))
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
@@ -284,7 +283,7 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
     assert backup is not None, "it has just been restored from that"
     archive = Archive(open_bucket(backup.url), backup.recipients, threads=THREADS)
     catalog = archive.catalog(node.founding.cluster)
-    if any(each.recipients for each in catalog.with_data()) and not backup.recipients:
+    if any(each.is_encrypted for each in catalog.histories.values()) and not backup.recipients:
         raise ConfigError("the backup is encrypted, but this node has no recipients; set them")
     generation = Generation(node.founding.cluster, configuration.generation)
     about = About(

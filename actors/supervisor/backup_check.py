@@ -102,7 +102,9 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
         return ""
     logged = log.configuration
     waits = logged.all_voters() == (directory.member,)
-    later_ms = range(log.unix_ms + 1, time.time_ns() // 1_000_000 + ASKER_SKEW_MS) if log.unix_ms else range(0)
+    until_ms = time.time_ns() // 1_000_000 + ASKER_SKEW_MS
+    last_ms = max([each for each in log.times_ms if each < until_ms], default=until_ms)
+    later_ms = range(max(last_ms, logged.lineage[-1].branch_ms) + 1, until_ms)
     own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, later_ms)
     limit_s = None if waits else READ_TIMEOUT_S
     while True:

@@ -95,13 +95,13 @@ class MemberPath(StrEnum):
 
 
 class LogSummary(NamedTuple):
-    """A log's member, its latest configuration, its last index, the member's term, and its latest time or 0."""
+    """A log's member, its latest configuration, its last index, the member's term, and the times of its entries."""
 
     member: int
     configuration: Configuration
     last: Index
     term: Term
-    unix_ms: int
+    times_ms: tuple[int, ...]
 
 
 def check_member_path(data_dir: Path) -> None:
@@ -532,8 +532,8 @@ class DataDirectory:
                 first = founding_configuration(self.founding.initial_members)
                 logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
                 latest, replay = logged.entries[-1][1], reader.replay
-                unix_ms = max([latest.lineage[-1].branch_ms, *filter(None, map(time_of, replay.entries))])
-                return LogSummary(head.member, latest, replay.last_index, replay.hard_state.term, unix_ms)
+                times_ms = tuple(filter(None, map(time_of, replay.entries)))
+                return LogSummary(head.member, latest, replay.last_index, replay.hard_state.term, times_ms)
         return None
 
     def repair(self, repair: Repair) -> RepairStory:

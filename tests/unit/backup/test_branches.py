@@ -274,21 +274,25 @@ def test_an_older_image_of_a_parent_that_has_gone_on_is_no_ancestor_although_it_
     assert succession.successor_of(image.archive, directory_of(moved)) == image.generation
 
 
-@pytest.mark.parametrize("origin", [None, Origin.FORCE])
-def test_a_disk_is_outdated_by_a_shorter_generation_of_its_past_that_ends_later(origin: Origin | None) -> None:
+def test_a_disk_is_outdated_by_a_shorter_generation_of_its_own_name_that_ends_later() -> None:
     image, longer = World(), World()
     for world in (image, longer):
         world.lineage = image.lineage
         world.describe(HOUR_MS)
     longer.seconds(9)
-    if origin:
-        longer.branch(origin, HOUR_MS)
     directory = directory_of(longer)._replace(later_ms=range(longer.unix_ms + 1, longer.unix_ms + DAY_MS))
     assert succession.successor_of(image.archive, directory) is None
     image.seconds(1, HOUR_MS)
     assert succession.successor_of(image.archive, directory) == image.generation
     image.seconds(1, DAY_MS)
     assert succession.successor_of(image.archive, directory) is None, "a time that has not come shows nothing"
+
+
+def test_an_ancestor_whose_clock_was_ahead_of_all_later_ones_stops_no_disk() -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    child.branch(Origin.RESTORE, HOUR_MS)
+    directory = directory_of(child)._replace(later_ms=range(production.unix_ms, production.unix_ms + 1))
+    assert succession.successor_of(child.archive, directory) is None
 
 
 def test_an_ancestor_that_wakes_up_excuses_no_successor_of_its_child() -> None:

@@ -138,12 +138,15 @@ def test_new_recipients_leave_the_wish_for_a_copy_to_the_next_leader() -> None:
 
 
 @pytest.mark.parametrize("has_begun", [True, False])
-def test_no_generation_begins_in_clear_beside_an_encrypted_one_of_any_cluster(has_begun: bool) -> None:
+@pytest.mark.parametrize("lost", ["nothing", "/pieces/", "/copies/"])
+def test_no_generation_begins_in_clear_beside_an_encrypted_one_of_any_cluster(has_begun: bool, lost: str) -> None:
     leader, disk = Leader(GENERATION.began_ms * has_begun), SimDisk(random.Random(2))
     recipient = str(pyrage.x25519.Identity.generate().to_public())
     other = Recorder(Archive(leader.bucket, [recipient]), disk, partial(SimEngine, disk))
     other.generation = GENERATION._replace(cluster=GENERATION.cluster + 1, began_ms=1)
     other.copy()
+    for name in [name for name in leader.bucket if other.generation.folder + lost in name]:
+        del leader.bucket[name]
     reasons = [str(each.fields.get("reason")) for each in leader.run(2000) if isinstance(each, Log)]
     assert any("is encrypted" in reason for reason in reasons) != has_begun
 
