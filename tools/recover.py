@@ -48,6 +48,8 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         elif member == plan.survivor:
             place = f" at {','.join(state.peer_urls)}" if state and state.peer_urls != record.peer_urls else ""
             action = f"continues alone{place}: it has the newest log"
+        elif not record.name:
+            action = "is removed; it has never started, so add it again"
         else:
             action = "is removed, and joins again by itself" + ("" if state else " if it returns")
         log = f"entry {state.last.index}, term {state.last.term}" if state else "(no answer)"
