@@ -169,9 +169,12 @@ class PeerLinks:
     def stop_pinging(self) -> None:
         self._pings = False
 
-    def check(self) -> None:
-        """Connect again where a link has stalled, and close those of `send_to_url` that are no longer used."""
-        running = {to for (to, _), link in self._links.items() if link.is_answered}
+    def check(self, *, keeps_frozen: bool) -> None:
+        """Connect again where a link has stalled, and close those of `send_to_url` that are no longer used.
+
+        With `keeps_frozen` the links to a member stay if neither answers: raft tells `actd recover` of such a member.
+        """
+        running = {to for (to, _), link in self._links.items() if link.is_answered or not keeps_frozen}
         for (to, _), link in self._links.items():
             if self._pings and not link.ping(time.monotonic(), receiver_runs=to in running):
                 self._metrics.count(self._head(to, "raft")[2])

@@ -232,7 +232,7 @@ class PushSocket:
         """Return False, and connect again, if a running receiver does not get to the last ping. Call it each second.
 
         TCP sees nothing wrong if a proxy has stopped forwarding, or the receiver waits for the rest of a frame whose
-        length has changed on its way. The connection to a frozen receiver stays: it tells `actd recover` of that.
+        length has changed on its way.
         """
         if self._connection is None or not self._parser.established or self._closing:
             return True

@@ -428,7 +428,7 @@ class ActorLoop(BaseActorLoop):
         self._report_progress()
         self._measure()
         if self._peers is not None:
-            self._peers.check()
+            self._peers.check(keeps_frozen=self._peer_listener is not None)
         metrics = self._actor.metrics
         state = (dict(metrics.counters), dict(metrics.gauges))
         if state == self._reported and not request:
