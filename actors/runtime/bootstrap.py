@@ -228,6 +228,10 @@ class Inquiry:
         self._cluster, self._own, self._peer_urls = founding.cluster, own, own.peer_urls
         self._listens_ms, self._is_guess = listens_ms, founding.is_guess
         self._has_met, self._backup = has_met, backup
+        self._is_alone = not self.unanswered
+        """Then it is no late founder: its cluster exists only if it has run, even if no log says so (takeover)."""
+        self._is_contacted = False
+        """A member of its cluster has connected. A follower does only that, and the leader may be cut off."""
         self._called: StartRefused | None = None
         """How to join the cluster that has called. The answer of a member can still lead to a repair instead."""
 
@@ -240,6 +244,7 @@ class Inquiry:
         """
         try:
             header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
+            self._is_contacted |= (header.cluster, header.receiver) == (self._cluster, self._own.member)
             for body in unpack_packet(packet, PEER_HEADER_BYTES) if header.version == PEER_WIRE_VERSION else ():
                 with suppress(PeerFault):
                     self._on_message(header, codec.decode(body, {"ClusterDescription", *peer.JOINING_NODE_KINDS}))
@@ -290,7 +295,7 @@ class Inquiry:
     def _is_awaited(self, header: PeerHeader, described: peer.ClusterDescription) -> bool:
         """Whether a cluster has this node as another member than its flags say, which would found a second one."""
         if (header.cluster, header.receiver) == (self._cluster, self._own.member):
-            return False
+            return self._is_alone
         return _name_of(header.receiver, described) in (self._own.name, "")
 
     def _knows_this_node(self, header: PeerHeader, message: Message) -> bool:
@@ -313,6 +318,7 @@ class Inquiry:
         Raises:
             ClusterStarted: a cluster has called it that its flags do not name.
             StartRefused: that call can be for a namesake; or a member whose answer is needed has not answered in time.
+            Damaged: it is the only initial member, and its cluster runs.
             OnlyInBackup: only the backup has the cluster.
         """
         furthest = {each: max(reach[url] for url in each.peer_urls) for each in self.unanswered}
@@ -322,6 +328,8 @@ class Inquiry:
         if needed and elapsed_ms >= Reach.NODE:
             raise StartRefused(self._has_met or _silence(needed[0]))
         has_waited = not needed and elapsed_ms >= max((self._listens_ms, *furthest.values()))
+        if has_waited and self._is_alone and self._is_contacted:
+            raise Damaged(Damage.EMPTY, empty_directory(self._own.member))
         if has_waited and self._backup:
             raise OnlyInBackup(self._backup)
         return has_waited

@@ -68,7 +68,7 @@ from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
 from protocol.timeline import NO_TIMELINE
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation
-from protocol.urls import connect_urls
+from protocol.urls import connect_urls, parse_url
 from storage.engine.disk import PosixDisk
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -285,7 +285,8 @@ class Supervisor:
         node, directory, backup = self._node, self._directory, self._config.backup
         note = directory.path / TIMELINE_FILE
         reason = f"this node has no data, and has met its cluster before. If that is gone for good, remove {note}"
-        listens = not all(address.is_local for address in node.peer_listeners)
+        # A sidecar can lead from the advertised URL to a port on loopback.
+        listens = not all(address.is_local for address in (*node.peer_listeners, *map(parse_url, node.peer_urls)))
         names = [each.name for each in directory.founding.initial_members if each.member != directory.member]
         is_new = directory.store == NO_STORE
         has_met = reason if is_new and note.exists() else ""

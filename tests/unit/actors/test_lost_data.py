@@ -86,6 +86,17 @@ def test_a_call_for_an_added_member_is_remembered_whatever_its_id_and_url(cluste
         inquiry.allows_start(0, everywhere(Reach.NOTHING))
 
 
+@pytest.mark.parametrize("members", [1, 3])
+def test_a_call_under_its_own_id_stops_an_only_initial_member_but_no_late_founder(members: int) -> None:
+    header = PeerHeader(PEER_WIRE_VERSION, THREE.cluster, N2, N1, STORES[N2], NO_TIMELINE, "raft")
+    unbound = codec.encode(peer.ClusterDescription(members=FIRST.views(), store=StoreId(0), refusal=""))
+    for bodies, error in (([unbound], ClusterStarted), ([], Damaged)):
+        inquiry = Inquiry(THREE._replace(initial_members=THREE.initial_members[:members]), N1)
+        inquiry.receive(pack_packet(header.pack(), bodies))
+        with pytest.raises(error) if members == 1 else nullcontext():
+            assert inquiry.allows_start(0, everywhere(Reach.NOTHING))
+
+
 def test_a_cluster_with_the_nodes_own_id_knows_it_by_its_name_at_a_later_url() -> None:
     later = "http://later:2380"
     update = {"cluster": THREE.cluster, "called": ("n2", later), "addresses": (later,)}
