@@ -190,6 +190,8 @@ class History:
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
         """The complete copies, oldest first."""
+        self.is_encrypted = self._find_encryption(sound)
+        """Whether its newest copy is; without a manifest, whether any file is."""
         self.logs: list[LogFile] = []
         """The log files of which no other file has all entries, oldest first."""
         self.redundant: list[LogFile] = []
@@ -205,6 +207,13 @@ class History:
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
+
+    def _find_encryption(self, sound: list[File]) -> bool:
+        if newest := max(self.manifests, key=lambda copy: (copy.point, copy.taken_ms), default=None):
+            return bool(self.manifests[newest].recipients)
+        smallest = sorted((file.size, file.name) for file in sound if file.name.endswith(ENCRYPTED))[:1]
+        self.decisive += [name for _, name in smallest]
+        return bool(smallest)
 
     def _bound_hidden_doubts(self) -> bool:
         """Take the beginning of a doubt that has ended between two points from a manifest, or else assume a day."""
@@ -241,13 +250,6 @@ class History:
     def recipients(self) -> list[str]:
         """Those of the newest copy."""
         return self.manifests[self.copies[-1]].recipients if self.copies else []
-
-    @property
-    def is_encrypted(self) -> bool:
-        """Whether its newest copy is, also if that has lost files."""
-        if newest := max(self.manifests, key=lambda copy: (copy.point, copy.taken_ms), default=None):
-            return bool(self.manifests[newest].recipients)
-        return any(piece.size and name.endswith(ENCRYPTED) for name, piece in self.pieces.items())
 
     def knows_skip(self, index: int) -> bool:
         """Return whether the newest copy was made since the entry at `index` was skipped; 0 is no entry."""
@@ -294,7 +296,7 @@ class History:
         if not later or self.about is None or child.generation.began_ms in self.about.branches:
             return
         shared = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
-        branch_ms = later[0].branch_ms or shared.unix_ms
+        branch_ms = (later[0].branch_ms if later[0].origin == Origin.RESTORE else 0) or shared.unix_ms
         began_ms, told = min(later[0].unix_ms or branch_ms, child.generation.began_ms), {}
         error_ms = branch_ms - began_ms
         is_contradicted = error_ms > STEP_MS_MAX
@@ -419,7 +421,8 @@ class History:
 def _has_all(later: Lineage, end: Point) -> bool:
     """Whether a line of timelines has the entries up to `end` of the one from which it branches."""
     last = LogPosition(Term(end.term), Index(end.index))
-    if 0 < later[0].branch_ms < end.unix_ms and not end.is_doubtful:
+    child = later[0]  # a snapshot file can be from long after the end, with a time that has been taken back since
+    if child.first == child.branch.index and 0 < child.branch_ms < end.unix_ms and not end.is_doubtful:
         return False  # an older image of the parent has gone on, and is still shorter
     # A restore from a file begins a new log, and its source may have been another history.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]

@@ -115,13 +115,16 @@ class Directory(NamedTuple):
     is_only_voter: bool
     later_ms: range = range(0)
     """The times after all in its log, as far as they have come."""
+    timed_from: int = 0
+    """The first entry whose time is known. Those before it can have had later times."""
 
     def owns(self, history: History) -> bool:
         """Return whether its cluster writes that generation. Other voters can be ahead, also by a recovery."""
         is_named = history.generation.began_ms == self.generation
         theirs = history.about.lineage if history.about else ()
         if self.is_only_voter:
-            if history.end.unix_ms in self.later_ms and not history.end.is_doubtful:
+            end = history.end
+            if end.index >= self.timed_from and end.unix_ms in self.later_ms and not end.is_doubtful:
                 return False  # an older image has gone on there; at version 0.3 only this tells a successor
             return history.end.index <= self.last_index if is_named else not theirs and self.lineage == EMPTY_LINEAGE
         is_relative = not set(self.lineage).isdisjoint(theirs)

@@ -16,7 +16,7 @@ leader doubts its time, and times can decrease (`storage.mvcc.stamps`). The next
 CRC-32C. That is the author's, and travels with the entry: each log has checksums too, but of whatever it was given.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from enum import IntEnum
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
@@ -160,10 +160,9 @@ def time_of(entry: Entry) -> int | None:
     return int.from_bytes(data[2:_TIME_BYTES], "big") if data[:1] == TIME_MARK else None
 
 
-def last_time(entries: Sequence[Entry]) -> int:
-    """Return the time at the end of a log; 0 if that is unknown or doubtful."""
-    last = next((entry for entry in reversed(entries) if time_of(entry) is not None), None)
-    return 0 if last is None or has_doubtful_time(last) else time_of(last) or 0
+def latest_time(entries: Iterable[Entry]) -> int:
+    """Return the highest time, also of the doubtful ones; 0 if no entry has one."""
+    return max(filter(None, map(time_of, entries)), default=0)
 
 
 @validated_by_position

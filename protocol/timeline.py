@@ -57,7 +57,7 @@ class Timeline(NamedTuple):
     first: Index = Index(0)
     """The index of `branch` in its own log. It differs after a restore from a file, which begins a new log."""
     branch_ms: Count = 0
-    """The time of the moment that it has begun with, by the clock of its parent; 0 if it is unknown."""
+    """The time of the moment that a restore has begun with, or else the highest in the log; 0 if it is unknown."""
 
     @property
     def is_named(self) -> bool:

@@ -27,7 +27,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
-from protocol.entries import last_time
+from protocol.entries import latest_time
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
@@ -170,7 +170,7 @@ class Timelines:
     def branch(self, core: Raft, configuration: Configuration) -> Configuration:
         """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
         bits, log = self._random_bits(64), core.log
-        branch_ms = last_time(log.between(Index(log.mark.index + 1), log.last.index))
+        branch_ms = latest_time(log.between(Index(log.mark.index + 1), log.last.index))
         return configuration.branched(Origin.RECOVERY, log.last, core.commit, bits, self._unix_ms(core), branch_ms)
 
     def _unix_ms(self, core: Raft) -> int:

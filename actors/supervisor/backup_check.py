@@ -103,9 +103,9 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     logged = log.configuration
     waits = logged.all_voters() == (directory.member,)
     until_ms = time.time_ns() // 1_000_000 + ASKER_SKEW_MS
-    last_ms = max([each for each in log.times_ms if each < until_ms], default=until_ms)
-    later_ms = range(max(last_ms, logged.lineage[-1].branch_ms) + 1, until_ms)
-    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, later_ms)
+    last_ms = max([each for each in log.times_ms.values() if each < until_ms], default=until_ms)
+    later_ms, timed_from = range(last_ms + 1, until_ms), min(log.times_ms, default=0)
+    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, later_ms, timed_from)
     limit_s = None if waits else READ_TIMEOUT_S
     while True:
         try:

@@ -101,7 +101,7 @@ class LogSummary(NamedTuple):
     configuration: Configuration
     last: Index
     term: Term
-    times_ms: tuple[int, ...]
+    times_ms: dict[Index, int]
 
 
 def check_member_path(data_dir: Path) -> None:
@@ -532,7 +532,7 @@ class DataDirectory:
                 first = founding_configuration(self.founding.initial_members)
                 logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
                 latest, replay = logged.entries[-1][1], reader.replay
-                times_ms = tuple(filter(None, map(time_of, replay.entries)))
+                times_ms = {entry.index: unix_ms for entry in replay.entries if (unix_ms := time_of(entry))}
                 return LogSummary(head.member, latest, replay.last_index, replay.hard_state.term, times_ms)
         return None
 

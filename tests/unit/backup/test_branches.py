@@ -284,6 +284,7 @@ def test_a_disk_is_outdated_by_a_shorter_generation_of_its_own_name_that_ends_la
     assert succession.successor_of(image.archive, directory) is None
     image.seconds(1, HOUR_MS)
     assert succession.successor_of(image.archive, directory) == image.generation
+    assert succession.successor_of(image.archive, directory._replace(timed_from=directory.last_index)) is None
     image.seconds(1, DAY_MS)
     assert succession.successor_of(image.archive, directory) is None, "a time that has not come shows nothing"
 
@@ -293,6 +294,12 @@ def test_an_ancestor_whose_clock_was_ahead_of_all_later_ones_stops_no_disk() -> 
     child.branch(Origin.RESTORE, HOUR_MS)
     directory = directory_of(child)._replace(later_ms=range(production.unix_ms, production.unix_ms + 1))
     assert succession.successor_of(child.archive, directory) is None
+
+
+def test_an_invalid_file_makes_no_generation_an_encrypted_one() -> None:
+    world, other = World(), GENERATION._replace(began_ms=1)
+    world.bucket.put(f"{other.folder}/pieces/1-a-1-00000000.zst.age", b"x")
+    assert not world.archive.catalog().histories[other].is_encrypted
 
 
 def test_an_ancestor_that_wakes_up_excuses_no_successor_of_its_child() -> None:
