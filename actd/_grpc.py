@@ -103,7 +103,8 @@ def _start_thread(read: Callable[..., None], *arguments: Any) -> None:
 
 def _credentials(tls: TlsFiles) -> Any:
     files = (tls.ca or ssl.get_default_verify_paths().cafile, tls.key, tls.cert)
-    return grpc.ssl_channel_credentials(*(Path(file).read_bytes() if file else None for file in files))
+    read = {file: Path(file).read_bytes() for file in set(files) if file}  # a common file can be renewed meanwhile
+    return grpc.ssl_channel_credentials(*(read[file] if file else None for file in files))
 
 
 class _Stream:

@@ -5,6 +5,7 @@ import socket
 import ssl
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -44,12 +45,13 @@ class TlsFiles:
             context.load_verify_locations(self.ca) if self.ca else context.load_default_certs()
         except OSError:
             raise ValueError(f"ca: {self.ca} contains no certificate") from None
-        try:
-            if self.cert:
+        if not self.cert:
+            return context
+        for _ in range(2):  # OpenSSL opens even a common file twice, and a renewal can come in between
+            with suppress(OSError):
                 context.load_cert_chain(self.cert, self.key, password="")  # without it, OpenSSL asks at the terminal
-        except OSError:
-            raise ValueError(f"key: {self.key} is not the unencrypted key of a certificate in {self.cert}") from None
-        return context
+                return context
+        raise ValueError(f"key: {self.key} is not the unencrypted key of a certificate in {self.cert}")
 
     def exchange(self, url: str, request: bytes, timeout_s: float, bytes_max: int) -> bytes:
         """Send `request`, with TLS for https. Return what the server sends until it closes, at most `bytes_max`.
