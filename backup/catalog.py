@@ -191,7 +191,7 @@ class History:
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
         """The complete copies, oldest first."""
         self.is_encrypted = self._find_encryption(sound)
-        """Whether its newest copy is; without a manifest, whether any file is."""
+        """Whether any manifest or valid file is, also if the others are lost."""
         self.logs: list[LogFile] = []
         """The log files of which no other file has all entries, oldest first."""
         self.redundant: list[LogFile] = []
@@ -209,8 +209,8 @@ class History:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
 
     def _find_encryption(self, sound: list[File]) -> bool:
-        if newest := max(self.manifests, key=lambda copy: (copy.point, copy.taken_ms), default=None):
-            return bool(self.manifests[newest].recipients)
+        if any(manifest.recipients for manifest in self.manifests.values()):
+            return True
         smallest = sorted((file.size, file.name) for file in sound if file.name.endswith(ENCRYPTED))[:1]
         self.decisive += [name for _, name in smallest]
         return bool(smallest)
