@@ -224,6 +224,16 @@ def helper(raft: LocalLinks, local_context: Context | None) -> Iterator[LocalLin
     links = LocalLinks(sockets, "snapshot_receiver", Incarnation(1), local_context)
     raft.connect("snapshot_receiver", Incarnation(1))
     links.connect("raft", Incarnation(1))
+    # Other threads make the connection. A reader that ends before that looks like one that has not started yet.
+    raft.stage("snapshot_receiver", b"first")
+    raft.flush()
+
+    def is_connected() -> bool:
+        raft.sockets.wait(1)
+        sockets.wait(1)
+        return bool(links.receive())
+
+    wait_until(is_connected, 10)
     yield links
     links.close(drain=False)
     sockets.close()
@@ -231,11 +241,13 @@ def helper(raft: LocalLinks, local_context: Context | None) -> Iterator[LocalLin
 
 def test_relay_drops_messages_when_the_helper_does_not_read(raft: LocalLinks, helper: LocalLinks) -> None:
     """Unsent messages would fill the memory of the raft process; members repeat them."""
+    unsent = []
     for _ in range(100):
         raft.relay("snapshot_receiver", [bytes(1 << 20)])
         raft.flush()
+        unsent.append(raft.unsent("snapshot_receiver"))
         raft.sockets.wait(0)
-    assert RELAYED_BYTES_MAX <= raft.unsent("snapshot_receiver") <= RELAYED_BYTES_MAX + (2 << 20)
+    assert RELAYED_BYTES_MAX <= max(unsent) <= RELAYED_BYTES_MAX + (2 << 20)
     relayed = 0
     while arrives(helper.sockets, helper, 200):
         relayed += sum(len(bodies) for _, bodies in helper.receive())
