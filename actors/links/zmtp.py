@@ -27,6 +27,9 @@ _PONG: Final = b"\x04PONG"
 PING_FRAME: Final = bytes((_COMMAND, len(_PING) + 2)) + _PING + bytes(2)
 _TLS_HANDSHAKE: Final = b"\x16"
 """The first byte of a TLS connection."""
+_ETCD_REQUESTS: Final = (b"GET /raft", b"POST /raft")
+CALL_WITH_TLS: Final = "TLS at an address for plain text: one of the peer URLs must be http instead of https"
+CALL_OF_ETCD: Final = "a member of etcd calls this address, and actd cannot be in a cluster with etcd"
 _PING_TTL_BYTES: Final = 2
 _PONG_CONTEXT_BYTES_MAX: Final = 16
 _PIECE_BYTES: Final = 64
@@ -168,7 +171,9 @@ def check_greeting(greeting: bytes) -> None:
         PeerFault: it is not ZeroMQ, an older version than ZMTP 3, or it needs a security mechanism.
     """
     if greeting[:1] == _TLS_HANDSHAKE:
-        raise PeerFault("TLS at an address for plain text: one of the peer URLs must be http instead of https")
+        raise PeerFault(CALL_WITH_TLS)
+    if greeting.startswith(_ETCD_REQUESTS):
+        raise PeerFault(CALL_OF_ETCD)
     if greeting[:1] != b"\xff" or (len(greeting) > 9 and not greeting[9] & 1):
         raise PeerFault("not ZeroMQ")
     if len(greeting) > 10 and greeting[10] < 3:

@@ -17,7 +17,7 @@ in a forked process, so that the supervisor has no threads.
 
 import json
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from enum import IntEnum
 from functools import partial
@@ -28,7 +28,7 @@ from actors.links.poller import SocketPoller
 from actors.links.pull import PullSocket
 from actors.links.push import PushSocket
 from actors.links.sockets import Connection, connect
-from actors.links.zmtp import pack_packet, unpack_packet
+from actors.links.zmtp import CALL_OF_ETCD, CALL_WITH_TLS, pack_packet, unpack_packet
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.codec import MESSAGE_BYTES_MAX
@@ -40,7 +40,7 @@ from protocol.messages.membership import MemberView
 from protocol.node import InitialCluster, InitialMember
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import NO_TIMELINE, TimelineId, is_timeline
-from protocol.types import NO_STORE, ClusterId, MemberId
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId
 from protocol.urls import Address, parse_url
 
 JOIN_RETRY_INTERVAL_MS: Final = 300
@@ -55,6 +55,11 @@ LISTEN_MS: Final = PEER_RETRY_MS[1] * 5 // 4 + 1250
 their longest random pause, and call it, which they do once a second."""
 URL_CHARS_MAX: Final = 200
 MEMBERS_CHARS_MAX: Final = 2000
+UNKNOWN_CLUSTER: Final = -1
+_UNEXPLAINED: Final = (
+    "this node has no data, and a cluster that its flags do not name has a member at its peer address. If that is this "
+    "node, give it that cluster's members, peer TLS and --initial-cluster-state=existing; if not, another peer port"
+)
 RETRY_MS: Final = (75, 300)
 """First and longest pause between attempts to connect."""
 
@@ -97,13 +102,15 @@ class JoinedCluster:
 
 
 @contextmanager
-def open_peer_port(sockets: SocketPoller, listeners: Sequence[Address], tls: PeerTls) -> Iterator[PullSocket]:
-    """Return a context with the peer port of a node whose actors do not run yet.
+def open_peer_port(
+    sockets: SocketPoller, listeners: Sequence[Address], tls: PeerTls, on_fault: Callable[[str], None] = lambda _: None
+) -> Iterator[PullSocket]:
+    """Return a context with the peer port of a node whose actors do not run yet. For `on_fault` see `PullSocket`.
 
     Raises:
         StartRefused: an address cannot be used.
     """
-    port = PullSocket(sockets, MESSAGE_BYTES_MAX, message_bytes_min=PEER_HEADER_BYTES, accept_tls=tls.accept_from)
+    port = PullSocket(sockets, MESSAGE_BYTES_MAX, on_fault, PEER_HEADER_BYTES, accept_tls=tls.accept_from)
     with closing(port):
         for listener in listeners:
             listen_to_peers(port, listener.peer_listen())
@@ -230,8 +237,10 @@ class Inquiry:
         self._has_met, self._backup = has_met, backup
         self._is_alone = not self.unanswered
         """Then it is no late founder: its cluster exists only if it has run, even if no log says so (takeover)."""
-        self._is_contacted = False
-        """A member of its cluster has connected. A follower does only that, and the leader may be cut off."""
+        self._callers: set[int] = set()
+        """The clusters whose members have connected. A follower does only that, and the leader may be cut off."""
+        self._strangers: set[int] = set()
+        """The clusters that have said whom they look for. Unless `_called` is set, that is another node."""
         self._called: StartRefused | None = None
         """How to join the cluster that has called. The answer of a member can still lead to a repair instead."""
 
@@ -244,14 +253,27 @@ class Inquiry:
         """
         try:
             header = PeerHeader.unpack(packet[:PEER_HEADER_BYTES])
-            self._is_contacted |= (header.cluster, header.receiver) == (self._cluster, self._own.member)
+            if header.sender != NO_MEMBER:
+                self._callers.add(header.cluster)
             for body in unpack_packet(packet, PEER_HEADER_BYTES) if header.version == PEER_WIRE_VERSION else ():
                 with suppress(PeerFault):
                     self._on_message(header, codec.decode(body, {"ClusterDescription", *peer.JOINING_NODE_KINDS}))
         except (PeerFault, ValueError):
             return
 
+    def on_fault(self, reason: str) -> None:
+        """Note a connection that could not be read. Only a few are those of members; the others can be any probe."""
+        if reason == CALL_OF_ETCD:
+            remedy = "Stop all members, and start actd on the directories that `actd takeover` makes"
+            self._called = ClusterStarted(f"this node has no data; {reason}. {remedy}")
+        elif reason == CALL_WITH_TLS:
+            self._callers.add(UNKNOWN_CLUSTER)
+
     def _on_message(self, header: PeerHeader, message: Message) -> None:
+        if isinstance(message, peer.ClusterDescription):
+            self._strangers.add(header.cluster)
+        elif isinstance(message, peer.TimelineReport) and message.called[1]:
+            self._strangers.add(message.cluster)
         if isinstance(message, peer.RepairRequest) and message.damage != Damage.EMPTY.value:
             # It may have the only copy of the data, however damaged.
             where = ", ".join(message.peer_urls)[:URL_CHARS_MAX]
@@ -317,7 +339,7 @@ class Inquiry:
 
         Raises:
             ClusterStarted: a cluster has called it that its flags do not name.
-            StartRefused: that call can be for a namesake; or a member whose answer is needed has not answered in time.
+            StartRefused: a call may or may not be for this node; or a needed answer has not come in time.
             Damaged: it is the only initial member, and its cluster runs.
             OnlyInBackup: only the backup has the cluster.
         """
@@ -328,10 +350,12 @@ class Inquiry:
         if needed and elapsed_ms >= Reach.NODE:
             raise StartRefused(self._has_met or _silence(needed[0]))
         has_waited = not needed and elapsed_ms >= max((self._listens_ms, *furthest.values()))
-        if has_waited and self._is_alone and self._is_contacted:
+        if has_waited and self._is_alone and self._cluster in self._callers:
             raise Damaged(Damage.EMPTY, empty_directory(self._own.member))
         if has_waited and self._backup:
             raise OnlyInBackup(self._backup)
+        if has_waited and self._is_alone and self._callers - self._strangers:
+            raise StartRefused(_UNEXPLAINED)
         return has_waited
 
 
@@ -368,7 +392,7 @@ def inquire(inquiry: Inquiry, listeners: Sequence[Address], tls: PeerTls) -> Non
             raise
 
     request = pack_packet(ANONYMOUS_HEADER, [inquiry.request])
-    with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls) as port:
+    with closing(SocketPoller()) as sockets, open_peer_port(sockets, listeners, tls, inquiry.on_fault) as port:
         links = {
             url: PushSocket(sockets, parse_url(url).peer_connect(), 1, RETRY_MS, connect_to=partial(dial, url))
             for url in dialled

@@ -4,10 +4,12 @@ import shutil
 import subprocess
 import tomllib
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from clusters import START_S, wait_until
+from etcd_server import running_etcd
 from flag_nodes import ACTD, READY, FlagNode, etcdctl
 from programs import program
 
@@ -120,6 +122,19 @@ def test_two_lost_disks_are_refused_and_the_remedy_brings_the_data_back(running:
     lost[0].arguments.append("--initial-cluster-state=existing")
     start(lost[0])
     assert lost[0].value() == "data"
+
+
+def test_node_behind_a_sidecar_founds_nothing_beside_members_that_still_run_etcd(tmp_path: Path) -> None:
+    """It listens on loopback and advertises another address. It remembers the call when etcd has stopped."""
+    port = free_ports(1)[0]
+    sidecar = {"m1": f"http://192.0.2.1:{port}"}
+    with closing(Member(tmp_path, "m1", sidecar, f"--listen-peer-urls=http://127.0.0.1:{port}")) as node:
+        with running_etcd(tmp_path / "etcd") as endpoint:
+            etcdctl(endpoint, "member", "add", "m1", "--learner", f"--peer-urls=http://127.0.0.1:{port}")
+            node.start()
+            node.await_refusal("`actd takeover`")
+        node.start()
+        node.await_refusal("has met its cluster before")
 
 
 def test_member_with_the_data_that_returns_stops_an_empty_node_and_an_empty_cluster(running: Running) -> None:

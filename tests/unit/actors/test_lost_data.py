@@ -7,14 +7,14 @@ import pytest
 from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
-from actors.links.zmtp import pack_packet
+from actors.links.zmtp import check_greeting, pack_packet
 from actors.raft.echo import _blank_report
 from actors.runtime.bootstrap import ClusterStarted, Inquiry, Reach, listening_ms
 from actors.runtime.effects import Halt, Log, SendPeer
 from protocol import codec
 from protocol.damage import Damaged
 from protocol.entries import Entry, EntryKind, LogMark
-from protocol.errors import StartRefused
+from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.node import InitialCluster
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_WIRE_VERSION, PeerHeader
@@ -67,7 +67,7 @@ def test_a_call_by_its_name_keeps_a_node_from_founding_whatever_id_and_url_its_f
     own = THREE.initial_members[1]._replace(member=MemberId(77), name=name, peer_urls=(url,))
     header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, N2, STORES[N1], NO_TIMELINE, "raft")
     described = peer.ClusterDescription(members=FIRST.views(), store=STORES[N2], refusal="")
-    report = _blank_report(0).model_copy(update={"called": ("n2", "http://n2:2380")})
+    report = _blank_report(0).model_copy(update={"cluster": 9, "called": ("n2", "http://n2:2380")})
     for call in (described, report):
         inquiry = Inquiry(InitialCluster(ClusterId(10), (own,)), own.member)
         inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
@@ -95,6 +95,31 @@ def test_a_call_under_its_own_id_stops_an_only_initial_member_but_no_late_founde
         inquiry.receive(pack_packet(header.pack(), bodies))
         with pytest.raises(error) if members == 1 else nullcontext():
             assert inquiry.allows_start(0, everywhere(Reach.NOTHING))
+
+
+@pytest.mark.parametrize("receiver", [N1, MemberId(77)])
+@pytest.mark.parametrize("cluster", [THREE.cluster, ClusterId(10)])
+def test_an_only_initial_member_founds_nothing_beside_a_follower_of_any_ids(cluster: int, receiver: MemberId) -> None:
+    inquiry = Inquiry(THREE._replace(initial_members=THREE.initial_members[:1]), N1)
+    inquiry.receive(PeerHeader(PEER_WIRE_VERSION, ClusterId(cluster), N2, receiver, STORES[N2], NO_TIMELINE, "").pack())
+    with pytest.raises(Damaged if cluster == THREE.cluster else StartRefused) as raised:
+        inquiry.allows_start(0, {})
+    assert raised.type is not ClusterStarted, "a stray call is forgotten"
+
+
+@pytest.mark.parametrize(
+    ("request_begins", "error"),
+    [(b"GET /raft/stream/message/1", ClusterStarted), (b"\x16\x03\x01", StartRefused), (b"GET /health", None)],
+)
+def test_etcd_and_a_caller_with_tls_keep_a_node_from_founding_but_a_probe_does_not(
+    request_begins: bytes, error: type[Exception] | None
+) -> None:
+    inquiry = Inquiry(THREE._replace(initial_members=THREE.initial_members[:1]), N1)
+    with pytest.raises(PeerFault) as fault:
+        check_greeting(request_begins)
+    inquiry.on_fault(str(fault.value))
+    with pytest.raises(error) if error else nullcontext():
+        assert inquiry.allows_start(0, {})
 
 
 def test_a_cluster_with_the_nodes_own_id_knows_it_by_its_name_at_a_later_url() -> None:
