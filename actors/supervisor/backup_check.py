@@ -120,9 +120,11 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     if successor is None:
         return ""
     return (
-        f"this data may be outdated: it does not know the end of generation {successor.began_ms} of the backup. If "
-        "that is the right one, move the directory away, and the node restores it. If it is a drill, or was given up "
-        f"by a restore, move its folder {successor.folder} to another URL"
+        f"this data may be outdated: it ends with entry {log.last.index}, and does not know the end of generation "
+        f"{successor.began_ms} (`actd backup list`). Either can have writes that the other lacks. If that is a drill, "
+        f"or was given up by a restore, move its folder {successor.folder} to another URL. If it is only this data's "
+        "own past under a wrong clock, run the node for a minute without restore_at_start. To give up this data for "
+        "it, move the directory away"
     )
 
 
