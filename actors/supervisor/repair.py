@@ -297,6 +297,7 @@ def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, r
                         links[url] = PushSocket(
                             sockets, parse_url(url).peer_connect(), 1, RETRY_MS, connect_to=tls.connect
                         )
+                    links[url].ping(now, receiver_runs=True)
                     links[url].send([request])
             sockets.wait(JOIN_POLL_MS)
             for packet in port.take():

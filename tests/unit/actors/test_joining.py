@@ -1,24 +1,29 @@
 """A joining node: its request, the answers it accepts, and its timeout."""
 
+import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from certificate_files import CertificateFiles
 from clusters import wait_until
 
+from actors.links import push
 from actors.links.poller import SocketPoller
 from actors.links.pull import PullSocket
 from actors.links.push import PushSocket
-from actors.links.zmtp import pack_packet, unpack_packet
+from actors.links.zmtp import handshake, pack_packet, unpack_packet
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.bootstrap import JoinedCluster, ask_members
 from actors.supervisor.process import run_in_child_process
+from actors.supervisor.repair import Repair, ask_for_repair
 from actors.tls.peers import PeerTls
 from actors.tls.x509 import issue
 from config.tls import PeerTlsConfig
 from protocol import codec
+from protocol.damage import Damage, Damaged
 from protocol.errors import StartRefused
 from protocol.messages import peer
 from protocol.messages.membership import MemberView
@@ -152,3 +157,20 @@ def test_child_process_returns_the_result_or_raises_the_refusal() -> None:
     never_set = threading.Event()
     with pytest.raises(StartRefused, match="stopped"):
         run_in_child_process(lambda: bytes(never_set.wait()), lambda: True)
+
+
+def test_repair_asks_on_a_new_connection_if_one_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first connection is accepted and never read, as by a proxy that hangs."""
+    monkeypatch.setattr(push, "PONG_TIMEOUT_S", 0.0)
+    with socket.create_server(("127.0.0.1", 0)) as proxy, ThreadPoolExecutor(1) as thread:
+        contact, own = f"http://127.0.0.1:{proxy.getsockname()[1]}", f"http://127.0.0.1:{free_ports(1)[0]}"
+        history, tls = (ClusterId(1), NO_TIMELINE), PeerTls(PeerTlsConfig(), Path(), ActorMetrics())
+        repair = Repair(Damaged(Damage.EMPTY, ""), (OLD, StoreId(1)), StoreId(3), (own,), (contact,), history)
+        thread.submit(ask_for_repair, repair, [parse_listen_url(own)], tls, lambda _waits_for: None)
+        proxy.settimeout(60)
+        try:
+            with proxy.accept()[0] as stalled:
+                stalled.sendall(handshake("PULL"))
+                proxy.accept()[0].close()
+        finally:
+            monkeypatch.setattr(repair, "has_given_up", lambda _now_s: True)

@@ -5,6 +5,7 @@ import socket
 import struct
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +15,7 @@ import zmq
 from clusters import free_ports, wait_until
 from zmq_sockets import WAIT_MS, Context, arrives
 
-from actors.links import local, pyzmq
+from actors.links import local, push, pyzmq
 from actors.links.local import PACKET_BYTES_MAX, RELAYED_BYTES_MAX, LinkBroken, LocalLinks, local_address
 from actors.links.peers import PACKET_BYTES, PeerLinks, PeerListener
 from actors.links.poller import SocketPoller
@@ -361,6 +362,26 @@ def test_peer_packets_contain_the_senders_identity(sockets: SocketPoller) -> Non
     assert pair.listener_metrics.counters[f'etcd_network_peer_received_bytes_total{{From="{ONE:x}"}}'] == len(
         first_message + pack_packet(header.pack(), bodies)
     )
+
+
+@pytest.mark.parametrize("process", ["raft", "wal", "snapshot_sender"])
+def test_links_to_a_frozen_member_are_replaced_only_by_the_wal_process(
+    sockets: SocketPoller, process: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Raft's show `actd recover` that the member is still there, and a snapshot can wait long for a slow reader."""
+    monkeypatch.setattr(push, "PONG_TIMEOUT_S", 0.0)
+    with closing(SocketPoller()) as frozen:
+        address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
+        PeerListener(frozen, identity(TWO), address, ActorMetrics())
+        links = PeerLinks(sockets, identity(ONE), {TWO: (address,)}, ActorMetrics())
+        if process == "snapshot_sender":
+            links.stop_pinging()
+        links.connect_all()
+        wait_until(lambda: sockets.wait(1) or frozen.wait(1) or links.is_connected(TWO), 10)
+        for _ in range(3):
+            links.check(keeps_frozen=process == "raft")
+        assert links.is_connected(TWO) == (process != "wal")
+        links.close()
 
 
 def test_packet_with_any_changed_bit_delivers_nothing(sockets: SocketPoller, monkeypatch: pytest.MonkeyPatch) -> None:
