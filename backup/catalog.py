@@ -503,7 +503,7 @@ class Catalog:
         return [each for each in others if each.about and any(last.id in line for last in each.about.lineage[-1:])]
 
     def beside(self, lineage: Lineage) -> list[History]:
-        """Return the generations that have had data, except ancestors of which `lineage` has all entries."""
+        """Return the generations that have had data, except ancestors of which `lineage` surely has all entries."""
         ids, line = [each.id for each in lineage], self._line(lineage)
 
         def is_inherited(history: History) -> bool:
@@ -511,7 +511,7 @@ class Catalog:
             if timeline not in ids:
                 return timeline in line
             later = lineage[ids.index(timeline) + 1 :]
-            return bool(later) and _has_all(later, history.end)
+            return bool(later) and _has_all(later, history.end) and len(self.of_timeline(timeline)) <= 1
 
         used = [each for each in self.histories.values() if each.end != NOWHERE or (each.is_lost and each.about)]
         return [each for each in used if not is_inherited(each)]

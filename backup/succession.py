@@ -7,9 +7,10 @@ that try at once, at least one sees the note of the other, and begins again.
 Invariant: that silence is found without comparing two clocks.
 """
 
+import math
 import random
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -18,6 +19,7 @@ from backup.bucket import BucketFailed
 from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
+from protocol.types import Index
 
 BEAT_MS: Final = 5000
 SILENT_BEATS: Final = 3
@@ -113,20 +115,20 @@ class Directory(NamedTuple):
     generation: int
     last_index: int
     is_only_voter: bool
-    later_ms: range = range(0)
-    """The times after all in its log, as far as they have come."""
-    timed_from: int = 0
-    """The first entry whose time is known. Those before it can have had later times."""
+    times_ms: Mapping[Index, int] = {}
+    """The times of the entries that its log still has."""
 
     def owns(self, history: History) -> bool:
         """Return whether its cluster writes that generation. Other voters can be ahead, also by a recovery."""
         is_named = history.generation.began_ms == self.generation
         theirs = history.about.lineage if history.about else ()
-        if self.is_only_voter:
-            end = history.end
-            if end.index >= self.timed_from and end.unix_ms in self.later_ms and not end.is_doubtful:
-                return False  # an older image has gone on there; at version 0.3 only this tells a successor
-            return history.end.index <= self.last_index if is_named else not theirs and self.lineage == EMPTY_LINEAGE
+        if self.is_only_voter and is_named:
+            end = history.end  # times are compared only for equality, which no wrong clock spoils
+            is_same_entry = end.is_doubtful or self.times_ms.get(Index(end.index)) in (None, end.unix_ms)
+            return end.index <= self.last_index and is_same_entry
+        if self.is_only_voter:  # at version 0.3 only its name tells an ancestor from a successor
+            began_ms = self.generation or max(self.times_ms.values(), default=math.inf)
+            return not theirs and self.lineage == EMPTY_LINEAGE and history.generation.began_ms < began_ms
         is_relative = not set(self.lineage).isdisjoint(theirs)
         return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
 

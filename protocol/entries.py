@@ -160,11 +160,6 @@ def time_of(entry: Entry) -> int | None:
     return int.from_bytes(data[2:_TIME_BYTES], "big") if data[:1] == TIME_MARK else None
 
 
-def latest_time(entries: Iterable[Entry]) -> int:
-    """Return the highest time, also of the doubtful ones; 0 if no entry has one."""
-    return max(filter(None, map(time_of, entries)), default=0)
-
-
 @validated_by_position
 class HardState(NamedTuple):
     """What a member must have on disk before it replies (Raft thesis, section 3.8)."""

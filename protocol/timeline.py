@@ -40,6 +40,8 @@ class Origin(IntEnum):
     RECOVERY = 4
     FORCE = 5
     FORK = 6
+    BACKUP = 7
+    """An only member has found none of its generation's files, so nothing shows that it has not been rolled back."""
 
 
 @validated_by_position
@@ -57,7 +59,7 @@ class Timeline(NamedTuple):
     first: Index = Index(0)
     """The index of `branch` in its own log. It differs after a restore from a file, which begins a new log."""
     branch_ms: Count = 0
-    """The time of the moment that a restore has begun with, or else the highest in the log; 0 if it is unknown."""
+    """The time of the moment that a restore has begun with, by the clock of its parent; 0 if it is unknown."""
 
     @property
     def is_named(self) -> bool:
@@ -129,7 +131,7 @@ def timeline_ends(lineage: Lineage, last: Index) -> tuple[tuple[int, Index], ...
 
     A restored store keeps the timeline of its source for some entries, because no entry begins the new one.
     """
-    begun_by_entry = (Origin.RECOVERY, Origin.FORCE, Origin.FORK)
+    begun_by_entry = (Origin.RECOVERY, Origin.FORCE, Origin.FORK, Origin.BACKUP)
     ends = [each.first if each.origin in begun_by_entry else last for each in lineage[1:]]
     return tuple(zip([each.id for each in lineage], [*ends, last], strict=False))
 

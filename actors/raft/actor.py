@@ -183,7 +183,7 @@ class RaftActor(ActorEffects):
         self.repairs = Repairs(self)
         self.store_repair = StoreRepair(self, self.repairs)
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
-        self.backup = BackupFeed(self)
+        self.backup = BackupFeed(self, self.timelines)
         self.health = NodeHealth(self, self.store_repair)
         self.lost_disks = LostDisks()
         self.divergence = Divergence(self)

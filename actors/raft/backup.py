@@ -9,6 +9,7 @@ from collections import deque
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from actors.raft.timelines import Timelines
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, SpawnHelper
 from protocol.entries import time_of
@@ -50,7 +51,7 @@ CHECK_MS: Final = 600_000
 class BackupFeed:
     """The backup actor of this member, and what it reads."""
 
-    def __init__(self, actor: ActorEffects) -> None:
+    def __init__(self, actor: ActorEffects, timelines: Timelines) -> None:
         self.points: deque[PointFields] = deque()
         """Oldest first. Empty on a node without a backup."""
         self.skipped = Index(0)
@@ -60,6 +61,7 @@ class BackupFeed:
         self._is_owed = False
         """This member has led at a time for which no actor has started."""
         self._actor = actor
+        self._timelines = timelines
         self._name = ""
         """That of the running actor's checkpoint; empty if none runs."""
         self._term: Term | None = None
@@ -79,7 +81,7 @@ class BackupFeed:
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(PointApplied, self._on_point)
         handlers.add(ReadLog, self._on_read)
-        handlers.add(BeginGeneration, lambda message, core, _now: membership.begin_generation(core, message.generation))
+        handlers.add(BeginGeneration, self._on_begin)
         handlers.add(BackupReported, self._on_report)
         handlers.add(BackupCheckpointBuilt, self._on_built)
         handlers.add(CompareStores, lambda message, _core, _now: self._actor.emit(Send("gateway", message)))
@@ -148,6 +150,12 @@ class BackupFeed:
                 self._report.gauges[f'{FAILING}{{task="process"}}'] = 1
             self._actor.emit(Log("error", "backup_failed", {"task": "process", "reason": failure}))
 
+    def _on_begin(self, message: BeginGeneration, core: Raft, _now: Millis) -> None:
+        configuration = core.configuration
+        if message.branches and _can_branch(configuration):
+            configuration = self._timelines.branch(core, configuration, Origin.BACKUP)
+        membership.begin_generation(core, configuration, message.generation)
+
     def _on_point(self, message: PointApplied, core: Raft, _now: Millis) -> None:
         points, log = self.points, core.log
         while points and points[0][0] <= log.mark.index:
@@ -181,6 +189,7 @@ class BackupFeed:
         read = LogRead(
             lineage=committed.timelines,
             voters=committed.voters if committed.version >= V0_4 else (),
+            can_branch=_can_branch(committed),
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,
@@ -213,6 +222,11 @@ class BackupFeed:
 def _may_have_files(configuration: Configuration) -> bool:
     """Whether the cluster has a generation, or goes on from a timeline that had the same settings."""
     return configuration.generation != 0 or configuration.lineage[-1].origin in (Origin.RECOVERY, Origin.FORCE)
+
+
+def _can_branch(configuration: Configuration) -> bool:
+    """Other members would take no entries of the new timeline."""
+    return len(configuration.members) == 1 and not configuration.awaited() and configuration.lineage[-1].is_named
 
 
 def _is_later(point: PointFields, log: RaftLog, applied: PointFields) -> bool:

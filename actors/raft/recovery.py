@@ -15,6 +15,7 @@ from actors.runtime.effects import Log, SendOperator, SendToUrl
 from protocol import codec
 from protocol.messages import peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.timeline import Origin
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
@@ -149,4 +150,4 @@ class Recovery:
         for member, awaited in alone.awaited().items():
             alone = alone.with_awaited(member, awaited._replace(is_held=is_held, is_allowed=False))
         self._timelines.speak(core)
-        core.continue_alone(self._timelines.branch(core, alone), now)
+        core.continue_alone(self._timelines.branch(core, alone, Origin.RECOVERY), now)

@@ -27,7 +27,6 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
-from protocol.entries import latest_time
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
@@ -167,11 +166,9 @@ class Timelines:
         self._remember(memory._replace(is_copy=False, has_moved=False) if self._has_had_leader else memory)
         self._update_gate(core)
 
-    def branch(self, core: Raft, configuration: Configuration) -> Configuration:
-        """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
-        bits, log = self._random_bits(64), core.log
-        branch_ms = latest_time(log.between(Index(log.mark.index + 1), log.last.index))
-        return configuration.branched(Origin.RECOVERY, log.last, core.commit, bits, self._unix_ms(core), branch_ms)
+    def branch(self, core: Raft, configuration: Configuration, origin: Origin) -> Configuration:
+        """Return the configuration with which this member goes on alone, with a new timeline."""
+        return configuration.branched(origin, core.log.last, core.commit, self._random_bits(64), self._unix_ms(core))
 
     def _unix_ms(self, core: Raft) -> int:
         return max(0, self._probes.agreed_time(core, core.now) or self._probes.unix_ms())

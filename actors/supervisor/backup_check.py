@@ -15,7 +15,6 @@ from protocol.errors import ActdError, StartRefused
 from protocol.timeline import is_forked_from
 from protocol.types import ClusterId, MemberId
 from raft.configuration import Configuration
-from storage.mvcc.stamps import ASKER_SKEW_MS
 
 if TYPE_CHECKING:
     from backup.bucket import Bucket
@@ -102,10 +101,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
         return ""
     logged = log.configuration
     waits = logged.all_voters() == (directory.member,)
-    until_ms = time.time_ns() // 1_000_000 + ASKER_SKEW_MS
-    last_ms = max([each for each in log.times_ms.values() if each < until_ms], default=until_ms)
-    later_ms, timed_from = range(last_ms + 1, until_ms), min(log.times_ms, default=0)
-    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, later_ms, timed_from)
+    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, log.times_ms)
     limit_s = None if waits else READ_TIMEOUT_S
     while True:
         try:
@@ -120,11 +116,11 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
     if successor is None:
         return ""
     return (
-        f"this data may be outdated: it ends with entry {log.last.index}, and does not know the end of generation "
+        f"this data may be outdated: it ends with entry {log.last}, and does not know the end of generation "
         f"{successor.began_ms} (`actd backup list`). Either can have writes that the other lacks. If that is a drill, "
         f"or was given up by a restore, move its folder {successor.folder} to another URL. If it is only this data's "
-        "own past under a wrong clock, run the node for a minute without restore_at_start. To give up this data for "
-        "it, move the directory away"
+        "own past, run the node for a minute without restore_at_start. To give up this data for it, move the directory "
+        "away"
     )
 
 

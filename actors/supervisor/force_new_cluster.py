@@ -15,7 +15,7 @@ from actors.supervisor.data_dir import DataDirectory, known_loss
 from actors.supervisor.process import run_in_child_process
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig, StorageConfig
-from protocol.entries import Entry, EntryKind, HardState, LogPosition, latest_time
+from protocol.entries import Entry, EntryKind, HardState, LogPosition
 from protocol.errors import StartRefused
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin
@@ -114,9 +114,7 @@ def _branch(wal: Wal, alone: Configuration, origin: Origin) -> Configuration:
     """Begin a timeline with the one member of `alone`, and return the configuration that is logged."""
     last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
     commit = Index(max(wal.hard_state.commit, wal.mark.index))
-    alone = alone.branched(
-        origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000, latest_time(wal.recovered)
-    )
+    alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000)
     term, (member,) = Term(wal.hard_state.term + 1), alone.members
     entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
     # Committed at once, for the reason in `raft.core.Raft.continue_alone`.

@@ -46,6 +46,8 @@ class LogRead(LocalMessage):
     commit: int
     lineage: Lineage = ()
     voters: tuple[int, ...] = ()
+    can_branch: bool = False
+    """Whether this is the only member of a cluster that has timelines."""
     generation: int
     unix_ms: int | None
     is_sure: bool = True
@@ -56,6 +58,8 @@ class BeginGeneration(LocalMessage):
     """Propose this generation of the backup, if this member can. `LogRead` shows when it is committed."""
 
     generation: int
+    branches: bool = False
+    """With it begins a timeline, if `LogRead.can_branch` still holds."""
 
 
 class CompareStores(LocalMessage):

@@ -354,6 +354,34 @@ def test_a_node_that_waits_ends_when_its_volume_comes(backed: Backed) -> None:
     assert not list(data.iterdir())
 
 
+@pytest.mark.parametrize("flags", [(), pytest.param(("--force-new-cluster",), marks=pytest.mark.long)])
+def test_a_disk_that_was_given_up_for_an_image_stops_although_it_is_longer(backed: Backed, flags: tuple[str]) -> None:
+    """Its generation was moved away, so the image has begun a timeline."""
+    data = backed.node.directory / "s1"
+    backed.bucket.mkdir()
+    backed.start("--backup-restore-at-start")
+    backed.put_and_await()
+    assert backed.node.stop() == 0
+    shutil.copytree(data, data.with_name("image"))
+    backed.start()
+    for _ in range(50):
+        backed.client.put("given up", "")
+    assert backed.node.stop() == 0
+    data.rename(data.with_name("longer"))
+    data.with_name("image").rename(data)
+    shutil.rmtree(backed.bucket / "v1")
+    backed.start()
+    backed.await_metric("actd_backup_vanished_timestamp_seconds")
+    backed.put_and_await()
+    assert backed.node.stop() == 0
+    shutil.rmtree(data)
+    data.with_name("longer").rename(data)
+    backed.node.arguments += flags
+    backed.node.start()
+    assert backed.node.await_end() != 0
+    assert "may be outdated" in backed.node.log.splitlines()[-1]
+
+
 @pytest.mark.long
 def test_a_restore_to_a_moment_before_a_move_needs_a_choice_and_then_stops_the_moved_disk(backed: Backed) -> None:
     data = backed.node.directory / "s1"

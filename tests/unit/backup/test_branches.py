@@ -274,26 +274,25 @@ def test_an_older_image_of_a_parent_that_has_gone_on_is_no_ancestor_although_it_
     assert succession.successor_of(image.archive, directory_of(moved)) == image.generation
 
 
-def test_a_disk_is_outdated_by_a_shorter_generation_of_its_own_name_that_ends_later() -> None:
-    image, longer = World(), World()
-    for world in (image, longer):
-        world.lineage = image.lineage
-        world.describe(HOUR_MS)
-    longer.seconds(9)
-    directory = directory_of(longer)._replace(later_ms=range(longer.unix_ms + 1, longer.unix_ms + DAY_MS))
-    assert succession.successor_of(image.archive, directory) is None
-    image.seconds(1, HOUR_MS)
-    assert succession.successor_of(image.archive, directory) == image.generation
-    assert succession.successor_of(image.archive, directory._replace(timed_from=directory.last_index)) is None
-    image.seconds(1, DAY_MS)
-    assert succession.successor_of(image.archive, directory) is None, "a time that has not come shows nothing"
+@pytest.mark.parametrize(("other_ms", "is_outdated"), [(0, False), (-1, True), (1, True)])
+def test_a_disk_is_outdated_by_a_generation_of_its_own_name_that_ends_with_another_entry(
+    other_ms: int, *, is_outdated: bool
+) -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    world.seconds(3)
+    times_ms = {world.point.index: world.point.unix_ms + other_ms, world.point.index + 1: 1}
+    found = succession.successor_of(world.archive, directory_of(world)._replace(times_ms=times_ms))
+    assert found == (world.generation if is_outdated else None)
 
 
-def test_an_ancestor_whose_clock_was_ahead_of_all_later_ones_stops_no_disk() -> None:
-    production, child = production_and_child(Origin.RESTORE)
-    child.branch(Origin.RESTORE, HOUR_MS)
-    directory = directory_of(child)._replace(later_ms=range(production.unix_ms, production.unix_ms + 1))
-    assert succession.successor_of(child.archive, directory) is None
+def test_a_child_does_not_know_which_of_two_generations_of_its_parent_it_has() -> None:
+    production, child = production_and_child(Origin.FORCE)
+    assert succession.successor_of(child.archive, directory_of(child)) is None
+    production.generation = production.generation._replace(began_ms=1)
+    production.describe(HOUR_MS)
+    production.copy()
+    assert succession.successor_of(child.archive, directory_of(child)) is not None
 
 
 def test_an_invalid_file_makes_no_generation_an_encrypted_one() -> None:
