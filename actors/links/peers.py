@@ -101,6 +101,9 @@ class PeerLinks:
         self._links: dict[tuple[MemberId, bool], PushSocket] = {}
         self._url_links: dict[str, tuple[PushSocket, float]] = {}
         """By peer URL, each with the time of its last packet."""
+        self._members = set(addresses)
+        self._former_since: dict[tuple[MemberId, bool], float] = {}
+        """The open links to former members, each with the time at which `check` has first seen it."""
         self._timeline = identity.memory.timeline
         self._staged: dict[tuple[MemberId, bool, str], list[bytes]] = {}
         self._heads: dict[tuple[MemberId, str], tuple[bytes, str, str]] = {}
@@ -170,19 +173,28 @@ class PeerLinks:
         self._pings = False
 
     def check(self, *, keeps_frozen: bool) -> None:
-        """Connect again where a link has stalled, and close those of `send_to_url` that are no longer used.
+        """Connect again where a link has stalled, and close those that belong to no member after a while.
 
         With `keeps_frozen` the links to a member stay if neither answers: raft tells `actd recover` of such a member.
         """
         running = {to for (to, _), link in self._links.items() if link.is_answered or not keeps_frozen}
+        now = time.monotonic()
         for (to, _), link in self._links.items():
-            if self._pings and not link.ping(time.monotonic(), receiver_runs=to in running):
+            if self._pings and not link.ping(now, receiver_runs=to in running):
                 self._metrics.count(self._head(to, "raft")[2])
                 self.unreachable.add(to)
         for url, (link, used_at) in list(self._url_links.items()):
-            if time.monotonic() - used_at > URL_LINK_UNUSED_S:
+            link.ping(now, receiver_runs=True)
+            if now - used_at > URL_LINK_UNUSED_S:
                 del self._url_links[url]
                 link.close(drain=False)
+        # They would go on calling a machine that has become something else.
+        self._former_since = {
+            key: self._former_since.get(key, now) for key in self._links if key[0] not in self._members
+        }
+        for key in [key for key, since in self._former_since.items() if now - since > URL_LINK_UNUSED_S]:
+            del self._former_since[key]
+            self._links.pop(key).close(drain=False)
 
     def _head(self, to: MemberId, actor: str) -> tuple[bytes, str, str]:
         identity = self._identity
@@ -240,7 +252,7 @@ class PeerLinks:
             new = addresses.get(member)
             if new != self._addresses[member] and (new is None or not link.change_addresses(new)):
                 self._links.pop((member, bulk)).close(drain=True)
-        self._addresses = merge_addresses(self._addresses, addresses)
+        self._members, self._addresses = set(addresses), merge_addresses(self._addresses, addresses)
         self.connect_all(addresses)
 
     def has_address(self, member: MemberId) -> bool:

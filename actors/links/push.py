@@ -160,6 +160,7 @@ class PushSocket:
         self._parser = ZmtpParser(COMMAND_BYTES_MAX)
         self._pings = 0
         self._pong_due, self._pong_timeout_s = math.inf, PONG_TIMEOUT_S
+        self._greeting_due = math.inf
         self._queue: deque[memoryview] = deque()
         self._waits_to_write = False
         self._yielding = yielding
@@ -229,14 +230,19 @@ class PushSocket:
         return self._parser.established and self._parser.pongs >= self._pings
 
     def ping(self, now: float, *, receiver_runs: bool) -> bool:
-        """Return False, and connect again, if a running receiver does not get to the last ping. Call it each second.
+        """Return False, and connect again, if the greeting is late, or a running receiver's answer to the last ping.
 
-        TCP sees nothing wrong if a proxy has stopped forwarding, or the receiver waits for the rest of a frame whose
-        length has changed on its way.
+        Call it each second. TCP sees nothing wrong if a proxy has stopped forwarding, or the receiver waits for the
+        rest of a frame whose length has changed on its way.
         """
-        if self._connection is None or not self._parser.established or self._closing:
+        if self._connection is None or self._closing:
             return True
-        if self.is_answered:
+        if not self._parser.established:  # a proxy accepts connections also for a machine that is about to be reset
+            self._greeting_due = min(self._greeting_due, now + PONG_TIMEOUT_S)
+            if now >= self._greeting_due:
+                self._on_connection_lost()
+                return False
+        elif self.is_answered:
             self._pings, self._pong_due = self._pings + 1, math.inf
             self._queue.append(memoryview(PING_FRAME))
             self._write()
@@ -274,7 +280,7 @@ class PushSocket:
     def use_connection(self, connection: Connection) -> None:
         self._connection = connection
         self._parser = ZmtpParser(COMMAND_BYTES_MAX)
-        self._waits_to_write, self._pings = False, 0
+        self._waits_to_write, self._pings, self._greeting_due = False, 0, math.inf
         self._window = SendWindow() if self._yielding and not self._address.startswith("ipc://") else None
         self._sockets.register(connection, _IN, self._on_ready)
         if not try_send(connection, handshake("PUSH")):

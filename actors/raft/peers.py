@@ -111,6 +111,8 @@ class PeerAddresses:
         self.leaving: dict[MemberId, MemberRecord] = {}
         """Members whose removal is not committed yet. Their links stay open for the notice."""
         self._dialled = {each.member: connect_urls(each.peer_urls) for each in actor.identity.initial_members}
+        self._removed_until = FAR_FUTURE
+        """When the links of `dial_removed` are closed."""
         self._known: Configuration | None = None
 
     def end_turn(self, core: Raft) -> None:
@@ -150,6 +152,14 @@ class PeerAddresses:
                 self._announce(core, member)
         if self._announced or self._planned:
             self.update_peers(core)
+        if now >= self._removed_until:
+            self._removed_until = FAR_FUTURE
+            self._actor.emit(UpdatePeers(self.addresses(core)))
+
+    def dial_removed(self, core: Raft, member: MemberId, urls: tuple[str, ...]) -> None:
+        """Connect to a removed member for a while. Later its machine must be free to found a cluster."""
+        self._removed_until = Millis(core.now + ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._actor.emit(UpdatePeers({**self.addresses(core), member: urls}))
 
     def update_peers(self, core: Raft) -> None:
         """Connect this actor and the WAL actor to the current peer addresses."""
@@ -424,7 +434,7 @@ class PeerAdmission:
             return
         if urls := connect_urls(peer_urls):
             # The member table has no address of a removed member any more.
-            self._actor.emit(UpdatePeers({**self._addresses.addresses(core), member: urls}))
+            self._addresses.dial_removed(core, member, urls)
         self._actor.send_peer(member, _removal_notice(core.configuration, member))
 
     def tell_leaving_members(self, core: Raft) -> None:

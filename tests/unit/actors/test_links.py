@@ -15,7 +15,7 @@ import zmq
 from clusters import free_ports, wait_until
 from zmq_sockets import WAIT_MS, Context, arrives
 
-from actors.links import local, push, pyzmq
+from actors.links import local, peers, push, pyzmq
 from actors.links.local import PACKET_BYTES_MAX, RELAYED_BYTES_MAX, LinkBroken, LocalLinks, local_address
 from actors.links.peers import PACKET_BYTES, PeerLinks, PeerListener
 from actors.links.poller import SocketPoller
@@ -382,6 +382,19 @@ def test_links_to_a_frozen_member_are_replaced_only_by_the_wal_process(
             links.check(keeps_frozen=process == "raft")
         assert links.is_connected(TWO) == (process != "wal")
         links.close()
+
+
+def test_link_to_a_former_member_is_closed_after_its_notice(
+    sockets: SocketPoller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pair = PeerPair(sockets)
+    pair.links.update_peers({})
+    pair.send_message(b"you were removed")
+    pair.links.check(keeps_frozen=True)
+    assert pair.links.is_connected(TWO)
+    monkeypatch.setattr(peers, "URL_LINK_UNUSED_S", -1)
+    pair.links.check(keeps_frozen=True)
+    assert not pair.links.is_connected(TWO)
 
 
 def test_packet_with_any_changed_bit_delivers_nothing(sockets: SocketPoller, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from protocol.messages import gateway_raft, peer, raft_wal
 from protocol.messages.lifecycle import ActorStarted
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.node import NodeIdentity
-from protocol.types import ClusterId, Incarnation, Index, MemberId, StoreId, Term
+from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft.configuration import Configuration, MemberRecord
 
 ADD = MemberChange(ChangeKind.ADD, MemberId(9), ("http://n9:2380",))
@@ -232,6 +232,10 @@ def test_confirm_membership_is_answered_at_the_address_in_the_request() -> None:
         {MemberId(1): ("http://m1:1",), MemberId(2): ("http://m2:1",), MemberId(9): ("http://m9:1",)}
     )
     assert [(to, refused.removed) for to, refused in driver.to_peers(peer.PeerRefused)] == [(9, True)]
+    assert driver.actor.core is not None
+    driver.actor.addresses.wake(driver.actor.core, Millis(3_600_000))
+    driver.turn()
+    assert 9 not in [each for each in driver.effects if isinstance(each, UpdatePeers)][-1].peers, "not for ever"
 
 
 def test_removed_member_stops_after_an_election_timeout() -> None:

@@ -540,3 +540,12 @@ def test_link_is_dialled_again_if_its_receiver_waits_for_a_frame_that_never_ends
         assert push_socket.send([b"after the ping"])
         serve_until(sockets, pull_socket.take)
     assert push_socket.is_connected != is_stalled
+
+
+def test_link_is_dialled_again_if_no_greeting_comes(sockets: SocketPoller) -> None:
+    ours, silent = socket.socketpair()
+    with silent:
+        push_socket = PushSocket(sockets, "ipc://run/missing", 4, RETRY_MS)
+        push_socket.use_connection(ours)
+        pings = [push_socket.ping(now, receiver_runs=False) for now in (0, PONG_TIMEOUT_S - 1, PONG_TIMEOUT_S)]
+    assert (pings, ours.fileno()) == ([True, True, False], -1)
