@@ -22,7 +22,7 @@ from pydantic import ValidationError
 
 from backup import names, plans
 from backup.bucket import Bucket, BucketFailed, Stored
-from backup.catalog import ABOUT_COPIES, About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
+from backup.catalog import ABOUT_COPIES, UNREADABLE, About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
 from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Point
 from protocol.entries import Entry
 from protocol.errors import ConfigError
@@ -339,7 +339,7 @@ class Archive:
             self._check_delivery(name)
             data = self._fetch(name)
         if data is None:
-            raise self.damage(name, "is missing, or may not be read")
+            raise self.damage(name, UNREADABLE)
         if not names.is_intact(name, data):
             raise self.damage(name, "does not match the checksum in its name: it was cut, altered or renamed")
         self._intact.add(name)

@@ -22,6 +22,7 @@ from storage.mvcc.stamps import JUMP_MS
 
 NOWHERE: Final = Point(0, 0, 0, 0)
 ENTRY_PREFIX: Final = "entry:"
+UNREADABLE: Final = "is missing, or may not be read"
 STARTS_MAX: Final = 100
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
@@ -190,8 +191,8 @@ class History:
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
         """The complete copies, oldest first."""
-        self.is_encrypted = self._find_encryption(sound)
-        """Whether any manifest or valid file is, also if the others are lost."""
+        self.is_encrypted = self._find_encryption()
+        """Whether any manifest says so, or the name of any file that is not known to be invalid."""
         self.logs: list[LogFile] = []
         """The log files of which no other file has all entries, oldest first."""
         self.redundant: list[LogFile] = []
@@ -208,12 +209,15 @@ class History:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
 
-    def _find_encryption(self, sound: list[File]) -> bool:
+    def _find_encryption(self) -> bool:
         if any(manifest.recipients for manifest in self.manifests.values()):
             return True
-        smallest = sorted((file.size, file.name) for file in sound if file.name.endswith(ENCRYPTED))[:1]
-        self.decisive += [name for _, name in smallest]
-        return bool(smallest)
+        named = sorted((file.size, file.name) for file in self.files if file.name.endswith(ENCRYPTED))
+        if any(self.damaged.get(name) == UNREADABLE for _, name in named):
+            return True
+        left = [name for _, name in named if name not in self.damaged]
+        self.decisive += left[: len(named) - len(left) + 1]  # twice as many after each round of invalid ones
+        return bool(left)
 
     def _bound_hidden_doubts(self) -> bool:
         """Take the beginning of a doubt that has ended between two points from a manifest, or else assume a day."""

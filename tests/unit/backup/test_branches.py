@@ -13,7 +13,7 @@ from test_doubtful_times import Story
 from backup import plans, succession
 from backup.archive import THREADS, Archive
 from backup.bucket import BucketFailed
-from backup.catalog import NOWHERE, About, ArchiveError, Target
+from backup.catalog import NOWHERE, About, ArchiveError, Catalog, Target
 from protocol.timeline import EMPTY_LINEAGE, LINEAGE_MAX, Origin
 from testing.simulator.storage.recorder import START_MS
 
@@ -295,10 +295,22 @@ def test_a_child_does_not_know_which_of_two_generations_of_its_parent_it_has() -
     assert succession.successor_of(child.archive, directory_of(child)) is not None
 
 
-def test_an_invalid_file_makes_no_generation_an_encrypted_one() -> None:
+def test_invalid_files_make_no_generation_an_encrypted_one_and_cost_few_rounds() -> None:
     world, other = World(), GENERATION._replace(began_ms=1)
-    world.bucket.put(f"{other.folder}/pieces/1-a-1-00000000.zst.age", b"x")
-    assert not world.archive.catalog().histories[other].is_encrypted
+    for number in range(1000):
+        world.bucket.put(f"{other.folder}/pieces/1-{number:x}-1-00000000.zst.age", b"x")
+    with mock.patch("backup.archive.Catalog", wraps=Catalog) as rounds:
+        assert not world.archive.catalog().histories[other].is_encrypted
+    assert rounds.call_count <= 11
+
+
+def test_a_file_that_may_not_be_read_is_as_encrypted_as_its_name_says(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in a cold storage class."""
+    world, other = World(), GENERATION._replace(began_ms=1)
+    world.bucket.put(name := f"{other.folder}/pieces/1-a-1-00000000.zst.age", b"x")
+    fetch = world.archive._fetch
+    monkeypatch.setattr(world.archive, "_fetch", lambda each: None if each == name else fetch(each))
+    assert world.archive.catalog().histories[other].is_encrypted
 
 
 def test_an_ancestor_that_wakes_up_excuses_no_successor_of_its_child() -> None:
