@@ -121,7 +121,9 @@ class BackupActor:
         self._member = member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see = int(str(arguments.get("revision", 0)))
-        self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start)
+        self._about = About(
+            keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=bool(archive.recipients)
+        )
         self._is_relieved = bool(self._generation.began_ms)
         """It owes the archive nothing: it only checks, has written the last entries, or another actor goes on."""
         self._rivals = 0
@@ -358,7 +360,7 @@ class BackupActor:
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)
-        if any(each.is_encrypted for each in seen.histories.values()) and not self._archive.recipients:
+        if not self._archive.recipients and (yield partial(self._archive.has_encrypted, seen)):
             raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
         return catalog
 

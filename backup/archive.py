@@ -122,6 +122,17 @@ class Archive:
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
                 return catalog
 
+    def has_encrypted(self, catalog: Catalog) -> bool:
+        """Return whether any generation is encrypted. One that has lost its copies may show that only in a zip."""
+        for history in catalog.histories.values():
+            if history.is_encrypted:
+                return True
+            for log in [] if history.manifests else [log for log in history.logs if log.level][-1:]:
+                with suppress(FileDamaged):
+                    if any(part.name.endswith(names.ENCRYPTED) for part, _ in self.parts(log)):
+                        return True
+        return False
+
     def _of_relatives(self, files: list[tuple[Generation, File]], cluster: int) -> list[tuple[Generation, File]]:
         """Return the files of a cluster, and of the generations that have a timeline in common with one of its own."""
         abouts = [(generation, self._contents.get(file.name)) for generation, file in files if isinstance(file, Note)]
@@ -353,7 +364,7 @@ class Archive:
 
     def _check_delivery(self, name: str) -> None:
         """Raise `BucketFailed` unless the bucket delivers other files: a proxy without its server answers too."""
-        listed = self._bucket.list(name.rsplit("/", 2)[0])
+        listed = self._bucket.list(name.rsplit("/", 2)[0]) or self._bucket.list(names.FORMAT_DIR)  # `keep` empties one
         others = [each for each in listed if each != name and each not in self.damaged and names.parse(each)]
         small = sorted(others, key=lambda each: (listed[each].size, each))[:WITNESSES_MAX]
         answers = [(each, self._fetch(each)) for each in small]

@@ -80,6 +80,8 @@ class About(BaseModel):
     """The generations that it has seen while it still ran, except the ancestors that it continues."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
+    is_encrypted: bool = False
+    """Whether it has recipients. Merged log files do not show that."""
     vanished_ms: Count = 0
     """When a leader last found that restorable moments were gone."""
     starts: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
@@ -192,7 +194,7 @@ class History:
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
         """The complete copies, oldest first."""
         self.is_encrypted = self._find_encryption()
-        """Whether any manifest says so, or the name of any file that is not known to be invalid."""
+        """Whether its note or any manifest says so, or the name of any file that is not known to be invalid."""
         self.logs: list[LogFile] = []
         """The log files of which no other file has all entries, oldest first."""
         self.redundant: list[LogFile] = []
@@ -210,7 +212,7 @@ class History:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
 
     def _find_encryption(self) -> bool:
-        if any(manifest.recipients for manifest in self.manifests.values()):
+        if (self.about and self.about.is_encrypted) or any(each.recipients for each in self.manifests.values()):
             return True
         named = sorted((file.size, file.name) for file in self.files if file.name.endswith(ENCRYPTED))
         if any(self.damaged.get(name) == UNREADABLE for _, name in named):
@@ -599,7 +601,9 @@ class Catalog:
             raise ArchiveError("a newer release of actd has written to this backup; use that one, or --generation")
         if not found:
             missing = f"there is no generation {began_ms}; see `actd backup list`"
-            raise ArchiveError(missing if began_ms else "there is no backup")
+            damage = [f"{name}: {why}" for each in self.histories.values() for name, why in each.damaged.items()]
+            nothing = f"no file of the backup is usable; {damage[0]}" if damage else "there is no backup"
+            raise ArchiveError(missing if began_ms else nothing)
         tips = self.tips() if began_ms is None else found
         if len(tips) != 1:
             rows = "".join(f"\n  {'  ' * depth}{self.title(history)}" for depth, history in self.tree())

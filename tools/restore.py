@@ -283,11 +283,12 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
     assert backup is not None, "it has just been restored from that"
     archive = Archive(open_bucket(backup.url), backup.recipients, threads=THREADS)
     catalog = archive.catalog(node.founding.cluster)
-    if any(each.is_encrypted for each in catalog.histories.values()) and not backup.recipients:
+    if not backup.recipients and archive.has_encrypted(catalog):
         raise ConfigError("the backup is encrypted, but this node has no recipients; set them")
     generation = Generation(node.founding.cluster, configuration.generation)
     about = About(
         lineage=configuration.timelines,
+        is_encrypted=bool(backup.recipients),
         keep_ms=backup.keep_ms,
         voters=configuration.voters,
         branches=tuple(each.began_ms for each in catalog.strangers),

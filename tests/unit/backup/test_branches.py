@@ -7,13 +7,13 @@ from functools import partial
 from unittest import mock
 
 import pytest
-from test_archive import GENERATION, HOUR_MS, World, twins
+from test_archive import GENERATION, HOUR_MS, KEY, World, twins
 from test_doubtful_times import Story
 
 from backup import plans, succession
-from backup.archive import THREADS, Archive
+from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
-from backup.catalog import NOWHERE, About, ArchiveError, Catalog, Target
+from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
 from protocol.timeline import EMPTY_LINEAGE, LINEAGE_MAX, Origin
 from testing.simulator.storage.recorder import START_MS
 
@@ -311,6 +311,37 @@ def test_a_file_that_may_not_be_read_is_as_encrypted_as_its_name_says(monkeypatc
     fetch = world.archive._fetch
     monkeypatch.setattr(world.archive, "_fetch", lambda each: None if each == name else fetch(each))
     assert world.archive.catalog().histories[other].is_encrypted
+
+
+def test_a_generation_with_only_its_note_left_is_still_encrypted() -> None:
+    world, other = World(), GENERATION._replace(began_ms=1)
+    world.archive.write_about(History(other, []), About(keep_ms=HOUR_MS, is_encrypted=True))
+    assert world.archive.catalog().histories[other].is_encrypted
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_merged_logs_alone_show_whether_a_generation_is_encrypted(*, is_encrypted: bool) -> None:
+    world = World(*[str(KEY.to_public())] * is_encrypted)
+    world.seconds(12)
+    world.tidy(HOUR_MS)
+    for name in [name for name in world.bucket if not name.endswith(".zip")]:
+        del world.bucket[name]
+    assert world.bucket
+    assert world.archive.has_encrypted(world.archive.catalog()) is is_encrypted
+
+
+def test_a_folder_that_is_deleted_while_it_is_read_is_no_failure_of_the_bucket() -> None:
+    world, other = World(), GENERATION._replace(began_ms=1)
+    with pytest.raises(FileDamaged):
+        world.archive.get(f"{other.folder}/about/1-1-00000000.json")
+
+
+def test_a_backup_without_a_usable_file_is_not_called_absent() -> None:
+    world = World()
+    for name in list(world.bucket):
+        world.bucket.put(name, b"x")
+    with pytest.raises(ArchiveError, match="no file of the backup is usable"):
+        world.archive.catalog().choose(Target())
 
 
 def test_an_ancestor_that_wakes_up_excuses_no_successor_of_its_child() -> None:
