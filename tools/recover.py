@@ -15,7 +15,7 @@ from config.flags.translation import parse_initial_cluster
 from protocol.damage import Damage
 from protocol.errors import ActdError, ConfigError
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
-from protocol.types import NO_MEMBER, MemberId
+from protocol.types import NO_MEMBER, NO_STORE, MemberId
 from raft.recovery import (
     Move,
     RecoveryRefused,
@@ -48,7 +48,7 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         elif member == plan.survivor:
             place = f" at {','.join(state.peer_urls)}" if state and state.peer_urls != record.peer_urls else ""
             action = f"continues alone{place}: it has the newest log"
-        elif not record.name:
+        elif record.store == NO_STORE:
             action = "is removed; it has never started, so add it again"
         else:
             action = "is removed, and joins again by itself" + ("" if state else " if it returns")

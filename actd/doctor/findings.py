@@ -235,7 +235,10 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
 def _awaited(reading: Reading) -> Iterator[Finding]:
     for each in reading.info("actd_repair_awaited_info"):
         evidence = f"A recovery or a restore has gone on without it. {tolerance_text(reading)}"
-        remedy = "Start it with its usual command, and it joins again. Only if its machine is gone for good:"
+        remedy = (
+            "Start it with its usual command, and it joins again; one that has never started needs `etcdctl member "
+            "add`. Only if its machine is gone for good:"
+        )
         steps = (f"etcdctl member remove {each['member']}",)
         if each in reading.info("actd_repair_held_info"):
             evidence += f" With an empty directory it waits for `actdctl repair allow {each['member']}`."
