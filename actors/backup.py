@@ -397,29 +397,25 @@ class BackupActor:
         self._generation = self._generation._replace(began_ms=read.generation)
         history = self._history(catalog)
         is_own = history.about is None or not history.about.lineage or self._about.follows(history.about)
-        is_gone = bool(read.generation) and not history.files
-        if is_gone:
-            self._on_vanished()
-        # After a rollback the files may have been moved away. The disk that wrote them must not take these for its own.
-        branches = is_gone and read.can_branch
-        goes_on = read.generation and is_own and not history.is_forked and not branches
-        if goes_on and not (yield from self._read(history.end)).is_foreign:
+        if read.generation and is_own and not history.is_forked and not (yield from self._read(history.end)).is_foreign:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
             self._resumed, self._last = self._end.index, history.end
+            if not history.files:
+                self._on_vanished()
             # The next leader may have the old recipients again, and must not trust a log that is for these.
             ask = partial(self._archive.write_note, self._generation, "wanted", self._unix_ms)
             is_rekeyed = bool(history.copies) and history.recipients != self._archive.recipients
             while is_rekeyed and not (yield from self._attempt("log", _call(ask))):
                 yield self._pace.log_ms
         else:
-            yield from self._begin_generation(catalog, read.generation, branches=branches)
+            yield from self._begin_generation(catalog, read.generation)
         if self._end == NOWHERE:
             self._end = Point(*read.end or NOWHERE)
             self._resumed = self._end.index
         self._log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
 
-    def _begin_generation(self, catalog: Catalog, former_ms: int, *, branches: bool) -> Task[None]:
+    def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""
         generation = self._generation._replace(began_ms=max(self._unix_ms, former_ms + 1))
         while generation in catalog.histories:
@@ -429,7 +425,7 @@ class BackupActor:
         while self._may_lead and not (yield from self._attempt("log", _call(partial(self._introduce, history)))):
             yield self._pace.log_ms
         while self._may_lead and not self._generation.began_ms:
-            self._effects.append(Send("raft", BeginGeneration(generation=generation.began_ms, branches=branches)))
+            self._effects.append(Send("raft", BeginGeneration(generation=generation.began_ms)))
             yield SOON_MS
             if (yield from self._read(NOWHERE)).generation == generation.began_ms:
                 self._generation = generation

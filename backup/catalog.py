@@ -215,7 +215,7 @@ class History:
         if (self.about and self.about.is_encrypted) or any(each.recipients for each in self.manifests.values()):
             return True
         named = sorted((file.size, file.name) for file in self.files if file.name.endswith(ENCRYPTED))
-        if any(self.damaged.get(name) == UNREADABLE for _, name in named):
+        if self.about is None and any(self.damaged.get(name) == UNREADABLE for _, name in named):
             return True
         left = [name for _, name in named if name not in self.damaged]
         self.decisive += left[: len(named) - len(left) + 1]  # twice as many after each round of invalid ones
@@ -427,8 +427,7 @@ class History:
 def _has_all(later: Lineage, end: Point) -> bool:
     """Whether a line of timelines has the entries up to `end` of the one from which it branches."""
     last = LogPosition(Term(end.term), Index(end.index))
-    child = later[0]  # a snapshot file can be from long after the end, with a time that has been taken back since
-    if child.first == child.branch.index and 0 < child.branch_ms < end.unix_ms and not end.is_doubtful:
+    if 0 < later[0].highest_ms < end.unix_ms:
         return False  # an older image of the parent has gone on, and is still shorter
     # A restore from a file begins a new log, and its source may have been another history.
     same_log = later[: next((at + 1 for at, each in enumerate(later) if each.first != each.branch.index), len(later))]

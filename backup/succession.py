@@ -7,7 +7,6 @@ that try at once, at least one sees the note of the other, and begins again.
 Invariant: that silence is found without comparing two clocks.
 """
 
-import math
 import random
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -117,18 +116,20 @@ class Directory(NamedTuple):
     is_only_voter: bool
     times_ms: Mapping[Index, int] = {}
     """The times of the entries that its log still has."""
+    highest_ms: int = 0
+    """The highest time of its whole past; 0 if that is unknown."""
 
     def owns(self, history: History) -> bool:
         """Return whether its cluster writes that generation. Other voters can be ahead, also by a recovery."""
         is_named = history.generation.began_ms == self.generation
         theirs = history.about.lineage if history.about else ()
-        if self.is_only_voter and is_named:
-            end = history.end  # times are compared only for equality, which no wrong clock spoils
+        if self.is_only_voter:
+            end = history.end
+            if 0 < self.highest_ms < end.unix_ms:
+                return False  # an older image has gone on there; at version 0.3 only this tells a successor
             is_same_entry = end.is_doubtful or self.times_ms.get(Index(end.index)) in (None, end.unix_ms)
-            return end.index <= self.last_index and is_same_entry
-        if self.is_only_voter:  # at version 0.3 only its name tells an ancestor from a successor
-            began_ms = self.generation or max(self.times_ms.values(), default=math.inf)
-            return not theirs and self.lineage == EMPTY_LINEAGE and history.generation.began_ms < began_ms
+            is_of_0_3 = not theirs and self.lineage == EMPTY_LINEAGE
+            return end.index <= self.last_index and is_same_entry if is_named else is_of_0_3
         is_relative = not set(self.lineage).isdisjoint(theirs)
         return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
 

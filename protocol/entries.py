@@ -160,6 +160,11 @@ def time_of(entry: Entry) -> int | None:
     return int.from_bytes(data[2:_TIME_BYTES], "big") if data[:1] == TIME_MARK else None
 
 
+def highest_time(of_store: int, entries: Iterable[Entry]) -> int:
+    """Return the highest time of a store and of the log that continues it."""
+    return max([of_store, *filter(None, map(time_of, entries))])
+
+
 @validated_by_position
 class HardState(NamedTuple):
     """What a member must have on disk before it replies (Raft thesis, section 3.8)."""

@@ -40,8 +40,6 @@ class Origin(IntEnum):
     RECOVERY = 4
     FORCE = 5
     FORK = 6
-    BACKUP = 7
-    """An only member has found none of its generation's files, so nothing shows that it has not been rolled back."""
 
 
 @validated_by_position
@@ -60,6 +58,8 @@ class Timeline(NamedTuple):
     """The index of `branch` in its own log. It differs after a restore from a file, which begins a new log."""
     branch_ms: Count = 0
     """The time of the moment that a restore has begun with, by the clock of its parent; 0 if it is unknown."""
+    highest_ms: Count = 0
+    """No entry that it has of its parent has a later time; 0 if that is unknown."""
 
     @property
     def is_named(self) -> bool:
@@ -77,6 +77,8 @@ class Timeline(NamedTuple):
 
 
 Lineage = tuple[Timeline, ...]
+Times = tuple[int, int]
+"""`branch_ms` and `highest_ms` of a timeline."""
 
 
 def unnamed_id(source: bytes) -> TimelineId:
@@ -91,10 +93,10 @@ BEFORE_UPGRADE: Final = Timeline(TimelineId(EMPTY_LINEAGE[0].id | 2), int(Origin
 
 
 def branched(
-    parent: Lineage, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, branch_ms: int = 0
+    parent: Lineage, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, times_ms: Times = (0, 0)
 ) -> Lineage:
     """Return the lineage of one member that goes on alone after the entry `last`. `bits` are 64 random ones."""
-    timeline = Timeline(TimelineId(bits | _HALF | 1), int(origin), unix_ms, last, commit, last.index, branch_ms)
+    timeline = Timeline(TimelineId(bits | _HALF | 1), int(origin), unix_ms, last, commit, last.index, *times_ms)
     return (*parent, timeline)[-LINEAGE_MAX:]
 
 
@@ -131,7 +133,7 @@ def timeline_ends(lineage: Lineage, last: Index) -> tuple[tuple[int, Index], ...
 
     A restored store keeps the timeline of its source for some entries, because no entry begins the new one.
     """
-    begun_by_entry = (Origin.RECOVERY, Origin.FORCE, Origin.FORK, Origin.BACKUP)
+    begun_by_entry = (Origin.RECOVERY, Origin.FORCE, Origin.FORK)
     ends = [each.first if each.origin in begun_by_entry else last for each in lineage[1:]]
     return tuple(zip([each.id for each in lineage], [*ends, last], strict=False))
 

@@ -272,10 +272,10 @@ def update_member(state: MemberState, member: MemberId, record: MemberRecord) ->
     _propose(state, state.configuration.with_member(member, record))
 
 
-def begin_generation(state: MemberState, configuration: Configuration, generation: int) -> None:
-    """Log `configuration` with a new generation of the backup, if this member can change the configuration now."""
+def begin_generation(state: MemberState, generation: int) -> None:
+    """Log a new generation of the backup, if this member can change the configuration now."""
     if can_change(state) and generation > state.configuration.generation:
-        _propose(state, replace(configuration, generation=generation))
+        _propose(state, replace(state.configuration, generation=generation))
 
 
 def refusal(state: MemberState, change: MemberChange) -> ErrorCode:

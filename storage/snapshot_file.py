@@ -75,7 +75,7 @@ from storage.mvcc.records import (
     unpack_old_version,
     unpack_state,
 )
-from storage.mvcc.stamps import doubt_until
+from storage.mvcc.stamps import doubt_until, highest_ms
 from storage.mvcc.values import is_large, separate, with_value
 from storage.mvcc.write_batch import Reader, UnwrittenChanges
 from storage.mvcc.writer import LOG_KEY_BYTES
@@ -84,6 +84,7 @@ from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_by
 V2_BUCKET: Final = b"v2"
 _ACTD_COMMIT: Final = b"actdCommit"
 _ACTD_LINEAGE: Final = b"actdTimelines"
+_ACTD_HIGHEST: Final = b"actdHighestTime"
 _ACTD_TIME: Final = b"actdTime"
 _ACTD_VERSION: Final = b"actdVersion"
 _TABLES: Final = DIRECTORY + EVENT + EXPIRY
@@ -156,6 +157,8 @@ def etcd_buckets(engine: Engine, commit: Index | None = None) -> Iterator[Bucket
     last_time = _U64.pack(state.unix_ms) if lineage and state.unix_ms else None
     rows = ((_ACTD_TIME, last_time), (_ACTD_LINEAGE, lineage), (_ACTD_VERSION, engine.get(VERSION_KEY)))
     own = [] if commit is None else [(_ACTD_COMMIT, _U64.pack(commit))]
+    if lineage and (highest := highest_ms(engine, state)) > state.unix_ms:
+        own.append((_ACTD_HIGHEST, _U64.pack(highest)))
     own += [(key, value) for key, value in rows if value is not None]
     yield b"cluster", iter([*own, (b"clusterVersion", _STORAGE_VERSION)])
     yield b"key", _revisions(engine, state)
@@ -245,6 +248,11 @@ def last_time_in(file: BoltFile) -> int:
     """Return the last sure time of a snapshot in Unix milliseconds; 0 if etcd or release 0.3 has saved it."""
     packed = file.value(b"cluster", _ACTD_TIME) if cluster_version_in(file).number >= V0_4 else None
     return int.from_bytes((packed or b"")[-7:], "big")
+
+
+def highest_time_in(file: BoltFile) -> int:
+    """Return the highest time that the store of a snapshot has had; 0 as for `last_time_in`."""
+    return int.from_bytes((file.value(b"cluster", _ACTD_HIGHEST) or b"")[-7:], "big") or last_time_in(file)
 
 
 def cluster_version_in(file: BoltFile) -> ClusterVersion:

@@ -57,6 +57,7 @@ from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
 from storage.kept_data import KEPT_DIR
 from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, pack_state, unpack_cluster_version, unpack_state
+from storage.mvcc.stamps import highest_ms
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import (
     RestoredStore,
@@ -64,6 +65,7 @@ from storage.snapshot_file import (
     cluster_version_in,
     commit_in,
     etcd_file,
+    highest_time_in,
     history_in,
     last_time_in,
 )
@@ -253,6 +255,7 @@ def restore_from_backup(
         restored = source.restore(work, bump, revision_min=revision_by_clock(source))
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
+            times_ms = state.unix_ms, highest_ms(engine, state)
             parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
         lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
@@ -261,7 +264,7 @@ def restore_from_backup(
         configuration = alone.with_returning(replace(first, members=first.members | lost), lost)
         last, unix_ms = LogPosition(state.term, state.applied), time.time_ns() // 1_000_000
         configuration = configuration.branched(
-            Origin.RESTORE, last, source.last_whole.index, secrets.randbits(64), unix_ms, state.unix_ms
+            Origin.RESTORE, last, source.last_whole.index, secrets.randbits(64), unix_ms, times_ms
         )
         if configuration.timelines:
             configuration = replace(configuration, timelines=(*parent, configuration.timelines[-1])[-LINEAGE_MAX:])
@@ -362,9 +365,8 @@ def write_restored(
     if version.number >= V0_4:
         parent, last = history_in(file)
         source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump}".encode()
-        timeline = Timeline(
-            unnamed_id(source), int(Origin.RESTORE), 0, last, commit_in(file), index, last_time_in(file)
-        )
+        times_ms = last_time_in(file), highest_time_in(file)
+        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, commit_in(file), index, *times_ms)
         configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
     mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
 

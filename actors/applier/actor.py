@@ -209,7 +209,7 @@ class AppliedReports:
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
             if self._has_backup:
                 point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
-                effects.append(Send("raft", PointApplied.make(point=point)))
+                effects.append(Send("raft", PointApplied.make(point=point, highest_ms=store.highest_ms)))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
 

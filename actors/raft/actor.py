@@ -183,12 +183,12 @@ class RaftActor(ActorEffects):
         self.repairs = Repairs(self)
         self.store_repair = StoreRepair(self, self.repairs)
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
-        self.backup = BackupFeed(self, self.timelines)
+        self.backup = BackupFeed(self)
         self.health = NodeHealth(self, self.store_repair)
         self.lost_disks = LostDisks()
         self.divergence = Divergence(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal)
-        self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs, self.store_repair)
+        self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs, self.store_repair, self.backup)
         self._trace = RaftTrace(identity)
         self._is_traced = False
         """Whether a client watches Raft at this member."""

@@ -9,10 +9,9 @@ from collections import deque
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from actors.raft.timelines import Timelines
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, SpawnHelper
-from protocol.entries import time_of
+from protocol.entries import highest_time, time_of
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
 from protocol.messages.raft_backup import (
@@ -51,9 +50,10 @@ CHECK_MS: Final = 600_000
 class BackupFeed:
     """The backup actor of this member, and what it reads."""
 
-    def __init__(self, actor: ActorEffects, timelines: Timelines) -> None:
+    def __init__(self, actor: ActorEffects) -> None:
         self.points: deque[PointFields] = deque()
         """Oldest first. Empty on a node without a backup."""
+        self._highest_ms = 0
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.is_finishing = False
@@ -61,7 +61,6 @@ class BackupFeed:
         self._is_owed = False
         """This member has led at a time for which no actor has started."""
         self._actor = actor
-        self._timelines = timelines
         self._name = ""
         """That of the running actor's checkpoint; empty if none runs."""
         self._term: Term | None = None
@@ -81,7 +80,7 @@ class BackupFeed:
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(PointApplied, self._on_point)
         handlers.add(ReadLog, self._on_read)
-        handlers.add(BeginGeneration, self._on_begin)
+        handlers.add(BeginGeneration, lambda message, core, _now: membership.begin_generation(core, message.generation))
         handlers.add(BackupReported, self._on_report)
         handlers.add(BackupCheckpointBuilt, self._on_built)
         handlers.add(CompareStores, lambda message, _core, _now: self._actor.emit(Send("gateway", message)))
@@ -150,14 +149,8 @@ class BackupFeed:
                 self._report.gauges[f'{FAILING}{{task="process"}}'] = 1
             self._actor.emit(Log("error", "backup_failed", {"task": "process", "reason": failure}))
 
-    def _on_begin(self, message: BeginGeneration, core: Raft, _now: Millis) -> None:
-        configuration = core.configuration
-        if message.branches and _can_branch(configuration):
-            configuration = self._timelines.branch(core, configuration, Origin.BACKUP)
-        membership.begin_generation(core, configuration, message.generation)
-
     def _on_point(self, message: PointApplied, core: Raft, _now: Millis) -> None:
-        points, log = self.points, core.log
+        points, log, self._highest_ms = self.points, core.log, message.highest_ms
         while points and points[0][0] <= log.mark.index:
             points.popleft()
         before = points[-2][0] if len(points) > 1 else log.mark.index
@@ -165,6 +158,12 @@ class BackupFeed:
         if is_near and points[-1][4] == message.point[4]:  # a file ends where the count of doubts changes
             points.pop()
         points.append(message.point)
+
+    def highest_ms(self, log: RaftLog) -> int:
+        """Return the highest time that this member's history has had; 0 if that is unknown, as without a backup."""
+        if not self.points or self.points[-1][0] < log.mark.index:
+            return 0
+        return highest_time(self._highest_ms, log.between(Index(log.mark.index + 1), log.last.index))
 
     def _on_read(self, message: ReadLog, core: Raft, now: Millis) -> None:
         after, log = Index(message.after[0]), core.log
@@ -189,7 +188,6 @@ class BackupFeed:
         read = LogRead(
             lineage=committed.timelines,
             voters=committed.voters if committed.version >= V0_4 else (),
-            can_branch=_can_branch(committed),
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,
@@ -222,11 +220,6 @@ class BackupFeed:
 def _may_have_files(configuration: Configuration) -> bool:
     """Whether the cluster has a generation, or goes on from a timeline that had the same settings."""
     return configuration.generation != 0 or configuration.lineage[-1].origin in (Origin.RECOVERY, Origin.FORCE)
-
-
-def _can_branch(configuration: Configuration) -> bool:
-    """Other members would take no entries of the new timeline."""
-    return len(configuration.members) == 1 and not configuration.awaited() and configuration.lineage[-1].is_named
 
 
 def _is_later(point: PointFields, log: RaftLog, applied: PointFields) -> bool:

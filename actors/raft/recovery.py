@@ -5,6 +5,7 @@ It keeps no state: the command repeats its requests until it sees their effect. 
 Invariant: until the operator has confirmed a plan, no member uses another address for raft.
 """
 
+from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.peers import ANNOUNCED_URLS_MAX, PeerAddresses
 from actors.raft.repairs import Repairs
@@ -15,7 +16,6 @@ from actors.runtime.effects import Log, SendOperator, SendToUrl
 from protocol import codec
 from protocol.messages import peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.timeline import Origin
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
@@ -30,13 +30,20 @@ class Recovery:
     """Handles the requests of the command at its own node, and at the members that it asks."""
 
     def __init__(
-        self, actor: ActorEffects, addresses: PeerAddresses, timelines: Timelines, repairs: Repairs, store: StoreRepair
+        self,
+        actor: ActorEffects,
+        addresses: PeerAddresses,
+        timelines: Timelines,
+        repairs: Repairs,
+        store: StoreRepair,
+        backup: BackupFeed,
     ) -> None:
         self._actor = actor
         self._addresses = addresses
         self._timelines = timelines
         self._repairs = repairs
         self._store = store
+        self._backup = backup
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
@@ -150,4 +157,4 @@ class Recovery:
         for member, awaited in alone.awaited().items():
             alone = alone.with_awaited(member, awaited._replace(is_held=is_held, is_allowed=False))
         self._timelines.speak(core)
-        core.continue_alone(self._timelines.branch(core, alone, Origin.RECOVERY), now)
+        core.continue_alone(self._timelines.branch(core, alone, self._backup.highest_ms(core.log)), now)

@@ -166,9 +166,10 @@ class Timelines:
         self._remember(memory._replace(is_copy=False, has_moved=False) if self._has_had_leader else memory)
         self._update_gate(core)
 
-    def branch(self, core: Raft, configuration: Configuration, origin: Origin) -> Configuration:
-        """Return the configuration with which this member goes on alone, with a new timeline."""
-        return configuration.branched(origin, core.log.last, core.commit, self._random_bits(64), self._unix_ms(core))
+    def branch(self, core: Raft, configuration: Configuration, highest_ms: int) -> Configuration:
+        """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
+        bits, unix_ms = self._random_bits(64), self._unix_ms(core)
+        return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, (0, highest_ms))
 
     def _unix_ms(self, core: Raft) -> int:
         return max(0, self._probes.agreed_time(core, core.now) or self._probes.unix_ms())

@@ -4,13 +4,15 @@ import time
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import structlog
 
-from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.data_dir import DataDirectory, read_store
 from config.backup import BackupConfig
+from config.cluster import StorageConfig
 from protocol.errors import ActdError, StartRefused
 from protocol.timeline import is_forked_from
 from protocol.types import ClusterId, MemberId
@@ -87,7 +89,7 @@ def _open(config: BackupConfig) -> "Bucket":
     return open_bucket(config.url, probes=config.restore_at_start, must_exist=True)
 
 
-def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
+def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage: StorageConfig) -> str:
     """Return why a node's data is outdated; "" if the backup does not show that. Call it in a child process.
 
     With `restore_at_start` a node can go on elsewhere, and later return to the directory that it has left. An only
@@ -101,7 +103,11 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory) -> str:
         return ""
     logged = log.configuration
     waits = logged.all_voters() == (directory.member,)
-    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, log.times_ms)
+    highest_ms = 0
+    with suppress(ActdError):  # the start reports a damaged store
+        applied, of_store = read_store(directory.path, storage)
+        highest_ms = max([of_store, *log.times_ms.values()]) if applied >= log.mark else 0
+    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, log.times_ms, highest_ms)
     limit_s = None if waits else READ_TIMEOUT_S
     while True:
         try:

@@ -23,7 +23,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
 from struct import Struct
@@ -35,7 +35,7 @@ from pydantic import TypeAdapter
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.repair import DATA, Repair
-from config.cluster import ClusterConfig
+from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
@@ -45,7 +45,10 @@ from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, S
 from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import KEPT_DIR, STORIES_FILE, Unshared, mark_folder, move_aside, read_stories
+from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.mvcc.stamps import highest_ms
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
 from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR, LogReader
@@ -102,6 +105,24 @@ class LogSummary(NamedTuple):
     last: Index
     term: Term
     times_ms: dict[Index, int]
+    mark: Index
+    """The last entry that it no longer has."""
+
+
+def read_store(data_dir: Path, config: StorageConfig) -> tuple[int, int]:
+    """Return the applied index and the highest time of a stopped node's store. Call it in a child process.
+
+    Raises:
+        ActdError: the store is damaged, or cannot be read.
+    """
+    if not (data_dir / STORE_DIR / "CURRENT").exists():
+        return 0, 0
+    with closing(RocksEngine(data_dir, STORE_DIR, config, read_only=True)) as engine:
+        try:
+            state = unpack_state(engine.get(STATE_KEY))
+            return state.applied, highest_ms(engine, state)
+        except Exception as error:  # noqa: BLE001 - rocksdict has no class of its own
+            raise engine.classify_error(error) from None
 
 
 def check_member_path(data_dir: Path) -> None:
@@ -533,7 +554,8 @@ class DataDirectory:
                 logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
                 latest, replay = logged.entries[-1][1], reader.replay
                 times_ms = {entry.index: unix_ms for entry in replay.entries if (unix_ms := time_of(entry))}
-                return LogSummary(head.member, latest, replay.last_index, replay.hard_state.term, times_ms)
+                term = replay.hard_state.term
+                return LogSummary(head.member, latest, replay.last_index, term, times_ms, replay.mark.index)
         return None
 
     def repair(self, repair: Repair) -> RepairStory:

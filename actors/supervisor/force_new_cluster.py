@@ -11,11 +11,11 @@ import structlog
 
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.bootstrap import is_called, listening_ms
-from actors.supervisor.data_dir import DataDirectory, known_loss
+from actors.supervisor.data_dir import DataDirectory, known_loss, read_store
 from actors.supervisor.process import run_in_child_process
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig, StorageConfig
-from protocol.entries import Entry, EntryKind, HardState, LogPosition
+from protocol.entries import Entry, EntryKind, HardState, LogPosition, highest_time
 from protocol.errors import StartRefused
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin
@@ -25,9 +25,7 @@ from protocol.versions import V0_4
 from raft.configuration import Configuration, LoggedConfigurations, MemberRecord, founding_configuration
 from raft.recovery import moved_urls
 from storage.engine.disk import PosixDisk
-from storage.engine.rocksdb import RocksEngine
-from storage.mvcc.records import STATE_KEY, unpack_state
-from storage.snapshot_dirs import STORE_DIR, stage_path
+from storage.snapshot_dirs import stage_path
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 
@@ -46,14 +44,14 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
         DiskFailed: the log cannot be written.
     """
     directory = DataDirectory(path, config, name, founding)
-    with _opened(directory, config.storage, is_forced=True) as (wal, latest, record):
+    with _opened(directory, config.storage, is_forced=True) as (wal, latest, record, highest_ms):
         is_outdated = known_loss(path) is not None
         # New inodes at the same address are a move to another volume, and must not split the cluster.
         is_new_copy = directory.memory.is_copy and moved_urls(record, config.node(name).peer_urls) != record.peer_urls
         is_repeated = latest.lineage[-1].origin == Origin.FORCE and len(latest.members) == 1 and not is_outdated
         alone = latest  # without data it would serve an empty store
         if wal.last_index and (is_new_copy or not is_repeated):
-            alone = _branch(wal, latest.alone(directory.member, record), Origin.FORCE)
+            alone = _branch(wal, latest.alone(directory.member, record), Origin.FORCE, highest_ms)
             directory.remember(Memory(alone.lineage[-1].id))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
@@ -77,7 +75,7 @@ def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster,
     """
     directory, node = DataDirectory(path, config, name, founding), config.node(name)
     _check_own_log(path / WAL_DIR)  # first, because to open a log repairs its end
-    with _opened(directory, config.storage, is_forced=False) as (wal, latest, record):
+    with _opened(directory, config.storage, is_forced=False) as (wal, latest, record, highest_ms):
         if not directory.memory.is_copy:
             what = "a fork already" if directory.is_fork else "the directory in which its member runs"
             raise StartRefused(
@@ -90,7 +88,7 @@ def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster,
         prepare()
         own = record._replace(peer_urls=node.peer_urls, client_urls=node.client_urls)
         alone = replace(latest.alone(directory.member, own), members={directory.member: own}, returning={})
-        timeline = _branch(wal, alone, Origin.FORK).lineage[-1].id
+        timeline = _branch(wal, alone, Origin.FORK, highest_ms).lineage[-1].id
         urls = [*directory.peers, *(url for each in latest.members.values() for url in each.peer_urls)]
         directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), timeline, urls)
 
@@ -98,23 +96,24 @@ def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster,
 @contextmanager
 def _opened(
     directory: DataDirectory, config: StorageConfig, *, is_forced: bool
-) -> Iterator[tuple[Wal, Configuration, MemberRecord]]:
-    """Return a context with the member's log, its latest configuration, and its own record."""
+) -> Iterator[tuple[Wal, Configuration, MemberRecord, int]]:
+    """Return a context with the member's log, its latest configuration, its own record, and its highest time."""
     with closing(directory):
         directory.open(is_forced=is_forced)
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
         with closing(Wal.open(PosixDisk(directory.path), owner, config.wal_segment_bytes)) as wal:
-            _check_store(directory.path, wal, config)
+            highest_ms = _check_store(directory.path, wal, config)
             first = founding_configuration(directory.founding.initial_members)
             _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
-            yield wal, latest, (first.members | latest.members)[directory.member]  # `first` if it was removed
+            record = (first.members | latest.members)[directory.member]  # `first` if it was removed
+            yield wal, latest, record, highest_ms
 
 
-def _branch(wal: Wal, alone: Configuration, origin: Origin) -> Configuration:
+def _branch(wal: Wal, alone: Configuration, origin: Origin, highest_ms: int) -> Configuration:
     """Begin a timeline with the one member of `alone`, and return the configuration that is logged."""
     last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
     commit = Index(max(wal.hard_state.commit, wal.mark.index))
-    alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000)
+    alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000, (0, highest_ms))
     term, (member,) = Term(wal.hard_state.term + 1), alone.members
     entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
     # Committed at once, for the reason in `raft.core.Raft.continue_alone`.
@@ -152,8 +151,8 @@ def _check_own_address(
     run_in_child_process(listen, lambda: False)
 
 
-def _check_store(path: Path, wal: Wal, config: StorageConfig) -> None:
-    """Refuse a store that the log does not continue, because no member would be left to repair it.
+def _check_store(path: Path, wal: Wal, config: StorageConfig) -> int:
+    """Return the highest time of store and log. Refuse a store that the log does not continue: nobody could repair it.
 
     The check at the node's start comes too late, and the new entry can hide from it that the store is one entry ahead.
     """
@@ -161,23 +160,14 @@ def _check_store(path: Path, wal: Wal, config: StorageConfig) -> None:
     from concurrent.futures import ProcessPoolExecutor
 
     if wal.mark.stage and (path / stage_path(wal.mark.stage)).exists():
-        return  # the start replaces the store by this snapshot
+        return 0  # the start replaces the store by this snapshot
     # This process forks the actors later, and RocksDB's threads do not survive a fork.
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:
-        applied = child.submit(_applied_index, path, config).result()
+        applied, highest_ms = child.submit(read_store, path, config).result()
     if not wal.mark.index <= applied <= wal.last_index:
         raise StartRefused(
             f"{path}: the store has applied entry {applied}, and the log continues only a store from entry "
             f"{wal.mark.index} to {wal.last_index}. Nothing was changed; force the new cluster on another member, or "
             "restore a backup if there is none"
         )
-
-
-def _applied_index(path: Path, config: StorageConfig) -> int:
-    if not (path / STORE_DIR / "CURRENT").exists():
-        return 0
-    with closing(RocksEngine(path, STORE_DIR, config, read_only=True)) as engine:
-        try:
-            return unpack_state(engine.get(STATE_KEY)).applied
-        except Exception as error:  # noqa: BLE001 - rocksdict has no class of its own
-            raise engine.classify_error(error) from None
+    return highest_time(highest_ms, wal.recovered)

@@ -210,7 +210,7 @@ class Supervisor:
         backup, directory = self._config.backup, self._directory
         if backup is None or not backup.restore_at_start:
             return
-        if reason := self._in_child(lambda: reason_not_to_serve(backup, directory).encode()):
+        if reason := self._in_child(lambda: reason_not_to_serve(backup, directory, self._config.storage).encode()):
             raise StartRefused(reason.decode())
 
     @property

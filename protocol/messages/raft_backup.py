@@ -22,6 +22,8 @@ class PointApplied(LocalMessage):
     """On a node with a backup, the applier sends this after each `EntriesApplied`."""
 
     point: PointFields
+    highest_ms: int = 0
+    """As `storage.mvcc.stamps.highest_ms`."""
 
 
 class ReadLog(LocalMessage):
@@ -46,8 +48,6 @@ class LogRead(LocalMessage):
     commit: int
     lineage: Lineage = ()
     voters: tuple[int, ...] = ()
-    can_branch: bool = False
-    """Whether this is the only member of a cluster that has timelines."""
     generation: int
     unix_ms: int | None
     is_sure: bool = True
@@ -58,8 +58,6 @@ class BeginGeneration(LocalMessage):
     """Propose this generation of the backup, if this member can. `LogRead` shows when it is committed."""
 
     generation: int
-    branches: bool = False
-    """With it begins a timeline, if `LogRead.can_branch` still holds."""
 
 
 class CompareStores(LocalMessage):

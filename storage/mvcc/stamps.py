@@ -24,6 +24,7 @@ from storage.engine.engine import Engine
 from storage.mvcc.records import (
     DOUBT_END,
     DOUBT_PREFIX,
+    HIGHEST_KEY,
     JUMP_KEY,
     LEAP_KEY,
     STAMP,
@@ -95,11 +96,21 @@ class StampWriter:
     def __init__(self, unwritten: UnwrittenChanges, state: StoreState) -> None:
         self.unix_ms = state.unix_ms
         self.doubts = state.doubts
+        self._highest_ms = highest_ms(unwritten.engine, state)
         self._unwritten = unwritten
         self._written: int = state.revision
         self._last: int = state.revision
         self._user = ""
         self._is_expiry = False
+
+    @property
+    def highest_ms(self) -> int:
+        """As the function of this name."""
+        return max(self._highest_ms, self.unix_ms)
+
+    def _set_back(self, unix_ms: int) -> None:
+        self._highest_ms, self.unix_ms = self.highest_ms, unix_ms
+        self._unwritten.changes[HIGHEST_KEY] = self._highest_ms.to_bytes(8, "big")
 
     def begin_entry(self, entry: Entry, version: int, compacted: int) -> None:
         """Take the time of the next entry. Nothing is unwritten yet."""
@@ -154,7 +165,7 @@ class StampWriter:
                 # The clock that is believed now can be the wrong one, as after each boot without a battery.
                 earlier = [each for each in self._steps(JUMP_KEY) if each.to_ms <= leap.from_ms]
                 self._write_steps(JUMP_KEY, [*earlier, Leap(leap.first, leap.from_ms, unix_ms)])
-                self.unix_ms = unix_ms
+                self._set_back(unix_ms)
                 return True
         for leap in leaps:
             if self.unix_ms - unix_ms <= leap.to_ms - leap.from_ms:  # it may have been ahead for longer than its error
@@ -228,7 +239,7 @@ class StampWriter:
         self._drop_doubts(first)
         self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(first, after_ms, floor_ms)
         self.doubts += 1 + self.doubts % 2  # a time falls only where this rises
-        self.unix_ms = after_ms
+        self._set_back(after_ms)
         self._note_taken_back(self.doubts, after_ms)
 
     def _note_taken_back(self, doubts: int, after_ms: int) -> None:
@@ -266,6 +277,11 @@ class StampWriter:
             head = _HEAD.pack(self._written + 1, self.unix_ms, self._is_expiry)
             self._unwritten.changes[_KEY.pack(STAMP, self._last)] = head + self._user[:USER_CHARACTERS_MAX].encode()
         self._written = self._last
+
+
+def highest_ms(engine: Engine, state: StoreState) -> int:
+    """Return the highest time that a store has ever had. Whatever clocks have done, a later one is not of its past."""
+    return max(state.unix_ms, int.from_bytes(engine.get(HIGHEST_KEY) or b"", "big"))
 
 
 def taken_back(engine: Engine) -> list[tuple[int, int]]:

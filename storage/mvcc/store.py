@@ -116,6 +116,11 @@ class MvccStore(CommandHandlers):
         return self._stamps.unix_ms
 
     @property
+    def highest_ms(self) -> int:
+        """As `storage.mvcc.stamps.highest_ms`."""
+        return self._stamps.highest_ms
+
+    @property
     def doubts(self) -> int:
         """As `StoreState.doubts`."""
         return self._stamps.doubts

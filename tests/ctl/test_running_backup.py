@@ -356,7 +356,7 @@ def test_a_node_that_waits_ends_when_its_volume_comes(backed: Backed) -> None:
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--force-new-cluster",), marks=pytest.mark.long)])
 def test_a_disk_that_was_given_up_for_an_image_stops_although_it_is_longer(backed: Backed, flags: tuple[str]) -> None:
-    """Its generation was moved away, so the image has begun a timeline."""
+    """Its generation was moved away, and the image has written one of the same name."""
     data = backed.node.directory / "s1"
     backed.bucket.mkdir()
     backed.start("--backup-restore-at-start")

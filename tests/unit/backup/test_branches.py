@@ -268,7 +268,7 @@ def test_an_older_image_of_a_parent_that_has_gone_on_is_no_ancestor_although_it_
         world.describe(HOUR_MS)
     moved.seconds(9)
     moved.branch(Origin.RESTORE, HOUR_MS)
-    moved.lineage = (*image.lineage, moved.lineage[-1]._replace(branch_ms=moved.point.unix_ms))
+    moved.lineage = (*image.lineage, moved.lineage[-1]._replace(highest_ms=moved.point.unix_ms))
     assert succession.successor_of(image.archive, directory_of(moved)) is None
     image.seconds(1, HOUR_MS)
     assert succession.successor_of(image.archive, directory_of(moved)) == image.generation
@@ -284,6 +284,14 @@ def test_a_disk_is_outdated_by_a_generation_of_its_own_name_that_ends_with_anoth
     times_ms = {world.point.index: world.point.unix_ms + other_ms, world.point.index + 1: 1}
     found = succession.successor_of(world.archive, directory_of(world)._replace(times_ms=times_ms))
     assert found == (world.generation if is_outdated else None)
+
+
+@pytest.mark.parametrize(("above_ms", "is_outdated"), [(0, False), (-1, True)])
+def test_a_disk_is_outdated_by_an_end_after_its_highest_time(above_ms: int, *, is_outdated: bool) -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    directory = directory_of(world)._replace(last_index=1000, highest_ms=world.point.unix_ms + above_ms)
+    assert succession.successor_of(world.archive, directory) == (world.generation if is_outdated else None)
 
 
 def test_a_child_does_not_know_which_of_two_generations_of_its_parent_it_has() -> None:
@@ -311,6 +319,8 @@ def test_a_file_that_may_not_be_read_is_as_encrypted_as_its_name_says(monkeypatc
     fetch = world.archive._fetch
     monkeypatch.setattr(world.archive, "_fetch", lambda each: None if each == name else fetch(each))
     assert world.archive.catalog().histories[other].is_encrypted
+    world.archive.write_about(History(other, []), About(keep_ms=HOUR_MS))
+    assert not world.archive.catalog().histories[other].is_encrypted, "its own note knows better"
 
 
 def test_a_generation_with_only_its_note_left_is_still_encrypted() -> None:

@@ -20,9 +20,9 @@ from protocol.versions import V0_3
 from raft.configuration import Configuration
 from storage.bbolt import BoltFile
 from storage.mvcc.records import LINEAGE_KEY
-from storage.mvcc.stamps import last_doubt, revisions_at
+from storage.mvcc.stamps import highest_ms, last_doubt, revisions_at
 from storage.mvcc.store import MvccStore
-from storage.snapshot_file import StoreBuilder, etcd_file
+from storage.snapshot_file import StoreBuilder, etcd_file, highest_time_in, last_time_in
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER
 
@@ -38,6 +38,7 @@ class Story:
         self.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
         self.made_ms = {self.world.store.revision: self.true_ms}
         self.world.bucket.unix_ms = lambda: self.true_ms
+        self.highest_ms = self.world.store.unix_ms
 
     def write(self, count: int, error_ms: int = 0, *, is_doubtful: bool = False, per_file: int = 1) -> None:
         world = self.world
@@ -45,6 +46,9 @@ class Story:
             self.true_ms += 1000
             world.unix_ms, world.is_doubtful = self.true_ms + error_ms, is_doubtful
             self.made_ms[world.put(b"key").response.header.revision] = self.true_ms
+            store = world.store
+            self.highest_ms = max(self.highest_ms, store.unix_ms)
+            assert highest_ms(store.engine, store.state()) == store.highest_ms >= self.highest_ms, "it never falls"
             if number % per_file == 0 or number == count:
                 world.log()
 
@@ -466,13 +470,22 @@ def test_a_store_from_a_snapshot_doubts_the_times_before_its_last_one() -> None:
     file = BoltFile(b"".join(etcd_file(world.store.engine).pieces()))
     engine = SimEngine(world.disk, "from a file")
     StoreBuilder(engine, world.term, world.store.applied).build(file)
-    world.store = MvccStore(engine, CLUSTER, MEMBER)
+    world.store, story.highest_ms = MvccStore(engine, CLUSTER, MEMBER), 0
     for error_ms in (-50_000, -50_000, 0):
         story.write(1, error_ms)
     assert revisions_at(engine, world.store.state(), story.made_ms[6]) == (5, 7)
     with pytest.raises(ClientError):
         revisions_at(engine, world.store.state(), story.made_ms[2])
     assert revisions_at(engine, world.store.state(), story.true_ms) == (8, 8)
+
+
+def test_a_snapshot_has_the_highest_time_although_it_was_taken_back() -> None:
+    story = Story()
+    story.world.store.engine.write([(LINEAGE_KEY, b"\x90")])
+    story.write(3)
+    story.write(1, -HOUR_MS)
+    file = BoltFile(b"".join(etcd_file(story.world.store.engine).pieces()))
+    assert last_time_in(file) < highest_time_in(file) == story.highest_ms
 
 
 def test_the_moments_between_a_skipped_entry_and_the_next_copy_are_a_gap() -> None:
