@@ -403,6 +403,8 @@ def inquire(inquiry: Inquiry, listeners: Sequence[Address], tls: PeerTls) -> Non
             sockets.wait(ASK_INTERVAL_MS)
             for packet in port.take():
                 inquiry.receive(packet)
+            if tls.has_failed_caller:
+                inquiry.on_fault(CALL_WITH_TLS)
             if time.monotonic() >= ask_at:
                 ask_at = time.monotonic() + ASK_INTERVAL_MS / 1000
                 greeted = {url: Reach.NODE for url, link in links.items() if link.send([request])}

@@ -424,6 +424,8 @@ class PeerTls:
         self, config: PeerTlsConfig, data_dir: Path, metrics: ActorMetrics, source_ip: str | None = None
     ) -> None:
         self.source_ip = source_ip
+        self.has_failed_caller = False
+        """Whether a handshake with a caller has failed. A check of the port only connects, and does not count."""
         self._config = config
         self._needs_tls = renews_itself(config.cert_file)
         """Or a thief's member would go on getting the log after a rotation. Other clusters can be changing to TLS."""
@@ -551,10 +553,12 @@ class PeerTls:
 
     def _refuse_names(self, connection: TlsSocket, host: str, error: Exception) -> None:
         connection.close()
+        self.has_failed_caller = True
         self._report("in", host, error)
 
     def refuse(self, connection: TlsSocket, host: str, error: OSError) -> None:
         """A call of another cluster stops nothing, because anybody can feign one. It is a finding of `doctor`."""
+        self.has_failed_caller |= isinstance(error, ssl.SSLError)
         is_called = connection.is_of_other_cluster(error)
         if is_called:
             self._metrics.gauge(CALLED_METRIC, time.time())
