@@ -307,9 +307,10 @@ def test_invalid_files_make_no_generation_an_encrypted_one_and_cost_few_rounds()
     world, other = World(), GENERATION._replace(began_ms=1)
     for number in range(1000):
         world.bucket.put(f"{other.folder}/pieces/1-{number:x}-1-00000000.zst.age", b"x")
-    with mock.patch("backup.archive.Catalog", wraps=Catalog) as rounds:
+    listing = mock.patch.object(world.bucket, "list", wraps=world.bucket.list)
+    with mock.patch("backup.archive.Catalog", wraps=Catalog) as rounds, listing as listings:
         assert not world.archive.catalog().histories[other].is_encrypted
-    assert rounds.call_count <= 11
+    assert (rounds.call_count, listings.call_count) == (11, 1)
 
 
 def test_a_file_that_may_not_be_read_is_as_encrypted_as_its_name_says(monkeypatch: pytest.MonkeyPatch) -> None:
