@@ -27,6 +27,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
+from protocol.entries import time_of
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
@@ -67,6 +68,8 @@ NEWBORN_MS: Final = 10 * 60_000
 """For so long a cluster that was founded empty gives way to an older one."""
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
+ROLLED_BACK_MS: Final = 5000
+"""An entry that is so much later than a timeline is not one that it has inherited. A mistake only marks more writes."""
 CLOSED: Final = -1
 """No sender's timeline."""
 
@@ -84,6 +87,7 @@ class Rival:
         self.is_vouched = False
         self.is_removed = False
         self.is_foreign = False
+        self.is_rolled_back = False
         self.urls: dict[str, None] = {}
         """Where its members want their answers, if they have shown that they were members here."""
 
@@ -364,7 +368,8 @@ class Timelines:
                 return None
             del self.rivals[doubtful[0]]
         rival = self.rivals[report.timeline] = Rival(report)
-        rival.writes = WriteCount(_shared_until(core, comparison))
+        rival.is_rolled_back = _is_parent_rolled_back(core, comparison, report)
+        rival.writes = WriteCount(Index(0) if rival.is_rolled_back else _shared_until(core, comparison))
         rival.writes.advance(core.log)
         fields: dict[str, object] = {"own": timeline_text(self.own), "other": timeline_text(report.timeline)}
         fields |= {"relation": comparison.relation.value, "member": report.name, "at": ",".join(report.peer_urls)}
@@ -515,6 +520,23 @@ class Timelines:
             gauges[f"actd_timeline_other_info{labels}"] = 1
 
 
+def _is_parent_rolled_back(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
+    """Whether one side is an only voter that lacks what the other has taken from its timeline.
+
+    It has used those indexes again, and nothing tells since which of its starts.
+    """
+    _, ours, theirs = comparison
+    if ours and not theirs:
+        is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
+        return is_alone and report.last.index < ours[0].commit
+    if ours or not theirs or core.configuration.all_voters() != (core.member,):
+        return False
+    log, child = core.log, theirs[0]
+    if not log.mark.index < child.commit <= log.last.index:
+        return child.commit > log.last.index
+    return 0 < child.unix_ms < (time_of(log.between(child.commit, child.commit)[0]) or 0) - ROLLED_BACK_MS
+
+
 def _shared_until(core: Raft, comparison: Comparison) -> Index:
     """Return the index up to which the other history has every entry of this log that can be committed."""
     relation, ours, theirs = comparison
@@ -554,7 +576,7 @@ def _view(rival: Rival) -> recovery.RivalView:
         origin=Origin(report.lineage[-1].origin).name.lower(),
         member=report.name,
         peer_urls=",".join(report.peer_urls),
-        parted_at="" if parting is None else str(parting.last_inherited),
+        parted_at="" if parting is None else str(0 if rival.is_rolled_back else parting.last_inherited),
         own_writes=_writes_text(_counted(rival.writes)),
         their_writes=_writes_text(rival.their_writes),
         state="serving" if report.has_leader else "waiting",

@@ -7,13 +7,15 @@ import pytest
 from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
+from actors.raft.echo import _blank_report
+from actors.raft.timelines import _is_parent_rolled_back
 from actors.supervisor.repair import NO_ANSWER, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
-from protocol.entries import Entry, EntryKind, LogPosition
+from protocol.entries import Entry, EntryKind, LogPosition, with_time
 from protocol.errors import LogsDiverged, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
-from protocol.timeline import NO_TIMELINE
+from protocol.timeline import NO_TIMELINE, Comparison, Origin, Relation, Timeline, TimelineId
 from protocol.types import ClusterId, Index, Millis, StoreId, Term
 from raft import snapshot
 from raft.configuration import Configuration, MemberRecord
@@ -95,6 +97,24 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     driver.turn(peer.ClusterDescription(members=(*own.views(), added), refusal="", store=STORES[N1]), sender=STRANGER)
     assert [halt.damage for halt in driver.halts()] == ([] if is_learner else [Damage.OUTDATED])
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
+
+
+@pytest.mark.parametrize(
+    ("commit", "named_ms", "is_rolled_back"), [(2, 100_000, False), (3, 100_000, True), (2, 1000, True)]
+)
+def test_an_only_voter_shares_nothing_for_sure_with_a_timeline_that_has_entries_which_it_lacks(
+    commit: int, named_ms: int, *, is_rolled_back: bool
+) -> None:
+    """Its log ends before the branch point, or has a later entry there."""
+    driver = RaftDriver()
+    own = Configuration((N1,), members={N1: MemberRecord("n1", ("http://n1:2380",), (), STORES[N1])})
+    first = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
+    driver.open((first, Entry(Term(1), Index(2), EntryKind.COMMANDS, with_time(b"", 100_000))), term=Term(1))
+    child = Timeline(TimelineId(1), int(Origin.RECOVERY), named_ms, commit=Index(commit))
+    comparison, report = Comparison(Relation.IS_CONTINUED, (), (child,)), _blank_report(0)
+    assert _is_parent_rolled_back(raft_of(driver), comparison, report) is is_rolled_back
+    report = report.model_copy(update={"has_leader": True, "last": LogPosition(Term(1), Index(2))})
+    assert _is_parent_rolled_back(raft_of(driver), Comparison(Relation.CONTINUES, (child,)), report) is (commit > 2)
 
 
 @pytest.mark.parametrize(("name", "is_refused"), [("n1", False), ("ci-42", True)])
