@@ -29,6 +29,8 @@ _TLS_HANDSHAKE: Final = b"\x16"
 """The first byte of a TLS connection."""
 _ETCD_REQUESTS: Final = (b"GET /raft", b"POST /raft")
 CALL_WITH_TLS: Final = "TLS at an address for plain text: one of the peer URLs must be http instead of https"
+CALLER_REFUSES: Final = "a member calls, and refuses the names in this node's certificate"
+"""That member sends this text instead of a greeting: after the handshake it can send no alert."""
 CALL_OF_ETCD: Final = "a member of etcd calls this address, and actd cannot be in a cluster with etcd"
 _PING_TTL_BYTES: Final = 2
 _PONG_CONTEXT_BYTES_MAX: Final = 16
@@ -172,6 +174,8 @@ def check_greeting(greeting: bytes) -> None:
     """
     if greeting[:1] == _TLS_HANDSHAKE:
         raise PeerFault(CALL_WITH_TLS)
+    if greeting.startswith(CALLER_REFUSES.encode()[:GREETING_BYTES]):
+        raise PeerFault(CALLER_REFUSES)
     if greeting.startswith(_ETCD_REQUESTS):
         raise PeerFault(CALL_OF_ETCD)
     if greeting[:1] != b"\xff" or (len(greeting) > 9 and not greeting[9] & 1):

@@ -28,7 +28,7 @@ from actors.links.poller import SocketPoller
 from actors.links.pull import PullSocket
 from actors.links.push import PushSocket
 from actors.links.sockets import Connection, connect
-from actors.links.zmtp import CALL_OF_ETCD, CALL_WITH_TLS, pack_packet, unpack_packet
+from actors.links.zmtp import CALL_OF_ETCD, CALL_WITH_TLS, CALLER_REFUSES, pack_packet, unpack_packet
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.codec import MESSAGE_BYTES_MAX
@@ -266,7 +266,7 @@ class Inquiry:
         if reason == CALL_OF_ETCD:
             remedy = "Stop all members, and start actd on the directories that `actd takeover` makes"
             self._called = ClusterStarted(f"this node has no data; {reason}. {remedy}")
-        elif reason == CALL_WITH_TLS:
+        elif reason in (CALL_WITH_TLS, CALLER_REFUSES):
             self._callers.add(UNKNOWN_CLUSTER)
 
     def _on_message(self, header: PeerHeader, message: Message) -> None:

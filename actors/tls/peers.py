@@ -33,6 +33,7 @@ import structlog
 
 from actors.links.pull import ACCEPT_PAUSE_S
 from actors.links.sockets import Connection, connect
+from actors.links.zmtp import CALLER_REFUSES
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from actors.tls.certificates import certificate_files, client_certificate_files
@@ -464,6 +465,7 @@ class PeerTls:
                 raise ConnectionAbortedError(address)
             return connection
         host = address.removeprefix("tls://").rpartition(":")[0].strip("[]").rstrip(".")
+        secured = None
         try:
             secured = TlsSocket(connection, self._context_to_connect(), host, partial(self._report, "out", address))
             _finish_handshake(secured)
@@ -474,6 +476,8 @@ class PeerTls:
                 check_names(self._config, certificate)
                 self._register(secured, self._opened)
         except (OSError, CertificateRefused, ConfigError, ValueError) as error:
+            if isinstance(error, CertificateRefused) and secured is not None:
+                _tell_refusal(secured, connection)
             connection.close()
             self._report("out", address, error)
             raise ConnectionAbortedError(str(error)) from error
@@ -609,6 +613,16 @@ class PeerTls:
             self._logged_at[direction + other] = now
         event = "peer_tls_refused" if direction == "in" else "peer_tls_failed"
         self._log.warning(event, peer=other, reason=reason, detail=detail)
+
+
+def _tell_refusal(secured: TlsSocket, connection: socket.socket) -> None:
+    """Let the other side know that a member has called, or without data it would found a cluster."""
+    give_up_at = time.monotonic() + LINGER_S
+    with suppress(OSError):
+        secured.send(CALLER_REFUSES.encode())
+        connection.settimeout(LINGER_S)
+        while connection.recv(HANDSHAKE_READ_BYTES) and time.monotonic() < give_up_at:
+            pass
 
 
 def _finish_handshake(secured: TlsSocket) -> None:

@@ -7,7 +7,7 @@ import pytest
 from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
-from actors.links.zmtp import check_greeting, pack_packet
+from actors.links.zmtp import CALLER_REFUSES, check_greeting, pack_packet
 from actors.raft.echo import _blank_report
 from actors.runtime.bootstrap import ClusterStarted, Inquiry, Reach, listening_ms
 from actors.runtime.effects import Halt, Log, SendPeer
@@ -109,7 +109,12 @@ def test_an_only_initial_member_founds_nothing_beside_a_follower_of_any_ids(clus
 
 @pytest.mark.parametrize(
     ("request_begins", "error"),
-    [(b"GET /raft/stream/message/1", ClusterStarted), (b"\x16\x03\x01", StartRefused), (b"GET /health", None)],
+    [
+        (b"GET /raft/stream/message/1", ClusterStarted),
+        (b"\x16\x03\x01", StartRefused),
+        (CALLER_REFUSES.encode(), StartRefused),
+        (b"GET /health", None),
+    ],
 )
 def test_etcd_and_a_caller_with_tls_keep_a_node_from_founding_but_a_probe_does_not(
     request_begins: bytes, error: type[Exception] | None
