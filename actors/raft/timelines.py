@@ -27,7 +27,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
-from protocol.entries import time_of
+from protocol.entries import LogPosition, time_of
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
@@ -41,6 +41,7 @@ from protocol.timeline import (
     Lineage,
     Origin,
     Relation,
+    Timeline,
     TimelineId,
     compare,
     have_parted_by_fork,
@@ -88,6 +89,7 @@ class Rival:
         self.is_removed = False
         self.is_foreign = False
         self.is_rolled_back = False
+        """One of the two has used indexes again, and nothing tells since when. So no entry counts as shared."""
         self.urls: dict[str, None] = {}
         """Where its members want their answers, if they have shown that they were members here."""
 
@@ -289,6 +291,7 @@ class Timelines:
             addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
             writes=tuple([(key, _counted(rival.writes)) for key, rival in self.rivals.items()]),
+            rolled_back=tuple([key for key, rival in self.rivals.items() if rival.is_rolled_back]),
             ticket=0,
             proofs=tuple([_proof(secret, reported, urls) for secret in secrets if secret]),
             removed=tuple([_proof(each.store, reported, urls) for each in configuration.returning.values()]),
@@ -326,6 +329,9 @@ class Timelines:
             return
         rival.report, rival.comparison, rival.heard_at = report, comparison, now
         rival.is_foreign = is_foreign
+        is_told = self.own in report.rolled_back
+        if not rival.is_rolled_back and (is_told or _shows_rollback(core, comparison, report)):
+            rival.is_rolled_back, rival.writes = True, WriteCount(Index(0))
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
@@ -368,8 +374,7 @@ class Timelines:
                 return None
             del self.rivals[doubtful[0]]
         rival = self.rivals[report.timeline] = Rival(report)
-        rival.is_rolled_back = _is_parent_rolled_back(core, comparison, report)
-        rival.writes = WriteCount(Index(0) if rival.is_rolled_back else _shared_until(core, comparison))
+        rival.writes = WriteCount(_shared_until(core, comparison))
         rival.writes.advance(core.log)
         fields: dict[str, object] = {"own": timeline_text(self.own), "other": timeline_text(report.timeline)}
         fields |= {"relation": comparison.relation.value, "member": report.name, "at": ",".join(report.peer_urls)}
@@ -520,21 +525,26 @@ class Timelines:
             gauges[f"actd_timeline_other_info{labels}"] = 1
 
 
-def _is_parent_rolled_back(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
-    """Whether one side is an only voter that lacks what the other has taken from its timeline.
-
-    It has used those indexes again, and nothing tells since which of its starts.
-    """
+def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
+    """Whether the side on the common timeline contradicts what the other one has taken from that as committed."""
     _, ours, theirs = comparison
-    if ours and not theirs:
-        is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
-        return is_alone and report.last.index < ours[0].commit
-    if ours or not theirs or core.configuration.all_voters() != (core.member,):
+    if bool(ours) == bool(theirs):
         return False
-    log, child = core.log, theirs[0]
-    if not log.mark.index < child.commit <= log.last.index:
-        return child.commit > log.last.index
-    return 0 < child.unix_ms < (time_of(log.between(child.commit, child.commit)[0]) or 0) - ROLLED_BACK_MS
+    child, log = (ours or theirs)[0], core.log
+    if ours:
+        is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
+        return _contradicts(child, report.last, is_alone=is_alone)
+    index, is_alone = min(child.commit, log.last.index), core.configuration.all_voters() == (core.member,)
+    if index <= log.mark.index:
+        return _contradicts(child, log.last, is_alone=is_alone)
+    (entry,) = log.between(index, index)
+    is_later = is_alone and 0 < child.unix_ms < (time_of(entry) or 0) - ROLLED_BACK_MS
+    return is_later or _contradicts(child, entry.position, is_alone=is_alone)
+
+
+def _contradicts(child: Timeline, last: LogPosition, *, is_alone: bool) -> bool:
+    """Terms never fall along a log, and an only voter has every committed entry."""
+    return (last.index <= child.commit and last.term > child.branch.term) or (is_alone and last.index < child.commit)
 
 
 def _shared_until(core: Raft, comparison: Comparison) -> Index:

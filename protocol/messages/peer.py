@@ -382,6 +382,8 @@ class TimelineReport(Message):
     proofs: tuple[bytes, ...]
     removed: tuple[bytes, ...]
     called: tuple[str, str] = ("", "")
+    rolled_back: tuple[TimelineId, ...] = ()
+    """The timelines with which the sender has no entry in common for sure, because one side was rolled back."""
 
     def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
         """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.

@@ -8,7 +8,7 @@ from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
-from actors.raft.timelines import _is_parent_rolled_back
+from actors.raft.timelines import _shows_rollback
 from actors.supervisor.repair import NO_ANSWER, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
@@ -110,11 +110,24 @@ def test_an_only_voter_shares_nothing_for_sure_with_a_timeline_that_has_entries_
     own = Configuration((N1,), members={N1: MemberRecord("n1", ("http://n1:2380",), (), STORES[N1])})
     first = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
     driver.open((first, Entry(Term(1), Index(2), EntryKind.COMMANDS, with_time(b"", 100_000))), term=Term(1))
-    child = Timeline(TimelineId(1), int(Origin.RECOVERY), named_ms, commit=Index(commit))
+    child = Timeline(TimelineId(1), int(Origin.RECOVERY), named_ms, LogPosition(Term(1), Index(commit)), Index(commit))
     comparison, report = Comparison(Relation.IS_CONTINUED, (), (child,)), _blank_report(0)
-    assert _is_parent_rolled_back(raft_of(driver), comparison, report) is is_rolled_back
+    assert _shows_rollback(raft_of(driver), comparison, report) is is_rolled_back
     report = report.model_copy(update={"has_leader": True, "last": LogPosition(Term(1), Index(2))})
-    assert _is_parent_rolled_back(raft_of(driver), Comparison(Relation.CONTINUES, (child,)), report) is (commit > 2)
+    assert _shows_rollback(raft_of(driver), Comparison(Relation.CONTINUES, (child,)), report) is (commit > 2)
+
+
+@pytest.mark.parametrize(("term", "is_rolled_back"), [(4, False), (5, False), (6, True)])
+def test_a_majority_with_a_later_term_before_the_branch_point_was_rolled_back(
+    term: int, *, is_rolled_back: bool
+) -> None:
+    """A member that is only behind has no such entry."""
+    child = Timeline(TimelineId(1), int(Origin.RECOVERY), 1, LogPosition(Term(5), Index(90)), Index(90))
+    last, driver = LogPosition(Term(term), Index(1)), RaftDriver()
+    driver.open((Entry(*last, EntryKind.NOOP, b""),), term=last.term)
+    report = _blank_report(0).model_copy(update={"last": last})
+    for comparison in (Comparison(Relation.IS_CONTINUED, (), (child,)), Comparison(Relation.CONTINUES, (child,))):
+        assert _shows_rollback(raft_of(driver), comparison, report) is is_rolled_back
 
 
 @pytest.mark.parametrize(("name", "is_refused"), [("n1", False), ("ci-42", True)])
