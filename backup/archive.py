@@ -347,9 +347,7 @@ class Archive:
         """Return a file as it is stored, or raise `FileDamaged`."""
         data = self._fetch(name)
         if data is None or not names.is_intact(name, data):
-            if data is None or name.rsplit("-", 2)[1] != str(
-                len(data)
-            ):  # a proxy's page has another size
+            if data is None or name.rsplit("-", 2)[1] != str(len(data)):  # a proxy's page has another size
                 self._check_delivery(name)
             data = self._fetch(name)
         if data is None:

@@ -126,10 +126,13 @@ class Directory(NamedTuple):
         if self.is_only_voter:
             end = history.end
             if 0 < self.highest_ms < end.unix_ms:
-                return False  # an older image has gone on there; at version 0.3 only this tells a successor
+                return False  # an older image has gone on there, or at version 0.3 a successor
             is_same_entry = end.is_doubtful or self.times_ms.get(Index(end.index)) in (None, end.unix_ms)
-            is_of_0_3 = not theirs and self.lineage == EMPTY_LINEAGE
-            return end.index <= self.last_index and is_same_entry if is_named else is_of_0_3
+            if is_named:
+                return end.index <= self.last_index and is_same_entry
+            return (
+                not theirs and self.lineage == EMPTY_LINEAGE and not 0 < self.generation < history.generation.began_ms
+            )
         is_relative = not set(self.lineage).isdisjoint(theirs)
         return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
 

@@ -532,6 +532,7 @@ class ApplierActor:
             is_copy=store.is_copy,
             damage=damage,
             last_to_skip=store.last_to_skip,
+            highest_ms=store.highest_ms,
         )
         return [
             Send("raft", opened),

@@ -53,7 +53,8 @@ class BackupFeed:
     def __init__(self, actor: ActorEffects) -> None:
         self.points: deque[PointFields] = deque()
         """Oldest first. Empty on a node without a backup."""
-        self._highest_ms = 0
+        self.highest: tuple[int, int] | None = None
+        """An applied index, and the highest time of the store up to there."""
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.is_finishing = False
@@ -150,7 +151,7 @@ class BackupFeed:
             self._actor.emit(Log("error", "backup_failed", {"task": "process", "reason": failure}))
 
     def _on_point(self, message: PointApplied, core: Raft, _now: Millis) -> None:
-        points, log, self._highest_ms = self.points, core.log, message.highest_ms
+        points, log, self.highest = self.points, core.log, (message.point[0], message.highest_ms)
         while points and points[0][0] <= log.mark.index:
             points.popleft()
         before = points[-2][0] if len(points) > 1 else log.mark.index
@@ -160,10 +161,10 @@ class BackupFeed:
         points.append(message.point)
 
     def highest_ms(self, log: RaftLog) -> int:
-        """Return the highest time that this member's history has had; 0 if that is unknown, as without a backup."""
-        if not self.points or self.points[-1][0] < log.mark.index:
+        """Return the highest time that this member's history has had; 0 if that is unknown."""
+        if self.highest is None or self.highest[0] < log.mark.index:
             return 0
-        return highest_time(self._highest_ms, log.between(Index(log.mark.index + 1), log.last.index))
+        return highest_time(self.highest[1], log.between(Index(log.mark.index + 1), log.last.index))
 
     def _on_read(self, message: ReadLog, core: Raft, now: Millis) -> None:
         after, log = Index(message.after[0]), core.log
