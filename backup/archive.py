@@ -366,12 +366,18 @@ class Archive:
     def _check_delivery(self, name: str) -> None:
         """Raise `BucketFailed` unless the bucket delivers other files: a proxy without its server answers too."""
         listed = self._bucket.list(name.rsplit("/", 2)[0]) or self._bucket.list(names.FORMAT_DIR)  # `keep` empties one
-        others = [each for each in listed if each != name and each not in self.damaged and names.parse(each)]
-        small = sorted(others, key=lambda each: (listed[each].size, each))[:WITNESSES_MAX]
-        answers = [(each, self._fetch(each)) for each in small]
-        has_none = answers and all(data is None or len(data) != listed[each].size for each, data in answers)
-        if not listed or (name in listed and has_none):
+        is_silent = name in listed and self._delivers_none(name, listed, lambda each: listed[each].size)
+        if is_silent:  # an old generation can be under a retired key, or in a cold class
+            everything = self._bucket.list(names.FORMAT_DIR)
+            is_silent = self._delivers_none(name, everything, lambda each: -everything[each].unix_ms)
+        if not listed or is_silent:
             raise BucketFailed(f"{name}: was listed, but the bucket delivers no file; check the right to read, or wait")
+
+    def _delivers_none(self, name: str, listed: Mapping[str, Stored], rank: Callable[[str], int]) -> bool:
+        """Return whether the first few other files by `rank` fail too."""
+        others = [each for each in listed if each != name and each not in self.damaged and names.parse(each)]
+        answers = [(each, self._fetch(each)) for each in sorted(others, key=lambda at: (rank(at), at))[:WITNESSES_MAX]]
+        return bool(answers) and all(data is None or len(data) != listed[each].size for each, data in answers)
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""

@@ -535,8 +535,8 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
         is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
         return _contradicts(child, report.last, is_alone=is_alone)
     index, is_alone = min(child.commit, log.last.index), core.configuration.all_voters() == (core.member,)
-    if index <= log.mark.index:
-        return _contradicts(child, log.last, is_alone=is_alone)
+    if index <= log.mark.index:  # an only voter's image reaches the same terms, so only the entry could tell
+        return (is_alone and index > 0) or _contradicts(child, log.last, is_alone=is_alone)
     (entry,) = log.between(index, index)
     is_later = is_alone and 0 < child.unix_ms < (time_of(entry) or 0) - ROLLED_BACK_MS
     return is_later or _contradicts(child, entry.position, is_alone=is_alone)

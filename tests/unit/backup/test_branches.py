@@ -341,6 +341,13 @@ def test_merged_logs_alone_show_whether_a_generation_is_encrypted(*, is_encrypte
     assert world.archive.has_encrypted(world.archive.catalog()) is is_encrypted
 
 
+def test_an_earlier_generation_that_may_not_be_read_stops_no_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    archive, fetch = Archive(child.bucket), child.archive._fetch
+    monkeypatch.setattr(archive, "_fetch", lambda name: None if production.generation.folder in name else fetch(name))
+    assert archive.catalog().choose(Target(), child.generation.began_ms).copies
+
+
 def test_a_folder_that_is_deleted_while_it_is_read_is_no_failure_of_the_bucket() -> None:
     world, other = World(), GENERATION._replace(began_ms=1)
     with pytest.raises(FileDamaged):
