@@ -561,7 +561,7 @@ class PeerTls:
         self._report("in", host, error)
 
     def refuse(self, connection: TlsSocket, host: str, error: OSError) -> None:
-        """A call of another cluster stops nothing, because anybody can feign one. It is a finding of `doctor`."""
+        """A call of another cluster stops no node with data, because anybody can feign one. `doctor` reports it."""
         self.has_failed_caller |= isinstance(error, ssl.SSLError)
         is_called = connection.is_of_other_cluster(error)
         if is_called:

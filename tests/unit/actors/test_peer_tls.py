@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from certificate_files import CertificateFiles
@@ -19,6 +20,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 
 from actors.links.peers import PeerLinks, PeerListener
 from actors.links.poller import SocketPoller
+from actors.links.zmtp import CALLER_REFUSES
 from actors.runtime.actor import ActorMetrics
 from actors.tls import peers
 from actors.tls.certificates import check_tls
@@ -176,9 +178,18 @@ def test_certificates_of_another_ca_are_refused_in_both_directions(
     make_pair(other.member(**trusting), certificates.member()).await_failure("in", "bad_certificate")
 
 
+def test_a_failed_handshake_shows_a_caller_and_a_check_of_the_port_does_not(certificates: Certificates) -> None:
+    tls, connection = PeerTls(certificates.member(), Path(), ActorMetrics()), mock.Mock()
+    connection.is_of_other_cluster.return_value = True
+    for error, is_caller in ((ConnectionResetError(), False), (ssl.SSLError(), True)):
+        tls.refuse(connection, "10.0.0.2", error)
+        assert tls.has_failed_caller is is_caller
+
+
 def test_certificate_of_the_listener_must_cover_the_host(certificates: Certificates, make_pair: MakePair) -> None:
     pair = make_pair(certificates.member(), certificates.member("elsewhere", "10.9.9.9"))
     pair.await_failure("out", "bad_certificate")
+    wait_until(lambda: pair.exchange() or pair.listener.fault == CALLER_REFUSES, WAIT_S, "the listener is told")
 
 
 @pytest.mark.parametrize(
