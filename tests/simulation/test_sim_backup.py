@@ -113,6 +113,9 @@ def test_clusters_that_share_a_bucket_break_no_rule() -> None:
 def believes_a_clock_that_jumps(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(probes.PeerProbes, "_is_steady", lambda *_: True)
     patch.setattr("backup.replay.ASKER_SKEW_MS", 1 << 60)
+    # It shows while a clock is still ahead at the end. With the usual faults that can take hundreds of seeds.
+    patch.setattr("testing.simulator.runs.shared_backup.WRONG_CLOCK_TIMEOUTS_MAX", 1000)
+    patch.setattr("testing.simulator.runs.shared_backup.CLOCK_ERRORS_MS", (365 * 24 * 3_600_000,))
 
 
 def takes_the_newest_generation(patch: pytest.MonkeyPatch) -> None:

@@ -35,6 +35,7 @@ KEPT: Final = "a kept moment loses no part"
 NOT_CHOSEN: Final = "no branch is chosen unasked"
 YEAR_MS: Final = 365 * 86_400_000
 CLOCK_ERRORS_MS: Final = (YEAR_MS, YEAR_MS, -YEAR_MS, 3 * 3_600_000, -600_000)
+WRONG_CLOCK_TIMEOUTS_MAX: Final = 3
 SLACK_MS: Final = 1000
 """A leader whose own clock is wrong knows the others only within the delay of their pings."""
 KEEPS: Final = ("3s", "8s", "30d")
@@ -85,7 +86,8 @@ class SharedBucket(MemoryBucket):
             error_ms = rng.choice(CLOCK_ERRORS_MS)
             for node in world.nodes if kind == "clocks" else rng.sample(world.nodes, 1):
                 node.wall_clock_error_ms = error_ms
-                world.at(world.now_us + rng.randrange(3 * world.timeout_us), setattr, node, "wall_clock_error_ms", 0)
+                lasts_us = rng.randrange(WRONG_CLOCK_TIMEOUTS_MAX * world.timeout_us)
+                world.at(world.now_us + lasts_us, setattr, node, "wall_clock_error_ms", 0)
 
     def delete(self, name: str) -> None:
         parsed = names.parse(name)
