@@ -406,7 +406,7 @@ class RaftActor(ActorEffects):
         core.elections.avoids_leadership = self.health.avoids_leadership
         core.is_unverified = opened.is_copy
         self.core, self.backup.skipped = core, opened.last_to_skip
-        self.backup.highest = None if opened.highest_ms is None else (opened.applied, opened.highest_ms)
+        self.backup.highest = opened.applied, opened.highest_ms
         if opened.damage is not None:
             self.store_repair.on_damage(opened.damage, core, is_starting=True)
         self.removal.on_start(core, now)

@@ -53,7 +53,7 @@ class BackupFeed:
     def __init__(self, actor: ActorEffects) -> None:
         self.points: deque[PointFields] = deque()
         """Oldest first. Empty on a node without a backup."""
-        self.highest: tuple[int, int] | None = None
+        self.highest: tuple[int, int] = 0, 0
         """An applied index, and the highest time of the store up to there."""
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
@@ -162,7 +162,7 @@ class BackupFeed:
 
     def highest_ms(self, log: RaftLog) -> int:
         """Return the highest time that this member's history has had; 0 if that is unknown."""
-        if self.highest is None or self.highest[0] < log.mark.index:
+        if self.highest[0] < log.mark.index:
             return 0
         return highest_time(self.highest[1], log.between(Index(log.mark.index + 1), log.last.index))
 

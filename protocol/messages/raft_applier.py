@@ -35,8 +35,8 @@ class StoreOpened(LocalMessage):
     """What is wrong with the store. Unless it is usable, it is not open after all, and `applied` is 0."""
     last_to_skip: Index = Index(0)
     """The last entry that `actd skip-entry` has marked."""
-    highest_ms: int | None = None
-    """As `storage.mvcc.stamps.highest_ms`; None without a store."""
+    highest_ms: int = 0
+    """As `storage.mvcc.stamps.highest_ms`."""
 
 
 class StoreDamageFound(LocalMessage):
