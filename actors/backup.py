@@ -360,8 +360,8 @@ class BackupActor:
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)
-        if not self._archive.recipients and (yield partial(self._archive.has_encrypted, seen)):
-            raise ArchiveError("the backup is encrypted, but this member has no recipients; set them, or another URL")
+        if not self._archive.recipients and (folder := (yield partial(self._archive.find_encrypted, seen))):
+            raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
         return catalog
 
     def _history(self, catalog: Catalog) -> History:

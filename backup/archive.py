@@ -41,7 +41,7 @@ JSON_BYTES_MAX: Final = 4 << 20
 NOTE: Final = b"{}"
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
-WITNESSES_MAX: Final = 3
+WITNESSES_MAX: Final = 5
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -122,16 +122,16 @@ class Archive:
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
                 return catalog
 
-    def has_encrypted(self, catalog: Catalog) -> bool:
-        """Return whether any generation is encrypted. One that has lost its copies may show that only in a zip."""
-        for history in catalog.histories.values():
+    def find_encrypted(self, catalog: Catalog) -> str:
+        """Return the folder of an encrypted generation, or "". One without copies may show that only in a zip."""
+        for generation, history in catalog.histories.items():
             if history.is_encrypted:
-                return True
+                return generation.folder
             for log in [] if history.manifests else [log for log in history.logs if log.level][-1:]:
                 with suppress(FileDamaged):
                     if any(part.name.endswith(names.ENCRYPTED) for part, _ in self.parts(log)):
-                        return True
-        return False
+                        return generation.folder
+        return ""
 
     def _of_relatives(self, files: list[tuple[Generation, File]], cluster: int) -> list[tuple[Generation, File]]:
         """Return the files of a cluster, and of the generations that have a timeline in common with one of its own."""
@@ -366,18 +366,18 @@ class Archive:
     def _check_delivery(self, name: str) -> None:
         """Raise `BucketFailed` unless the bucket delivers other files: a proxy without its server answers too."""
         listed = self._bucket.list(name.rsplit("/", 2)[0]) or self._bucket.list(names.FORMAT_DIR)  # `keep` empties one
-        is_silent = name in listed and self._delivers_none(name, listed, lambda each: listed[each].size)
-        if is_silent:  # an old generation can be under a retired key, or in a cold class
-            everything = self._bucket.list(names.FORMAT_DIR)
-            is_silent = self._delivers_none(name, everything, lambda each: -everything[each].unix_ms)
-        if not listed or is_silent:
+        is_silent = name in listed and self._delivers_none(name, listed)
+        if not listed or (is_silent and self._delivers_none(name, self._bucket.list(names.FORMAT_DIR))):
             raise BucketFailed(f"{name}: was listed, but the bucket delivers no file; check the right to read, or wait")
 
-    def _delivers_none(self, name: str, listed: Mapping[str, Stored], rank: Callable[[str], int]) -> bool:
-        """Return whether the first few other files by `rank` fail too."""
+    def _delivers_none(self, name: str, listed: Mapping[str, Stored]) -> bool:
+        """Return whether other files of all ages fail too: old ones can be in a cold class, and new ones be added."""
         others = [each for each in listed if each != name and each not in self.damaged and names.parse(each)]
-        answers = [(each, self._fetch(each)) for each in sorted(others, key=lambda at: (rank(at), at))[:WITNESSES_MAX]]
-        return bool(answers) and all(data is None or len(data) != listed[each].size for each, data in answers)
+        others.sort(key=lambda each: (-listed[each].unix_ms, each))
+        places = {(len(others) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if others else ()
+        witnesses = sorted((others[place] for place in places), key=lambda each: (listed[each].size, each))
+        answers = ((self._fetch(each), listed[each].size) for each in witnesses)
+        return bool(others) and all(data is None or len(data) != size for data, size in answers)
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""

@@ -215,7 +215,8 @@ class History:
         if (self.about and self.about.is_encrypted) or any(each.recipients for each in self.manifests.values()):
             return True
         named = sorted((file.size, file.name) for file in self.files if file.name.endswith(ENCRYPTED))
-        if self.about is None and any(self.damaged.get(name) == UNREADABLE for _, name in named):
+        is_unknown = self.about is None and not self.manifests and any(isinstance(f, Note | Copy) for f in self.files)
+        if is_unknown and any(self.damaged.get(name) == UNREADABLE for _, name in named):  # as in a cold class
             return True
         left = [name for _, name in named if name not in self.damaged]
         self.decisive += left[: len(named) - len(left) + 1]  # twice as many after each round of invalid ones

@@ -286,8 +286,8 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
     assert backup is not None, "it has just been restored from that"
     archive = Archive(open_bucket(backup.url), backup.recipients, threads=THREADS)
     catalog = archive.catalog(node.founding.cluster)
-    if not backup.recipients and archive.has_encrypted(catalog):
-        raise ConfigError("the backup is encrypted, but this node has no recipients; set them")
+    if not backup.recipients and (folder := archive.find_encrypted(catalog)):
+        raise ConfigError(f"{folder} is encrypted, but this node has no recipients; set them")
     generation = Generation(node.founding.cluster, configuration.generation)
     about = About(
         lineage=configuration.timelines,

@@ -319,9 +319,23 @@ def test_a_file_that_may_not_be_read_is_as_encrypted_as_its_name_says(monkeypatc
     world.bucket.put(name := f"{other.folder}/pieces/1-a-1-00000000.zst.age", b"x")
     fetch = world.archive._fetch
     monkeypatch.setattr(world.archive, "_fetch", lambda each: None if each == name else fetch(each))
+    assert not world.archive.catalog().histories[other].is_encrypted, "an added file is no generation"
+    world.archive.write_note(other, "seen", 1)
     assert world.archive.catalog().histories[other].is_encrypted
     world.archive.write_about(History(other, []), About(keep_ms=HOUR_MS))
     assert not world.archive.catalog().histories[other].is_encrypted, "its own note knows better"
+
+
+@pytest.mark.parametrize("added_ms", [0, 2**42], ids=["oldest", "newest"])
+def test_added_files_that_may_not_be_read_are_no_outage_of_the_bucket(added_ms: int) -> None:
+    world = World()
+    world.seconds(3)
+    added = [f"{GENERATION.folder}/about/0-1-{number:08x}.json" for number in range(20)]
+    for name in added:
+        world.bucket[name], world.bucket.stored_ms[name] = b"x", added_ms
+    fetch = world.archive._fetch
+    with mock.patch.object(world.archive, "_fetch", lambda each: None if each in added else fetch(each)):
+        assert world.archive.catalog().choose(Target()).end == world.point
 
 
 def test_a_generation_with_only_its_note_left_is_still_encrypted() -> None:
@@ -338,7 +352,7 @@ def test_merged_logs_alone_show_whether_a_generation_is_encrypted(*, is_encrypte
     for name in [name for name in world.bucket if not name.endswith(".zip")]:
         del world.bucket[name]
     assert world.bucket
-    assert world.archive.has_encrypted(world.archive.catalog()) is is_encrypted
+    assert world.archive.find_encrypted(world.archive.catalog()) == GENERATION.folder * is_encrypted
 
 
 def test_an_earlier_generation_that_may_not_be_read_stops_no_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
