@@ -59,6 +59,7 @@ RECORD_BYTES_MAX: Final = 17 * 1024
 
 HANDSHAKES_MAX: Final = 64
 HANDSHAKE_S_MAX: Final = 5.0
+STALLED_S: Final = 1.0
 LINGER_S: Final = 1.0
 """How long a refused member may take to read the reason. An immediate close can delete it."""
 
@@ -268,6 +269,11 @@ class HandshakeThread:
         self._thread.join()
         os.close(self._stop)
 
+    def has_stalled(self) -> bool:
+        """Return whether a handshake takes much longer than one does, as on a path that drops large packets."""
+        limit = time.monotonic() + HANDSHAKE_S_MAX - STALLED_S
+        return any(not each.failed and each.deadline < limit for each in self._handshakes.copy().values())
+
     def _run(self) -> None:
         """Serve until `close`. An error ends the process, which is then restarted: no member could connect."""
         try:
@@ -279,6 +285,7 @@ class HandshakeThread:
         self._listener.close()
         for handshake in self._handshakes.values():
             handshake.connection.close()
+        self._handshakes.clear()
 
     def _serve(self) -> bool:
         """Serve the connections that are ready; return False after `close`."""
@@ -425,8 +432,8 @@ class PeerTls:
         self, config: PeerTlsConfig, data_dir: Path, metrics: ActorMetrics, source_ip: str | None = None
     ) -> None:
         self.source_ip = source_ip
-        self.has_failed_caller = False
-        """Whether a handshake with a caller has failed. A check of the port only connects, and does not count."""
+        self._has_refused = False
+        self._listeners: list[HandshakeThread] = []
         self._config = config
         self._needs_tls = renews_itself(config.cert_file)
         """Or a thief's member would go on getting the log after a rotation. Other clusters can be changing to TLS."""
@@ -515,7 +522,13 @@ class PeerTls:
         self._metrics.gauge(CALLED_METRIC, 0)  # the actor's thread iterates over the gauges, so no other may add one
         make = partial(self._as_member, partial(make_context, config, *own))
         self._server_context = Reloaded(make, files, self._count, "peers")
-        return HandshakeThread(listener, self, take, InternalErrors(self._metrics)).close
+        self._listeners.append(HandshakeThread(listener, self, take, InternalErrors(self._metrics)))
+        return self._listeners[-1].close
+
+    @property
+    def has_failed_caller(self) -> bool:
+        """Whether a caller's handshake has failed, or hangs. A check of the port closes at once, and does not count."""
+        return self._has_refused or any(each.has_stalled() for each in self._listeners)
 
     def _context_to_accept(self) -> ssl.SSLContext:
         assert self._server_context is not None, "the listener has a context"
@@ -557,12 +570,12 @@ class PeerTls:
 
     def _refuse_names(self, connection: TlsSocket, host: str, error: Exception) -> None:
         connection.close()
-        self.has_failed_caller = True
+        self._has_refused = True
         self._report("in", host, error)
 
     def refuse(self, connection: TlsSocket, host: str, error: OSError) -> None:
         """A call of another cluster stops no node with data, because anybody can feign one. `doctor` reports it."""
-        self.has_failed_caller |= isinstance(error, ssl.SSLError)
+        self._has_refused |= isinstance(error, ssl.SSLError)
         is_called = connection.is_of_other_cluster(error)
         if is_called:
             self._metrics.gauge(CALLED_METRIC, time.time())

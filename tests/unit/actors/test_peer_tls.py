@@ -186,6 +186,16 @@ def test_a_failed_handshake_shows_a_caller_and_a_check_of_the_port_does_not(cert
         assert tls.has_failed_caller is is_caller
 
 
+def test_a_handshake_that_hangs_shows_a_caller(certificates: Certificates) -> None:
+    tls = PeerTls(certificates.member(), Path(), ActorMetrics())
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        close = tls.accept_from(listener, lambda connection: connection.close())
+        assert not tls.has_failed_caller
+        with socket.create_connection(listener.getsockname()):
+            wait_until(lambda: tls.has_failed_caller, WAIT_S)
+        close()
+
+
 def test_certificate_of_the_listener_must_cover_the_host(certificates: Certificates, make_pair: MakePair) -> None:
     pair = make_pair(certificates.member(), certificates.member("elsewhere", "10.9.9.9"))
     pair.await_failure("out", "bad_certificate")
