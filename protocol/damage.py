@@ -34,6 +34,8 @@ class Departure(NamedTuple):
     peer_urls: tuple[str, ...]
     unshared_after: int | None
     """As in `Damaged`."""
+    awaits_add: bool = False
+    """That cluster has no place for it, and so does not answer before an operator has added it."""
 
 
 class Damaged(StartRefused):

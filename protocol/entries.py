@@ -16,7 +16,7 @@ leader doubts its time, and times can decrease (`storage.mvcc.stamps`). The next
 CRC-32C. That is the author's, and travels with the entry: each log has checksums too, but of whatever it was given.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
@@ -158,6 +158,11 @@ def time_of(entry: Entry) -> int | None:
     """Return the leader's time in milliseconds since 1970. An entry without one counts as made with the one before."""
     data = entry.data
     return int.from_bytes(data[2:_TIME_BYTES], "big") if data[:1] == TIME_MARK else None
+
+
+def last_time(entries: Sequence[Entry]) -> int:
+    """Return the time of the last entry that has one; 0 if none has."""
+    return next(filter(None, map(time_of, reversed(entries))), 0)
 
 
 def highest_time(of_store: int, entries: Iterable[Entry]) -> int:

@@ -60,6 +60,8 @@ class Timeline(NamedTuple):
     """The time of the moment that a restore has begun with, by the clock of its parent; 0 if it is unknown."""
     highest_ms: Count = 0
     """No entry that it has of its parent has a later time; 0 if that is unknown."""
+    commit_ms: Count = 0
+    """The time of the last entry up to `commit` that has one, which a rolled-back log cannot repeat; or 0."""
 
     @property
     def is_named(self) -> bool:
@@ -77,8 +79,17 @@ class Timeline(NamedTuple):
 
 
 Lineage = tuple[Timeline, ...]
-Times = tuple[int, int]
-"""`branch_ms` and `highest_ms` of a timeline."""
+
+
+class Times(NamedTuple):
+    """The fields of a `Timeline` with these names."""
+
+    branch_ms: int = 0
+    highest_ms: int = 0
+    commit_ms: int = 0
+
+
+NO_TIMES: Final = Times()
 
 
 def unnamed_id(source: bytes) -> TimelineId:
@@ -93,10 +104,10 @@ BEFORE_UPGRADE: Final = Timeline(TimelineId(EMPTY_LINEAGE[0].id | 2), int(Origin
 
 
 def branched(
-    parent: Lineage, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, times_ms: Times = (0, 0)
+    parent: Lineage, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, times: Times = NO_TIMES
 ) -> Lineage:
     """Return the lineage of one member that goes on alone after the entry `last`. `bits` are 64 random ones."""
-    timeline = Timeline(TimelineId(bits | _HALF | 1), int(origin), unix_ms, last, commit, last.index, *times_ms)
+    timeline = Timeline(TimelineId(bits | _HALF | 1), int(origin), unix_ms, last, commit, last.index, *times)
     return (*parent, timeline)[-LINEAGE_MAX:]
 
 

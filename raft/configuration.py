@@ -18,7 +18,7 @@ from protocol.entries import Entry, EntryKind, LogMark, LogPosition
 from protocol.errors import Corruption, PeerFault
 from protocol.messages.membership import MemberView
 from protocol.node import InitialMember
-from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Times, branched, lineage_of
+from protocol.timeline import EMPTY_LINEAGE, NO_TIMES, Lineage, Origin, Times, branched, lineage_of
 from protocol.types import Index, MemberId, StoreId
 from protocol.versions import NEWEST, V0_4, Version, cluster_version_of, require_readable, require_supported
 
@@ -263,12 +263,12 @@ class Configuration:
         )
 
     def branched(
-        self, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, times_ms: Times = (0, 0)
+        self, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, times: Times = NO_TIMES
     ) -> "Configuration":
         """Return a copy with a new timeline, if the cluster version has timelines. See `protocol.timeline.branched`."""
         if self.version < V0_4:
             return self
-        return replace(self, timelines=branched(self.lineage, origin, last, commit, bits, unix_ms, times_ms))
+        return replace(self, timelines=branched(self.lineage, origin, last, commit, bits, unix_ms, times))
 
     def views(self) -> tuple[MemberView, ...]:
         """Return the members as `MemberList` shows them, sorted by id; one with `auto_promote` appears as a voter."""

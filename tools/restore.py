@@ -47,7 +47,7 @@ from config.loader import load_config
 from protocol.entries import HardState, LogMark, LogPosition
 from protocol.errors import ActdError, ConfigError, Corruption, StartRefused
 from protocol.node import InitialCluster
-from protocol.timeline import LINEAGE_MAX, Origin, Timeline, unnamed_id, unpack_lineage
+from protocol.timeline import LINEAGE_MAX, Origin, Timeline, Times, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration, founding_configuration
@@ -255,7 +255,7 @@ def restore_from_backup(
         restored = source.restore(work, bump, revision_min=revision_by_clock(source))
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
-            times_ms = state.unix_ms, highest_ms(engine, state)
+            times = Times(state.unix_ms, highest_ms(engine, state))
             parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
         lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
@@ -264,7 +264,7 @@ def restore_from_backup(
         configuration = alone.with_returning(replace(first, members=first.members | lost), lost)
         last, unix_ms = LogPosition(state.term, state.applied), time.time_ns() // 1_000_000
         configuration = configuration.branched(
-            Origin.RESTORE, last, source.last_whole.index, secrets.randbits(64), unix_ms, times_ms
+            Origin.RESTORE, last, source.last_whole.index, secrets.randbits(64), unix_ms, times
         )
         if configuration.timelines:
             configuration = replace(configuration, timelines=(*parent, configuration.timelines[-1])[-LINEAGE_MAX:])

@@ -27,7 +27,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
-from protocol.entries import LogPosition, time_of
+from protocol.entries import LogPosition, last_time
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
@@ -43,6 +43,7 @@ from protocol.timeline import (
     Relation,
     Timeline,
     TimelineId,
+    Times,
     compare,
     have_parted_by_fork,
     is_named,
@@ -69,8 +70,6 @@ NEWBORN_MS: Final = 10 * 60_000
 """For so long a cluster that was founded empty gives way to an older one."""
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
-ROLLED_BACK_MS: Final = 5000
-"""An entry that is so much later than a timeline is not one that it has inherited. A mistake only marks more writes."""
 CLOSED: Final = -1
 """No sender's timeline."""
 
@@ -174,8 +173,9 @@ class Timelines:
 
     def branch(self, core: Raft, configuration: Configuration, highest_ms: int) -> Configuration:
         """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
-        bits, unix_ms = self._random_bits(64), self._unix_ms(core)
-        return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, (0, highest_ms))
+        bits, unix_ms, log = self._random_bits(64), self._unix_ms(core), core.log
+        times = Times(highest_ms=highest_ms, commit_ms=last_time(log.between(log.first_index, core.commit)))
+        return configuration.branched(Origin.RECOVERY, log.last, core.commit, bits, unix_ms, times)
 
     def _unix_ms(self, core: Raft) -> int:
         return max(0, self._probes.agreed_time(core, core.now) or self._probes.unix_ms())
@@ -335,7 +335,9 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        if is_proven or self._age_ms(core, now) is not None:
+        # A restore gives its member a new directory, which the members of its parent cannot know.
+        is_relative = comparison.parting is not None and self._is_called(report)
+        if is_proven or is_relative or self._age_ms(core, now) is not None:
             urls = [*rival.urls, *connect_urls(parse_peer_urls(report.peer_urls) or ())]
             rival.urls = dict.fromkeys(urls[-RIVALS_MAX:])
         if report.ticket and report.ticket not in self._tickets:
@@ -460,7 +462,7 @@ class Timelines:
             self._removed_at = now
         self._judge(core, now)
 
-    def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage) -> bool:
+    def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage, *, awaits_add: bool = False) -> bool:
         """Carry out a verdict; return whether the actor halts."""
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
         if verdict is Verdict.WITHDRAW:
@@ -473,7 +475,7 @@ class Timelines:
             self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
         elif verdict is Verdict.LEAVE:
             unshared_after = rival.writes.after if rival.writes.may_have_some else None
-            departure = Departure(report.timeline, (*report.peer_urls, *report.addresses), unshared_after)
+            departure = Departure(report.timeline, (*report.peer_urls, *report.addresses), unshared_after, awaits_add)
             reason = f"member {core.member:x} leaves timeline {own} for {other}, which {report.name} has"
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage, departure=departure))
         return verdict is not Verdict.STAY
@@ -493,7 +495,9 @@ class Timelines:
         rival, memory = self.rivals.get(timeline), self.memory
         if rival is not None:
             rival.writes.advance(core.log)
-            self._act(core, rival, decide(Evidence(is_chosen=True, is_foreign=rival.is_foreign)), Damage.REMOVED)
+            verdict = decide(Evidence(is_chosen=True, is_foreign=rival.is_foreign))
+            awaits_add = set(self._actor.identity.peer_urls).isdisjoint(_view(rival).places)
+            self._act(core, rival, verdict, Damage.REMOVED, awaits_add=awaits_add)
         elif timeline != self.own:
             self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
         else:
@@ -526,20 +530,31 @@ class Timelines:
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
-    """Whether the side on the common timeline contradicts what the other one has taken from that as committed."""
+    """Whether one side contradicts what the other one has taken from their common timeline as committed."""
     _, ours, theirs = comparison
-    if bool(ours) == bool(theirs):
-        return False
-    child, log = (ours or theirs)[0], core.log
+    if ours and theirs:
+        is_same_log = all(each.first == each.branch.index for each in ours)
+        return is_same_log and theirs[0].commit <= ours[0].commit and _has_other_entry(core, theirs[0])
     if ours:
         is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
-        return _contradicts(child, report.last, is_alone=is_alone)
+        return _contradicts(ours[0], report.last, is_alone=is_alone)
+    if not theirs:
+        return False
+    child, log = theirs[0], core.log
     index, is_alone = min(child.commit, log.last.index), core.configuration.all_voters() == (core.member,)
     if index <= log.mark.index:  # an only voter's image reaches the same terms, so only the entry could tell
         return (is_alone and index > 0) or _contradicts(child, log.last, is_alone=is_alone)
     (entry,) = log.between(index, index)
-    is_later = is_alone and 0 < child.unix_ms < (time_of(entry) or 0) - ROLLED_BACK_MS
-    return is_later or _contradicts(child, entry.position, is_alone=is_alone)
+    return _has_other_entry(core, child) or _contradicts(child, entry.position, is_alone=is_alone)
+
+
+def _has_other_entry(core: Raft, child: Timeline) -> bool:
+    """Whether the time of a committed entry shows that `child` has another one there. Terms and indexes can repeat."""
+    index = min(child.commit, core.commit)
+    unix_ms = last_time(core.log.between(core.log.first_index, index)) if index > core.log.mark.index else 0
+    if index == child.commit and child.commit_ms:
+        return unix_ms not in (0, child.commit_ms)
+    return 0 < child.highest_ms < unix_ms
 
 
 def _contradicts(child: Timeline, last: LogPosition, *, is_alone: bool) -> bool:

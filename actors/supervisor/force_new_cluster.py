@@ -15,10 +15,10 @@ from actors.supervisor.data_dir import DataDirectory, known_loss, read_store
 from actors.supervisor.process import run_in_child_process
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig, StorageConfig
-from protocol.entries import Entry, EntryKind, HardState, LogPosition, highest_time
+from protocol.entries import Entry, EntryKind, HardState, LogPosition, highest_time, last_time
 from protocol.errors import StartRefused
 from protocol.node import InitialCluster, InitialMember, Memory
-from protocol.timeline import Origin
+from protocol.timeline import Origin, Times
 from protocol.types import Index, MemberId, Term
 from protocol.urls import parse_url
 from protocol.versions import V0_4
@@ -113,7 +113,8 @@ def _branch(wal: Wal, alone: Configuration, origin: Origin, highest_ms: int) -> 
     """Begin a timeline with the one member of `alone`, and return the configuration that is logged."""
     last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
     commit = Index(max(wal.hard_state.commit, wal.mark.index))
-    alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000, (0, highest_ms))
+    times = Times(highest_ms=highest_ms, commit_ms=last_time([each for each in wal.recovered if each.index <= commit]))
+    alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000, times)
     term, (member,) = Term(wal.hard_state.term + 1), alone.members
     entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
     # Committed at once, for the reason in `raft.core.Raft.continue_alone`.

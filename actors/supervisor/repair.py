@@ -58,6 +58,7 @@ TICKETS_MAX: Final = 4
 HEARD_KINDS: Final = ("RepairReply", "RepairRequest", "ClusterDescription", "TimelineReport")
 BY_HAND: Final = "docs/repair.md says what to do by hand"
 NO_ANSWER: Final = "an answer of the other members"
+NOT_ADDED: Final = "a person: the chosen cluster has no place for this node. Add it there (`etcdctl member add`)"
 ONLY_OTHER_TIMELINE: Final = (
     f"{NO_ANSWER}. Only a cluster of another timeline asks for this address. If that is the right one, stop this node, "
     "move its data directory away, and start it again"
@@ -77,6 +78,7 @@ class Repair:
         history: tuple[ClusterId, TimelineId],
         *,
         is_leaving: bool = False,
+        awaits_add: bool = False,
         voters: Iterable[int] = (),
         name: str = "",
     ) -> None:
@@ -90,6 +92,7 @@ class Repair:
             contacts: those of the members that its flags and its directory name.
             history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
             is_leaving: its data is whole, but of another timeline than that one.
+            awaits_add: as in `Departure`.
             voters: the other voters in its log, if they are known.
             name: its own. Without data it takes only the place of a member with that name.
         """
@@ -97,7 +100,8 @@ class Repair:
         self.store = store
         self.contacts: list[str] = []
         """The peer URLs to send `request` to; answers add to them."""
-        self.waits_for = NO_ANSWER
+        self._silence = NOT_ADDED if awaits_add else NO_ANSWER
+        self.waits_for = self._silence
         self.has_met_members = False
         self.joined: JoinedCluster | None = None
         """The new identity, once the repair is granted."""
@@ -105,7 +109,7 @@ class Repair:
         """Is called before the node ends because an operator has removed its member."""
         self.gives_way_to_backup: list[tuple[str, ...]] | None = None
         """If this node can restore the cluster: the peer URLs of the members that have not asked without data yet."""
-        self._is_refused = False
+        self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._is_leaving = is_leaving
         self._answered_s: float | None = None
@@ -143,7 +147,7 @@ class Repair:
         self._tickets.rotate()
         self._unanswered += 1
         if self._unanswered == UNANSWERED_MAX:
-            self.waits_for = NO_ANSWER
+            self.waits_for = self._silence
         request = peer.RepairRequest(
             peer_urls=self._peer_urls,
             member=self._member,

@@ -60,4 +60,4 @@ def ignores_its_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @planted("writes that only a leaving member has are not marked", PARTITION, WRITES_STAY)
 def marks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timelines, "Departure", lambda timeline, urls, _after: Departure(timeline, urls, None))
+    monkeypatch.setattr(timelines, "Departure", lambda timeline, urls, *_: Departure(timeline, urls, None))

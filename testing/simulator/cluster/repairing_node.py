@@ -146,7 +146,8 @@ class RepairingNode:
             (self._world.cluster, timeline),
             departure is not None and timeline != node.memory.timeline,
         )
-        return Repair(damaged, old, store, node.reachable_peer_urls, self._contacts, history, is_leaving=is_leaving)
+        urls, awaits_add = node.reachable_peer_urls, departure is not None and departure.awaits_add
+        return Repair(damaged, old, store, urls, self._contacts, history, is_leaving=is_leaving, awaits_add=awaits_add)
 
     def ask(self) -> None:
         node, world, repair = self._node, self._world, self.repair

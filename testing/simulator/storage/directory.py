@@ -5,9 +5,9 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Final
 
-from protocol.entries import Entry, EntryKind, HardState, LogMark, LogPosition
+from protocol.entries import Entry, EntryKind, HardState, LogMark, LogPosition, last_time
 from protocol.node import InitialCluster, InitialMember, Memory
-from protocol.timeline import Origin, unpack_lineage
+from protocol.timeline import Origin, Times, unpack_lineage
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from raft.configuration import LoggedConfigurations, founding_configuration
 from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, unpack_state
@@ -58,7 +58,8 @@ class Directory:
             alone = replace(alone, returning={}) if fork_urls else alone
             last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
             commit, origin = max(wal.hard_state.commit, wal.mark.index), Origin.FORK if fork_urls else Origin.FORCE
-            configuration = alone.branched(origin, last, commit, bits, unix_ms)
+            times = Times(commit_ms=last_time([each for each in wal.recovered if each.index <= commit]))
+            configuration = alone.branched(origin, last, commit, bits, unix_ms, times)
             term = Term(wal.hard_state.term + 1)
             entry = Entry(term, Index(last.index + 1), EntryKind.CONFIGURATION, configuration.encode())
             wal.append(HardState(term, self.member, entry.index), (entry,))

@@ -15,8 +15,8 @@ from protocol.entries import Entry, EntryKind, LogPosition, with_time
 from protocol.errors import LogsDiverged, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
-from protocol.timeline import NO_TIMELINE, Comparison, Origin, Relation, Timeline, TimelineId
-from protocol.types import ClusterId, Index, Millis, StoreId, Term
+from protocol.timeline import NO_TIMELINE, NO_TIMES, Comparison, Origin, Relation, Timeline, TimelineId, Times, branched
+from protocol.types import ClusterId, Index, MemberId, Millis, StoreId, Term
 from raft import snapshot
 from raft.configuration import Configuration, MemberRecord
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
@@ -99,22 +99,55 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
 
 
-@pytest.mark.parametrize(
-    ("commit", "named_ms", "is_rolled_back"), [(2, 100_000, False), (3, 100_000, True), (2, 1000, True)]
-)
-def test_an_only_voter_shares_nothing_for_sure_with_a_timeline_that_has_entries_which_it_lacks(
-    commit: int, named_ms: int, *, is_rolled_back: bool
-) -> None:
-    """Its log ends before the branch point, or has a later entry there."""
-    driver = RaftDriver()
-    own = Configuration((N1,), members={N1: MemberRecord("n1", ("http://n1:2380",), (), STORES[N1])})
-    first = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
-    driver.open((first, Entry(Term(1), Index(2), EntryKind.COMMANDS, with_time(b"", 100_000))), term=Term(1))
-    child = Timeline(TimelineId(1), int(Origin.RECOVERY), named_ms, LogPosition(Term(1), Index(commit)), Index(commit))
-    comparison, report = Comparison(Relation.IS_CONTINUED, (), (child,)), _blank_report(0)
-    assert _shows_rollback(raft_of(driver), comparison, report) is is_rolled_back
+def with_two_entries(*voters: MemberId) -> RaftDriver:
+    """Return a member whose second entry is committed, and has the time 100,000."""
+    driver, records = (
+        RaftDriver(),
+        {each: MemberRecord("", (f"http://n{each}:1",), (), STORES[each]) for each in voters},
+    )
+    first = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, Configuration(voters, members=records).encode())
+    second = Entry(Term(1), Index(2), EntryKind.COMMANDS, with_time(b"", 100_000))
+    driver.open((first, second), term=Term(1), commit=Index(2), applied=Index(2))
+    return driver
+
+
+def child_at(commit: int, times: Times = NO_TIMES) -> Timeline:
+    return branched((), Origin.FORCE, LogPosition(Term(1), Index(commit)), Index(commit), 1, 1, times)[0]
+
+
+@pytest.mark.parametrize("commit", [2, 3])
+def test_an_only_voter_shares_nothing_for_sure_with_a_timeline_that_has_entries_which_it_lacks(commit: int) -> None:
+    core, child, report = raft_of(with_two_entries(N1)), child_at(commit), _blank_report(0)
+    assert _shows_rollback(core, Comparison(Relation.IS_CONTINUED, (), (child,)), report) is (commit > 2)
     report = report.model_copy(update={"has_leader": True, "last": LogPosition(Term(1), Index(2))})
-    assert _shows_rollback(raft_of(driver), Comparison(Relation.CONTINUES, (child,)), report) is (commit > 2)
+    assert _shows_rollback(core, Comparison(Relation.CONTINUES, (child,)), report) is (commit > 2)
+
+
+@pytest.mark.parametrize("has_own_timeline", [False, True])
+@pytest.mark.parametrize(
+    ("times", "is_rolled_back"),
+    [
+        (NO_TIMES, False),
+        (Times(highest_ms=100_000), False),
+        (Times(highest_ms=99_999), True),
+        (Times(highest_ms=200_000, commit_ms=100_000), False),
+        (Times(highest_ms=200_000, commit_ms=99_999), True),
+        (Times(highest_ms=200_000, commit_ms=100_001), True),
+    ],
+)
+def test_an_entry_of_another_time_shows_a_rollback_although_index_and_term_agree(
+    times: Times, *, is_rolled_back: bool, has_own_timeline: bool
+) -> None:
+    comparison = Comparison(Relation.DIVERGED, (child_at(2),) * has_own_timeline, (child_at(2, times),))
+    assert _shows_rollback(raft_of(with_two_entries(N1, N2, N3)), comparison, _blank_report(0)) is is_rolled_back
+
+
+@pytest.mark.parametrize("awaits_add", [False, True])
+def test_silence_of_the_chosen_timeline_ends_a_departure_unless_it_has_no_place(*, awaits_add: bool) -> None:
+    history, damaged = (ClusterId(1), TimelineId(5 << 32)), Damaged(Damage.REMOVED, "")
+    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), history, is_leaving=True, awaits_add=awaits_add)
+    assert [repair.has_given_up(now_s) for now_s in (0, 3600)] == [False, not awaits_add]
+    assert ("member add" in repair.waits_for) is awaits_add
 
 
 @pytest.mark.parametrize(("term", "is_rolled_back"), [(4, False), (5, False), (6, True)])
