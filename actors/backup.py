@@ -397,7 +397,10 @@ class BackupActor:
         self._generation = self._generation._replace(began_ms=read.generation)
         history = self._history(catalog)
         is_own = history.about is None or not history.about.lineage or self._about.follows(history.about)
-        if read.generation and is_own and not history.is_forked and not (yield from self._read(history.end)).is_foreign:
+        is_own &= bool(read.generation) and not history.is_forked
+        for end in dict.fromkeys((history.end, history.named_end)):
+            is_own = is_own and not (yield from self._read(end)).is_foreign
+        if is_own:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
             self._resumed, self._last = self._end.index, history.end
@@ -504,7 +507,8 @@ class BackupActor:
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
         self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
-        self._rivals += len(catalog.lost_after(history)) + len(catalog.strangers) * self._config.restore_at_start
+        self._rivals += len({*catalog.lost_after(history), *catalog.unread_beside(history)})
+        self._rivals += len(catalog.strangers) * self._config.restore_at_start
         self._about = with_keep(self._about, history, self._config.keep_ms)
         self._note_losses(catalog, written)
         return catalog

@@ -95,6 +95,8 @@ class Archive:
         """The pieces that were written since the last manifest."""
         self._unread: set[str] = set()
         """The notes and manifests that were not delivered. The fault may pass, so each catalog tries them again."""
+        self._witness: tuple[str, int] | None = None
+        """The name and size of a file that has shown that the bucket delivers. It saves a listing for each bad one."""
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
 
@@ -365,6 +367,8 @@ class Archive:
 
     def _check_delivery(self, name: str) -> None:
         """Raise `BucketFailed` unless the bucket delivers other files: a proxy without its server answers too."""
+        if self._witness and self._delivers(*self._witness):
+            return
         listed = self._bucket.list(name.rsplit("/", 2)[0]) or self._bucket.list(names.FORMAT_DIR)  # `keep` empties one
         is_silent = name in listed and self._delivers_none(name, listed)
         if not listed or (is_silent and self._delivers_none(name, self._bucket.list(names.FORMAT_DIR))):
@@ -376,8 +380,13 @@ class Archive:
         others.sort(key=lambda each: (-listed[each].unix_ms, each))
         places = {(len(others) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if others else ()
         witnesses = sorted((others[place] for place in places), key=lambda each: (listed[each].size, each))
-        answers = ((self._fetch(each), listed[each].size) for each in witnesses)
-        return bool(others) and all(data is None or len(data) != size for data, size in answers)
+        return bool(others) and not any(self._delivers(each, listed[each].size) for each in witnesses)
+
+    def _delivers(self, name: str, size: int) -> bool:
+        data = self._fetch(name)
+        if is_delivered := data is not None and len(data) == size:
+            self._witness = (name, size) if size <= SMALL_BYTES_MAX else None
+        return is_delivered
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""

@@ -172,8 +172,13 @@ class History:
         moments = sorted((each for each in valid if isinstance(each, LogFile | Copy)), key=_point_of)
         self.end = _point_of(moments[-1]) if moments else NOWHERE
         """The latest point of a valid file, restorable or not."""
+        unread_moments = self._unread_moments(moments)
+        self.named_end = max([self.end, *map(_point_of, unread_moments)])
+        """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
+        self.unread_end = max(unread_moments, key=_point_of).name if self.named_end != self.end else ""
         contradicting, forked = _after_a_fork(moments)
-        self.decisive = [*contradicting, *(file.name for file in moments[-1:])]
+        # Twice as many after each round of unread ones.
+        self.decisive = [*contradicting, *(file.name for file in moments[-1 - len(unread_moments) :])]
         """The files whose names alone would change what is restorable, so that they must be read."""
         self.is_forked = bool(forked)
         """Whether two clusters have written it, because one runs on a copy of the other's disks."""
@@ -211,12 +216,19 @@ class History:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
 
+    def _unread_moments(self, valid: list[LogFile | Copy]) -> list[LogFile | Copy]:
+        """Return the files after the end that may not be read, unless one is all there is, or uploads have gone on."""
+        since_ms = max([0, *(self.stored_ms[file.name] for file in valid if isinstance(file, LogFile))])
+        unread = [f for f in self.files if isinstance(f, LogFile | Copy) and self.damaged.get(f.name) == UNREADABLE]
+        later = [file for file in unread if _point_of(file) > self.end and self._damaged_ms[file.name] >= since_ms]
+        return later if len(self.files) > 1 else []
+
     def _find_encryption(self) -> bool:
         if (self.about and self.about.is_encrypted) or any(each.recipients for each in self.manifests.values()):
             return True
         named = sorted((file.size, file.name) for file in self.files if file.name.endswith(ENCRYPTED))
-        is_unknown = self.about is None and not self.manifests and any(isinstance(f, Note | Copy) for f in self.files)
-        if is_unknown and any(self.damaged.get(name) == UNREADABLE for _, name in named):  # as in a cold class
+        is_unknown = self.unread_about or (self.unread_end and self.about is None)
+        if is_unknown and any(self.damaged.get(name) == UNREADABLE for _, name in named):
             return True
         left = [name for _, name in named if name not in self.damaged]
         self.decisive += left[: len(named) - len(left) + 1]  # twice as many after each round of invalid ones
@@ -513,14 +525,22 @@ class Catalog:
         ids, line = [each.id for each in lineage], self._line(lineage)
 
         def is_inherited(history: History) -> bool:
+            if history.unread_about and history.unread_end:  # it can be any ancestor
+                children = [at for at, each in enumerate(lineage) if each.highest_ms]
+                return any(_has_all(lineage[at:], history.named_end) for at in children)
             timeline = history.about.lineage[-1].id if history.about and history.about.lineage else None
             if timeline not in ids:
                 return timeline in line
             later = lineage[ids.index(timeline) + 1 :]
-            return bool(later) and _has_all(later, history.end) and len(self.of_timeline(timeline)) <= 1
+            return bool(later) and _has_all(later, history.named_end) and len(self.of_timeline(timeline)) <= 1
 
-        used = [each for each in self.histories.values() if each.end != NOWHERE or (each.is_lost and each.about)]
+        used = [each for each in self.histories.values() if each.named_end != NOWHERE or (each.is_lost and each.about)]
         return [each for each in used if not is_inherited(each)]
+
+    def unread_beside(self, tip: History) -> list[History]:
+        """Return the other generations whose files that may not be read can have entries that `tip` lacks."""
+        others = self.beside(tip.about.lineage if tip.about else ())
+        return [each for each in others if each.unread_end and each is not tip]
 
     def tips(self) -> list[History]:
         """Return the generations with data that no other one is known to continue.
@@ -608,6 +628,11 @@ class Catalog:
         if len(tips) != 1:
             rows = "".join(f"\n  {'  ' * depth}{self.title(history)}" for depth, history in self.tree())
             raise ArchiveError(f"this backup has several branches:{rows}\nChoose one with --generation")
+        for other in self.unread_beside(tips[0]) if began_ms is None else ():
+            raise ArchiveError(
+                f"{other.unread_end}: {UNREADABLE}, and can have later writes. To do without that generation, use "
+                f"--generation {tips[0].generation.began_ms}"
+            )
         if target.is_end:
             for lost in self.lost_after(tips[0]) if began_ms is None else ():
                 raise ArchiveError(

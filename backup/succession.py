@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import ArchiveError, Catalog, History, Target
+from backup.catalog import UNREADABLE, ArchiveError, Catalog, History, Target
 from backup.names import Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
 from protocol.types import Index
@@ -124,7 +124,7 @@ class Directory(NamedTuple):
         is_named = history.generation.began_ms == self.generation
         theirs = history.about.lineage if history.about else ()
         if self.is_only_voter:
-            end = history.end
+            end = history.named_end
             if 0 < self.highest_ms < end.unix_ms:
                 return False  # an older image has gone on there, or at version 0.3 a successor
             is_same_entry = end.is_doubtful or self.times_ms.get(Index(end.index)) in (None, end.unix_ms)
@@ -166,10 +166,12 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
     unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
     for history in reversed(unseen):
+        if history not in own and history.unread_end:  # no verdict, since the right to read can come
+            raise ArchiveError(f"{history.unread_end}: {UNREADABLE}, and can have later writes")
         if history not in own and not history.unread_about:
             return history.generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline.id)], default=timeline.branch.term)
     for history in unseen:
-        if history.end.term > own_term:  # as after every restore
+        if history.named_end.term > own_term:  # as after every restore
             history.check_about("see with `actd backup list` whether it is later, and then restore that --generation")
     return None

@@ -2,7 +2,8 @@
 
 import copy
 import threading
-from contextlib import nullcontext
+from collections.abc import Collection
+from contextlib import nullcontext, suppress
 from functools import partial
 from unittest import mock
 
@@ -313,17 +314,55 @@ def test_invalid_files_make_no_generation_an_encrypted_one_and_cost_few_rounds()
     assert (rounds.call_count, listings.call_count) == (11, 1)
 
 
-def test_a_file_that_may_not_be_read_is_as_encrypted_as_its_name_says(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in a cold storage class."""
-    world, other = World(), GENERATION._replace(began_ms=1)
-    world.bucket.put(name := f"{other.folder}/pieces/1-a-1-00000000.zst.age", b"x")
-    fetch = world.archive._fetch
-    monkeypatch.setattr(world.archive, "_fetch", lambda each: None if each == name else fetch(each))
-    assert not world.archive.catalog().histories[other].is_encrypted, "an added file is no generation"
-    world.archive.write_note(other, "seen", 1)
-    assert world.archive.catalog().histories[other].is_encrypted
-    world.archive.write_about(History(other, []), About(keep_ms=HOUR_MS))
-    assert not world.archive.catalog().histories[other].is_encrypted, "its own note knows better"
+def denying(world: World, names: Collection[str]) -> Archive:
+    """Return a new reader of the world's bucket, which may not read these files."""
+    bucket = mock.Mock(wraps=world.bucket)
+    bucket.get = lambda name: world.bucket.get(name + "?" * (name in names))
+    return Archive(bucket)
+
+
+def runs_of(names: list[str]) -> list[list[str]]:
+    """Return what a cold class, or a change of the bucket's key, can make unreadable: the first files, or the last."""
+    return [run for at in range(1, len(names)) for run in (names[:at], names[at:])]
+
+
+@pytest.mark.parametrize("lost", [0, 2], ids=["continued", "branched"])
+def test_files_that_may_not_be_read_change_no_answer_but_to_a_refusal(lost: int) -> None:
+    production, child = production_and_child(Origin.RESTORE, lost=lost)
+    child.term += 1  # as every restore does
+    child.seconds(1)
+    outdated, answers = directory_of(production), 0
+    for denied in runs_of(sorted(child.bucket, key=child.bucket.stored_ms.__getitem__)):
+        with suppress(ArchiveError, BucketFailed):
+            history = denying(child, denied).catalog().choose(Target())
+            history.base(Target())
+            assert (lost, history.end) == (0, child.point), denied
+            answers += 1
+        with suppress(ArchiveError, BucketFailed):
+            assert succession.successor_of(denying(child, denied), outdated), denied
+    assert answers or lost
+
+
+def test_an_image_does_not_own_later_files_that_it_may_not_read() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    image, earlier = directory_of(world), set(world.bucket)
+    world.seconds(3)
+    with pytest.raises(ArchiveError, match="can have later writes"):
+        succession.successor_of(denying(world, set(world.bucket) - earlier), image)
+
+
+def test_files_that_may_not_be_read_are_as_encrypted_as_their_names_say() -> None:
+    world = World(str(KEY.to_public()))
+    world.seconds(2)
+    for denied in runs_of(list(world.bucket)):
+        with suppress(BucketFailed):
+            archive = denying(world, denied)
+            assert archive.find_encrypted(archive.catalog()), denied
+    world = World()
+    world.bucket.put(added := f"{GENERATION._replace(began_ms=1).folder}/pieces/1-a-1-00000000.zst.age", b"x")
+    archive = denying(world, [added])
+    assert not archive.find_encrypted(archive.catalog()), "an added file is no generation"
 
 
 @pytest.mark.parametrize("added_ms", [0, 2**42], ids=["oldest", "newest"])
@@ -333,9 +372,7 @@ def test_added_files_that_may_not_be_read_are_no_outage_of_the_bucket(added_ms: 
     added = [f"{GENERATION.folder}/about/0-1-{number:08x}.json" for number in range(20)]
     for name in added:
         world.bucket[name], world.bucket.stored_ms[name] = b"x", added_ms
-    fetch = world.archive._fetch
-    with mock.patch.object(world.archive, "_fetch", lambda each: None if each in added else fetch(each)):
-        assert world.archive.catalog().choose(Target()).end == world.point
+    assert denying(world, added).catalog().choose(Target()).end == world.point
 
 
 def test_a_generation_with_only_its_note_left_is_still_encrypted() -> None:
