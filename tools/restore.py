@@ -255,7 +255,8 @@ def restore_from_backup(
         restored = source.restore(work, bump, revision_min=revision_by_clock(source))
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
-            times = Times(state.unix_ms, highest_ms(engine, state))
+            is_of_entry = source.last_whole.index == state.applied and not state.doubts % 2
+            times = Times(state.unix_ms, highest_ms(engine, state), state.unix_ms if is_of_entry else 0)
             parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
         lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
@@ -365,8 +366,9 @@ def write_restored(
     if version.number >= V0_4:
         parent, last = history_in(file)
         source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump}".encode()
-        times_ms = last_time_in(file), highest_time_in(file)
-        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, commit_in(file), index, *times_ms)
+        commit, unix_ms = commit_in(file), last_time_in(file)
+        times = Times(unix_ms, highest_time_in(file), unix_ms if commit == last.index else 0)
+        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, commit, index, *times)
         configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
     mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
 

@@ -213,6 +213,11 @@ def export(
         raise StartRefused(f"{folder}: is a data directory; give one of its folders damaged.N")
     put, deleted = export_writes(folder, file, after, uses_log=not without_log)
     typer.echo(f"{file}: keys with a value: {put:,}, deleted keys: {deleted:,}")
+    if not after:
+        typer.echo(
+            "These are all its keys, changed or not, and none of its deletions. An import also brings back the keys "
+            "that the cluster has deleted since, so choose the lines first."
+        )
 
 
 @app.command()

@@ -173,9 +173,9 @@ class Timelines:
 
     def branch(self, core: Raft, configuration: Configuration, highest_ms: int) -> Configuration:
         """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
-        bits, unix_ms, log = self._random_bits(64), self._unix_ms(core), core.log
-        times = Times(highest_ms=highest_ms, commit_ms=last_time(log.between(log.first_index, core.commit)))
-        return configuration.branched(Origin.RECOVERY, log.last, core.commit, bits, unix_ms, times)
+        bits, unix_ms = self._random_bits(64), self._unix_ms(core)
+        times = Times(highest_ms=highest_ms, commit_ms=_time_at(core, core.commit))
+        return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, times)
 
     def _unix_ms(self, core: Raft) -> int:
         return max(0, self._probes.agreed_time(core, core.now) or self._probes.unix_ms())
@@ -285,6 +285,7 @@ class Timelines:
             timeline=reported,
             lineage=lineage,
             last=core.log.last,
+            committed=(core.commit, _time_at(core, core.commit)),
             has_leader=_has_leader(core),
             age_ms=age_ms if timeline.origin == Origin.FOUNDING else COUNT_MAX,
             unix_ms=self._unix_ms(core),
@@ -533,11 +534,10 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
     """Whether one side contradicts what the other one has taken from their common timeline as committed."""
     _, ours, theirs = comparison
     if ours and theirs:
-        is_same_log = all(each.first == each.branch.index for each in ours)
-        return is_same_log and theirs[0].commit <= ours[0].commit and _has_other_entry(core, theirs[0])
+        return _is_one_log(ours) and theirs[0].commit <= ours[0].commit and _has_other_entry(core, theirs[0])
     if ours:
         is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
-        return _contradicts(ours[0], report.last, is_alone=is_alone)
+        return _contradicts(ours[0], report.last, is_alone=is_alone) or _may_lack_entry(core, ours, report)
     if not theirs:
         return False
     child, log = theirs[0], core.log
@@ -551,10 +551,32 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
 def _has_other_entry(core: Raft, child: Timeline) -> bool:
     """Whether the time of a committed entry shows that `child` has another one there. Terms and indexes can repeat."""
     index = min(child.commit, core.commit)
-    unix_ms = last_time(core.log.between(core.log.first_index, index)) if index > core.log.mark.index else 0
+    unix_ms = _time_at(core, index)
     if index == child.commit and child.commit_ms:
         return unix_ms not in (0, child.commit_ms)
     return 0 < child.highest_ms < unix_ms
+
+
+def _may_lack_entry(core: Raft, ours: Lineage, report: peer.TimelineReport) -> bool:
+    """Whether a member of the parent, whose log ends before the branch, may have committed another entry there."""
+    index, their_ms = report.committed
+    if not their_ms or index >= ours[0].commit:
+        return False
+    if _is_one_log(ours) and (unix_ms := _time_at(core, index)):
+        return unix_ms != their_ms
+    # Nothing can tell. A member that this log has lost is only behind, or no recovery would end without a mark.
+    lost = {url for record in core.configuration.returning.values() for url in record.peer_urls}
+    return lost.isdisjoint(report.peer_urls)
+
+
+def _is_one_log(later: Lineage) -> bool:
+    """A restore from a file begins a new one."""
+    return all(each.first == each.branch.index for each in later)
+
+
+def _time_at(core: Raft, index: Index) -> int:
+    """Return the time of the last entry up to `index` that has one; 0 if the log has none."""
+    return last_time(core.log.between(core.log.first_index, index)) if index > core.log.mark.index else 0
 
 
 def _contradicts(child: Timeline, last: LogPosition, *, is_alone: bool) -> bool:
@@ -567,7 +589,7 @@ def _shared_until(core: Raft, comparison: Comparison) -> Index:
     relation, ours, theirs = comparison
     if not membership.committed_configuration(core).lineage[-1].is_named:
         return Index(0)  # every cluster that these flags have founded begins so
-    if any(each.first != each.branch.index for each in ours):  # a restore from a file has begun a new log
+    if not _is_one_log(ours):
         return ours[0].first if len(ours) == 1 and not theirs else Index(0)
     has_branch = relation is Relation.IS_CONTINUED or any(core.log.holds(each.branch) for each in theirs[:1])
     ends = [each.commit for each in ours[:1]]  # a recovery commits the later entries, which the others may lack

@@ -142,6 +142,17 @@ def test_an_entry_of_another_time_shows_a_rollback_although_index_and_term_agree
     assert _shows_rollback(raft_of(with_two_entries(N1, N2, N3)), comparison, _blank_report(0)) is is_rolled_back
 
 
+@pytest.mark.parametrize(
+    ("committed", "is_rolled_back"), [((2, 100_000), False), ((2, 99_999), True), ((1, 99_999), True), ((1, 0), False)]
+)
+def test_a_parent_that_ends_before_the_branch_is_only_behind_if_the_child_has_its_entry(
+    committed: tuple[int, int], *, is_rolled_back: bool
+) -> None:
+    report = _blank_report(0).model_copy(update={"committed": committed})
+    comparison = Comparison(Relation.CONTINUES, (child_at(3),))
+    assert _shows_rollback(raft_of(with_two_entries(N1)), comparison, report) is is_rolled_back
+
+
 @pytest.mark.parametrize("awaits_add", [False, True])
 def test_silence_of_the_chosen_timeline_ends_a_departure_unless_it_has_no_place(*, awaits_add: bool) -> None:
     history, damaged = (ClusterId(1), TimelineId(5 << 32)), Damaged(Damage.REMOVED, "")
