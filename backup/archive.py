@@ -41,7 +41,7 @@ JSON_BYTES_MAX: Final = 4 << 20
 NOTE: Final = b"{}"
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
-WITNESSES_MAX: Final = 5
+WITNESSES_MAX: Final = 12
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -369,18 +369,11 @@ class Archive:
         """Raise `BucketFailed` unless the bucket delivers other files: a proxy without its server answers too."""
         if self._witness and self._delivers(*self._witness):
             return
-        listed = self._bucket.list(name.rsplit("/", 2)[0]) or self._bucket.list(names.FORMAT_DIR)  # `keep` empties one
-        is_silent = name in listed and self._delivers_none(name, listed)
-        if not listed or (is_silent and self._delivers_none(name, self._bucket.list(names.FORMAT_DIR))):
+        listed = self._bucket.list(names.FORMAT_DIR)
+        others = {key: each for key, each in listed.items() if key != name and key not in self.damaged}
+        witnesses = _witnesses(others) if name in listed else []
+        if not listed or (witnesses and not any(self._delivers(each, listed[each].size) for each in witnesses)):
             raise BucketFailed(f"{name}: was listed, but the bucket delivers no file; check the right to read, or wait")
-
-    def _delivers_none(self, name: str, listed: Mapping[str, Stored]) -> bool:
-        """Return whether other files of all ages fail too: old ones can be in a cold class, and new ones be added."""
-        others = [each for each in listed if each != name and each not in self.damaged and names.parse(each)]
-        others.sort(key=lambda each: (-listed[each].unix_ms, each))
-        places = {(len(others) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if others else ()
-        witnesses = sorted((others[place] for place in places), key=lambda each: (listed[each].size, each))
-        return bool(others) and not any(self._delivers(each, listed[each].size) for each in witnesses)
 
     def _delivers(self, name: str, size: int) -> bool:
         data = self._fetch(name)
@@ -457,6 +450,14 @@ class Archive:
             if bytes_max < 0 or (decompressor.needs_input and not decompressor.eof):
                 raise self.damage(name, "is cut, or unpacks to more than a file of its kind can have")
             yield piece
+
+
+def _witnesses(listed: Mapping[str, Stored]) -> list[str]:
+    """Return small files of many folders and ages: old ones can be in a cold class, and new ones under another key."""
+    by_size = sorted(filter(names.parse, listed), key=lambda name: (-listed[name].size, name))
+    smallest = sorted({name.rpartition("/")[0]: name for name in by_size}.values(), key=lambda at: listed[at].unix_ms)
+    places = {(len(smallest) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if smallest else ()
+    return sorted((smallest[place] for place in places), key=lambda name: (listed[name].size, name))
 
 
 def _log_file(name: str) -> LogFile:
