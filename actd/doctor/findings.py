@@ -311,7 +311,11 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
         steps = ("actd timeline keep TIMELINE",)
         is_split = other["address"] == "member" and (other["state"] == "serving" or not other["parted_at"])
         if other["foreign_cluster"]:
-            remedy = "Remove no member. Find out on which side a volume is not mounted, or which machine is forgotten:"
+            remedy = (
+                "The other one has another cluster id, so no repair joins them. Remove no member. Find out on which "
+                "side a volume is not mounted, a machine is forgotten, or a snapshot was restored with other members. "
+                "Stop the wrong side, move its directories away, and add its nodes to the right one:"
+            )
             steps = ("actd timeline show",)
         yield Finding("two_timelines", "bad" if is_split else "warn", "Two timelines", evidence, remedy, steps)
 
