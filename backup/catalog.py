@@ -191,6 +191,8 @@ class History:
         is_unknown = len(unread) >= (ABOUT_COPIES if abouts else 1)
         self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if is_unknown else ""
         """Why its timeline and its `keep` are unknown, although they were written down."""
+        self.noted_ms = max([0, *map(self._damaged_ms.__getitem__, unread)])
+        """When the last unread note about it was written, by the clock of the bucket."""
         self.about = next((each for each in reversed(abouts) if isinstance(each, About) and not is_unknown), None)
         """None in a backup of release 0.3, and with `unread_about`."""
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
@@ -218,7 +220,9 @@ class History:
 
     def _unread_moments(self, valid: list[LogFile | Copy]) -> list[LogFile | Copy]:
         """Return the files after the end that may not be read, unless one is all there is, or uploads have gone on."""
-        since_ms = max([0, *(self.stored_ms[file.name] for file in valid if isinstance(file, LogFile))])
+        since_ms = max(
+            [0, *(self.stored_ms[file.name] for file in valid if isinstance(file, LogFile) and not file.level)]
+        )
         unread = [f for f in self.files if isinstance(f, LogFile | Copy) and self.damaged.get(f.name) == UNREADABLE]
         later = [file for file in unread if _point_of(file) > self.end and self._damaged_ms[file.name] >= since_ms]
         return later if len(self.files) > 1 else []
@@ -538,9 +542,12 @@ class Catalog:
         return [each for each in used if not is_inherited(each)]
 
     def unread_beside(self, tip: History) -> list[History]:
-        """Return the other generations whose files that may not be read can have entries that `tip` lacks."""
+        """Return the other generations whose files that may not be read can show that `tip` is not the only one."""
         others = self.beside(tip.about.lineage if tip.about else ())
-        return [each for each in others if each.unread_end and each is not tip]
+        began_ms = min(tip.stored_ms.values(), default=0)
+        # One that has written a note since then still ran, so the tip can be its drill.
+        others += [each for each in self.histories.values() if each.unread_about and each.noted_ms > began_ms]
+        return [each for each in dict.fromkeys(others) if each.unread_end and each is not tip]
 
     def tips(self) -> list[History]:
         """Return the generations with data that no other one is known to continue.

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import UNREADABLE, ArchiveError, Catalog, History, Target
+from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
 from protocol.types import Index
@@ -149,7 +149,8 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     this note, because it is full, refuses that node's claim too.
 
     Raises:
-        ActdError: the backup, or what a later generation says about itself, cannot be read.
+        BucketFailed: the backup cannot be read.
+        ArchiveError: a generation can be later, and what it says about itself cannot be read.
     """
     catalog = archive.catalog(is_for_node=True)
     if found := _successor(catalog, directory):
@@ -166,12 +167,10 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
     unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
     for history in reversed(unseen):
-        if history not in own and history.unread_end:  # no verdict, since the right to read can come
-            raise ArchiveError(f"{history.unread_end}: {UNREADABLE}, and can have later writes")
         if history not in own and not history.unread_about:
             return history.generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline.id)], default=timeline.branch.term)
-    for history in unseen:
-        if history.named_end.term > own_term:  # as after every restore
+    for history in unseen if directory.is_only_voter else [each for each in unseen if each not in own]:
+        if history.unread_end or history.end.term > own_term:  # as after every restore
             history.check_about("see with `actd backup list` whether it is later, and then restore that --generation")
     return None

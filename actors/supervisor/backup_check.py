@@ -96,24 +96,26 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     voter has no other witness, so it waits for the bucket.
     """
     from backup.archive import THREADS, Archive
+    from backup.catalog import ArchiveError
     from backup.succession import Directory, successor_of
 
     log = directory.read_log()
     if log is None or not _can_be_outdated(log.configuration, directory.member):
         return ""
     logged = log.configuration
-    waits = logged.all_voters() == (directory.member,)
+    is_alone = logged.all_voters() == (directory.member,)
     highest_ms = 0
     with suppress(ActdError):  # the start reports a damaged store
         applied, of_store = read_store(directory.path, storage)
         highest_ms = max([of_store, *log.times_ms.values()]) if applied >= log.mark else 0
-    own = Directory(directory.member, logged.lineage, logged.generation, log.last, waits, log.times_ms, highest_ms)
-    limit_s = None if waits else READ_TIMEOUT_S
+    own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_alone, log.times_ms, highest_ms)
+    limit_s = None if is_alone else READ_TIMEOUT_S
     while True:
         try:
             successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), limit_s)
             break
         except (ActdError, OSError) as error:  # also a timeout
+            waits = is_alone or isinstance(error, ArchiveError)  # the bucket has answered, and shows another one
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"
             structlog.get_logger().warning("backup_not_checked", reason=reason, waits=waits, remedy=KEEP_DATA)
             if not waits:

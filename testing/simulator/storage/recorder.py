@@ -9,7 +9,7 @@ from backup.catalog import About, History
 from backup.names import Generation, LogFile, Point
 from backup.replay import finish, store_hash_slices
 from protocol.entries import LOG_START, LogPosition
-from protocol.timeline import Origin, branched
+from protocol.timeline import Origin, Times, branched
 from protocol.types import Index
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
@@ -70,7 +70,8 @@ class Recorder(StoreDriver):
         """Begin the generation of a new timeline here. A founding has no parent."""
         last = LogPosition(self.store.term, Index(self.store.applied + (origin is Origin.RESTORE)))
         parent = () if origin is Origin.FOUNDING else self.lineage
-        self.lineage = branched(parent, origin, last, self.store.applied, random.getrandbits(64), self.now_ms)
+        times = Times(highest_ms=self.store.highest_ms if parent else 0)
+        self.lineage = branched(parent, origin, last, self.store.applied, random.getrandbits(64), self.now_ms, times)
         taken = [each.began_ms + 1 for each in (self.generation, *self.archive.catalog().histories)]
         self.generation = self.generation._replace(began_ms=max(self.now_ms, *taken))
         self.describe(keep_ms, **more)

@@ -331,15 +331,17 @@ def test_files_that_may_not_be_read_change_no_answer_but_to_a_refusal(lost: int)
     production, child = production_and_child(Origin.RESTORE, lost=lost)
     child.term += 1  # as every restore does
     child.seconds(1)
-    outdated, answers = directory_of(production), 0
+    answers = 0
     for denied in runs_of(sorted(child.bucket, key=child.bucket.stored_ms.__getitem__)):
         with suppress(ArchiveError, BucketFailed):
             history = denying(child, denied).catalog().choose(Target())
             history.base(Target())
             assert (lost, history.end) == (0, child.point), denied
             answers += 1
-        with suppress(ArchiveError, BucketFailed):
-            assert succession.successor_of(denying(child, denied), outdated), denied
+        for is_only_voter in (False, True):
+            with suppress(ArchiveError, BucketFailed):
+                outdated = directory_of(production, is_only_voter=is_only_voter)
+                assert succession.successor_of(denying(child, denied), outdated), denied
     assert answers or lost
 
 
@@ -348,8 +350,27 @@ def test_an_image_does_not_own_later_files_that_it_may_not_read() -> None:
     world.describe(HOUR_MS)
     image, earlier = directory_of(world), set(world.bucket)
     world.seconds(3)
-    with pytest.raises(ArchiveError, match="can have later writes"):
-        succession.successor_of(denying(world, set(world.bucket) - earlier), image)
+    assert succession.successor_of(denying(world, set(world.bucket) - earlier), image) == world.generation
+
+
+def test_a_merge_of_earlier_files_does_not_refute_a_last_one_that_may_not_be_read() -> None:
+    world = World()
+    world.seconds(14)
+    last, end = world.history().logs[-1].name, world.point
+    world.unix_ms += 1000
+    world.tidy(HOUR_MS)
+    assert any(log.level for log in world.history().logs)
+    assert denying(world, [last]).catalog().histories[GENERATION].named_end == end
+
+
+@pytest.mark.parametrize("has_gone_on", [False, True])
+def test_a_quiet_cluster_that_may_not_be_read_is_not_taken_for_the_past_of_its_drill(*, has_gone_on: bool) -> None:
+    production, drill = production_and_child(Origin.RESTORE)
+    if has_gone_on:
+        production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
+    catalog = denying(drill, drill.bucket.list(production.generation.folder)).catalog()
+    with pytest.raises(ArchiveError, match="may not be read") if has_gone_on else nullcontext():
+        assert catalog.choose(Target()).generation == drill.generation
 
 
 def test_files_that_may_not_be_read_are_as_encrypted_as_their_names_say() -> None:
