@@ -83,6 +83,7 @@ from storage.v2.records import DIRECTORY, EVENT, EXPIRY, parse_event_key, row_by
 
 V2_BUCKET: Final = b"v2"
 _ACTD_COMMIT: Final = b"actdCommit"
+_ACTD_COMMIT_TIME: Final = b"actdCommitTime"
 _ACTD_LINEAGE: Final = b"actdTimelines"
 _ACTD_HIGHEST: Final = b"actdHighestTime"
 _ACTD_TIME: Final = b"actdTime"
@@ -131,7 +132,11 @@ def restored_row(reader: Reader, data: bytes) -> tuple[bytes, bytes] | None:
 # --- store to snapshot -----------------------------------------------------------------------------
 
 
-def etcd_file(engine: Engine, commit: Index | None = None) -> BoltWriter:
+Commit = tuple[Index, int]
+"""As `Timeline.commit` and `Timeline.commit_ms`."""
+
+
+def etcd_file(engine: Engine, commit: Commit | None = None) -> BoltWriter:
     """Return the snapshot of a store that does not change, without reading its history.
 
     `commit` is the last entry that is known to be committed, if the store has applied others too.
@@ -145,7 +150,7 @@ def etcd_file(engine: Engine, commit: Index | None = None) -> BoltWriter:
     return BoltWriter(list(etcd_buckets(engine, commit)), size_in_use + uncounted)
 
 
-def etcd_buckets(engine: Engine, commit: Index | None = None) -> Iterator[Bucket]:
+def etcd_buckets(engine: Engine, commit: Commit | None = None) -> Iterator[Bucket]:
     """Yield name and pairs of each bucket, in the order of the file."""
     state = unpack_state(engine.get(STATE_KEY))
     yield b"alarm", iter(())
@@ -156,7 +161,7 @@ def etcd_buckets(engine: Engine, commit: Index | None = None) -> Iterator[Bucket
     lineage = engine.get(LINEAGE_KEY)
     last_time = _U64.pack(state.unix_ms) if lineage and state.unix_ms else None
     rows = ((_ACTD_TIME, last_time), (_ACTD_LINEAGE, lineage), (_ACTD_VERSION, engine.get(VERSION_KEY)))
-    own = [] if commit is None else [(_ACTD_COMMIT, _U64.pack(commit))]
+    own = list(zip((_ACTD_COMMIT, _ACTD_COMMIT_TIME), map(_U64.pack, commit or ()), strict=False))
     if lineage and (highest := highest_ms(engine, state)) > state.unix_ms:
         own.append((_ACTD_HIGHEST, _U64.pack(highest)))
     own += [(key, value) for key, value in rows if value is not None]
@@ -238,10 +243,13 @@ def history_in(file: BoltFile) -> History:
     return History(unpack_lineage(file.value(b"cluster", _ACTD_LINEAGE)), last)
 
 
-def commit_in(file: BoltFile) -> Index:
+def commit_in(file: BoltFile) -> Commit:
     """Return the last entry of a snapshot that is known to be committed. `actd snapshot` saves later ones too."""
     packed, last = file.value(b"cluster", _ACTD_COMMIT), history_in(file).last.index
-    return last if packed is None else Index(min(int.from_bytes(packed, "big"), last))
+    if packed is None:
+        return last, last_time_in(file)
+    packed_ms = file.value(b"cluster", _ACTD_COMMIT_TIME) or b""
+    return Index(min(int.from_bytes(packed, "big"), last)), int.from_bytes(packed_ms[-7:], "big")
 
 
 def last_time_in(file: BoltFile) -> int:

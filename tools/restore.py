@@ -60,6 +60,7 @@ from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, pack_state
 from storage.mvcc.stamps import highest_ms
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import (
+    Commit,
     RestoredStore,
     StoreBuilder,
     cluster_version_in,
@@ -334,13 +335,13 @@ def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> Restor
         restored = source.restore(Path(work), bump)
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
             term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
-            state = unpack_state(engine.get(STATE_KEY))._replace(term=term, applied=index)
-            engine.write([(STATE_KEY, pack_state(state))])
-            write_snapshot(engine, Path(work), file)
+            state = unpack_state(engine.get(STATE_KEY))
+            engine.write([(STATE_KEY, pack_state(state._replace(term=term, applied=index)))])
+            write_snapshot(engine, Path(work), file, None if index == state.applied else (index, 0))
     return restored
 
 
-def write_snapshot(engine: RocksEngine, work: Path, file: Path, commit: Index | None = None) -> None:
+def write_snapshot(engine: RocksEngine, work: Path, file: Path, commit: Commit | None = None) -> None:
     """Write a store in etcd's format with its digest: first in the folder `work`, so that `file` appears whole."""
     partial = work / "snapshot.db"
     digest = hashlib.sha256()
@@ -366,8 +367,8 @@ def write_restored(
     if version.number >= V0_4:
         parent, last = history_in(file)
         source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump}".encode()
-        commit, unix_ms = commit_in(file), last_time_in(file)
-        times = Times(unix_ms, highest_time_in(file), unix_ms if commit == last.index else 0)
+        commit, commit_ms = commit_in(file)
+        times = Times(last_time_in(file), highest_time_in(file), commit_ms)
         timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, commit, index, *times)
         configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
     mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")

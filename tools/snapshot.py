@@ -17,6 +17,7 @@ import typer
 from actors.applier.damage import DIFFERS_FILE
 from actors.supervisor.data_dir import stopped_member
 from config.cluster import StorageConfig
+from protocol.entries import last_time
 from protocol.errors import Corruption, StartRefused
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.rocksdb import RocksEngine
@@ -56,7 +57,10 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
                 raise StartRefused(f"{directory}: its store is empty; save another member")
             if log and not log.mark.index <= store.applied <= log.last_index:
                 raise Corruption(f"{directory}: store and log do not belong together; save another member")
-            commit = max(store.applied, log.hard_state.commit) if log else None
+            commit = None
+            if log:
+                index = max(store.applied, log.hard_state.commit)
+                commit = index, last_time([each for each in log.entries if each.index <= index])
             # The store is flushed rarely: after a crash the latest writes are only in the log.
             for entry in log.behind_mark() if log else ():
                 store.apply(entry)

@@ -89,8 +89,20 @@ class Rival:
         self.is_foreign = False
         self.is_rolled_back = False
         """One of the two has used indexes again, and nothing tells since when. So no entry counts as shared."""
+        self.shares_nothing = False
+        """That, or its last member with a leader lacks entries before our branch. It may only be a slow follower."""
         self.urls: dict[str, None] = {}
         """Where its members want their answers, if they have shown that they were members here."""
+
+    def compare_logs(self, core: Raft, *, is_told: bool) -> None:
+        """Count all our writes while the report puts the common past in doubt. `is_told`: it says so itself."""
+        report, comparison, before = self.report, self.comparison, self.shares_nothing
+        self.is_rolled_back = self.is_rolled_back or is_told or _shows_rollback(core, comparison, report)
+        self.shares_nothing = self.is_rolled_back or (
+            _lacks_branch(comparison, report) if report.has_leader else before
+        )
+        if self.shares_nothing != before:
+            self.writes = WriteCount(Index(0) if self.shares_nothing else _shared_until(core, comparison))
 
 
 class Timelines:
@@ -330,9 +342,7 @@ class Timelines:
             return
         rival.report, rival.comparison, rival.heard_at = report, comparison, now
         rival.is_foreign = is_foreign
-        is_told = self.own in report.rolled_back
-        if not rival.is_rolled_back and (is_told or _shows_rollback(core, comparison, report)):
-            rival.is_rolled_back, rival.writes = True, WriteCount(Index(0))
+        rival.compare_logs(core, is_told=self.own in report.rolled_back)
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
@@ -531,42 +541,45 @@ class Timelines:
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
-    """Whether one side contradicts what the other one has taken from their common timeline as committed."""
+    """Whether one side contradicts what the other one has taken from their common timeline as committed.
+
+    Terms and indexes repeat after a rollback, and times do not. The side with more of that timeline compares them.
+    """
     _, ours, theirs = comparison
     if ours and theirs:
-        return _is_one_log(ours) and theirs[0].commit <= ours[0].commit and _has_other_entry(core, theirs[0])
+        return _may_lack_entry(core, ours, (theirs[0].commit, theirs[0].commit_ms), report)
     if ours:
         is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
-        return _contradicts(ours[0], report.last, is_alone=is_alone) or _may_lack_entry(core, ours, report)
+        is_contradicted = _contradicts(ours[0], report.last, is_alone=is_alone)
+        return is_contradicted or _may_lack_entry(core, ours, report.committed, report)
     if not theirs:
         return False
     child, log = theirs[0], core.log
     index, is_alone = min(child.commit, log.last.index), core.configuration.all_voters() == (core.member,)
     if index <= log.mark.index:  # an only voter's image reaches the same terms, so only the entry could tell
         return (is_alone and index > 0) or _contradicts(child, log.last, is_alone=is_alone)
-    (entry,) = log.between(index, index)
-    return _has_other_entry(core, child) or _contradicts(child, entry.position, is_alone=is_alone)
+    unix_ms, (entry,) = _time_at(core, min(index, core.commit)), log.between(index, index)
+    is_same_entry = core.commit >= child.commit and child.commit_ms
+    is_other = unix_ms not in (0, child.commit_ms) if is_same_entry else 0 < child.highest_ms < unix_ms
+    return is_other or _contradicts(child, entry.position, is_alone=is_alone)
 
 
-def _has_other_entry(core: Raft, child: Timeline) -> bool:
-    """Whether the time of a committed entry shows that `child` has another one there. Terms and indexes can repeat."""
-    index = min(child.commit, core.commit)
-    unix_ms = _time_at(core, index)
-    if index == child.commit and child.commit_ms:
-        return unix_ms not in (0, child.commit_ms)
-    return 0 < child.highest_ms < unix_ms
-
-
-def _may_lack_entry(core: Raft, ours: Lineage, report: peer.TimelineReport) -> bool:
-    """Whether a member of the parent, whose log ends before the branch, may have committed another entry there."""
-    index, their_ms = report.committed
-    if not their_ms or index >= ours[0].commit:
+def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report: peer.TimelineReport) -> bool:
+    """Whether the other side's committed entry with this index and time, before our branch, may not be ours."""
+    (index, their_ms), child = theirs, ours[0]
+    if not their_ms or index > child.commit:
         return False
-    if _is_one_log(ours) and (unix_ms := _time_at(core, index)):
+    if unix_ms := child.commit_ms if index == child.commit else _is_one_log(ours) and _time_at(core, index):
         return unix_ms != their_ms
     # Nothing can tell. A member that this log has lost is only behind, or no recovery would end without a mark.
     lost = {url for record in core.configuration.returning.values() for url in record.peer_urls}
-    return lost.isdisjoint(report.peer_urls)
+    return index < child.commit and lost.isdisjoint(report.peer_urls)
+
+
+def _lacks_branch(comparison: Comparison, report: peer.TimelineReport) -> bool:
+    """Whether a member of the parent lacks entries that our timeline has taken from it as committed."""
+    _, ours, theirs = comparison
+    return bool(ours) and not theirs and report.last.index < ours[0].commit
 
 
 def _is_one_log(later: Lineage) -> bool:
@@ -623,7 +636,7 @@ def _view(rival: Rival) -> recovery.RivalView:
         origin=Origin(report.lineage[-1].origin).name.lower(),
         member=report.name,
         peer_urls=",".join(report.peer_urls),
-        parted_at="" if parting is None else str(0 if rival.is_rolled_back else parting.last_inherited),
+        parted_at="" if parting is None else str(0 if rival.shares_nothing else parting.last_inherited),
         own_writes=_writes_text(_counted(rival.writes)),
         their_writes=_writes_text(rival.their_writes),
         state="serving" if report.has_leader else "waiting",

@@ -14,6 +14,7 @@ from flag_nodes import ACTD, READY, FlagNode, etcdctl
 from programs import program
 
 from actd import Client
+from protocol.entries import last_time
 from storage.bbolt import BoltFile
 from storage.snapshot_file import commit_in
 from testing.launcher.machine import free_ports
@@ -212,7 +213,8 @@ def test_snapshot_of_a_killed_member_is_served_only_with_force_new_cluster(runni
     assert contents() == before
     assert "exists; give a new file" in save().stderr
     saved, log = BoltFile(memoryview(file.read_bytes())[:-32]), whole_log(member.data)
-    assert commit_in(saved) == log.hard_state.commit, "a later entry can have been overwritten at the other members"
+    committed = [each for each in log.entries if each.index <= log.hard_state.commit]
+    assert commit_in(saved) == (committed[-1].index, last_time(committed)), "others can have overwritten a later one"
     etcdctl(member.endpoint, "snapshot", "restore", str(file), f"--data-dir={tmp_path / 'checked by etcd'}")
     etcd = subprocess.run(
         [program("etcd"), *member.arguments], capture_output=True, text=True, check=False, timeout=START_S

@@ -8,7 +8,7 @@ from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
-from actors.raft.timelines import _shows_rollback
+from actors.raft.timelines import Rival, _shows_rollback
 from actors.supervisor.repair import NO_ANSWER, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
@@ -123,7 +123,6 @@ def test_an_only_voter_shares_nothing_for_sure_with_a_timeline_that_has_entries_
     assert _shows_rollback(core, Comparison(Relation.CONTINUES, (child,)), report) is (commit > 2)
 
 
-@pytest.mark.parametrize("has_own_timeline", [False, True])
 @pytest.mark.parametrize(
     ("times", "is_rolled_back"),
     [
@@ -136,9 +135,9 @@ def test_an_only_voter_shares_nothing_for_sure_with_a_timeline_that_has_entries_
     ],
 )
 def test_an_entry_of_another_time_shows_a_rollback_although_index_and_term_agree(
-    times: Times, *, is_rolled_back: bool, has_own_timeline: bool
+    times: Times, *, is_rolled_back: bool
 ) -> None:
-    comparison = Comparison(Relation.DIVERGED, (child_at(2),) * has_own_timeline, (child_at(2, times),))
+    comparison = Comparison(Relation.DIVERGED, (), (child_at(2, times),))
     assert _shows_rollback(raft_of(with_two_entries(N1, N2, N3)), comparison, _blank_report(0)) is is_rolled_back
 
 
@@ -149,8 +148,21 @@ def test_a_parent_that_ends_before_the_branch_is_only_behind_if_the_child_has_it
     committed: tuple[int, int], *, is_rolled_back: bool
 ) -> None:
     report = _blank_report(0).model_copy(update={"committed": committed})
-    comparison = Comparison(Relation.CONTINUES, (child_at(3),))
-    assert _shows_rollback(raft_of(with_two_entries(N1)), comparison, report) is is_rolled_back
+    core, branch = raft_of(with_two_entries(N1)), child_at(committed[0], Times(commit_ms=committed[1]))
+    for theirs in ((), (branch,)):
+        assert _shows_rollback(core, Comparison(Relation.DIVERGED, (child_at(3),), theirs), report) is is_rolled_back
+
+
+def test_nothing_counts_as_shared_while_the_parent_serves_without_the_branch() -> None:
+    """Its majority is an old image; or this is a slow follower, and the next report knows better."""
+    core, rival = raft_of(with_two_entries(N1)), Rival(_blank_report(0))
+    rival.comparison, doubts = Comparison(Relation.CONTINUES, (child_at(2),)), []
+    for last, has_leader in ((1, True), (2, False), (2, True)):
+        update = {"last": LogPosition(Term(1), Index(last)), "has_leader": has_leader, "addresses": ("a", "b")}
+        rival.report = rival.report.model_copy(update=update)
+        rival.compare_logs(core, is_told=False)
+        doubts.append(rival.shares_nothing)
+    assert doubts == [True, True, False]
 
 
 @pytest.mark.parametrize("awaits_add", [False, True])
