@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
@@ -15,8 +16,20 @@ from protocol.entries import Entry, EntryKind, LogPosition, with_time
 from protocol.errors import LogsDiverged, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
-from protocol.timeline import NO_TIMELINE, NO_TIMES, Comparison, Origin, Relation, Timeline, TimelineId, Times, branched
+from protocol.timeline import (
+    EMPTY_LINEAGE,
+    NO_TIMELINE,
+    NO_TIMES,
+    Comparison,
+    Origin,
+    Relation,
+    Timeline,
+    TimelineId,
+    Times,
+    branched,
+)
 from protocol.types import ClusterId, Index, MemberId, Millis, StoreId, Term
+from protocol.versions import V0_4
 from raft import snapshot
 from raft.configuration import Configuration, MemberRecord
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
@@ -163,6 +176,20 @@ def test_nothing_counts_as_shared_while_the_parent_serves_without_the_branch() -
         rival.compare_logs(core, is_told=False)
         doubts.append(rival.shares_nothing)
     assert doubts == [True, True, False]
+
+
+@pytest.mark.parametrize(("since_ms", "age_ms"), [(-60_000, None), (-1, 0), (60_000, 60_000), (3_600_000, None)])
+def test_a_founding_in_the_future_makes_no_newborn(since_ms: int, age_ms: int | None) -> None:
+    """It would be younger than any other cluster, and stop for an empty one."""
+    driver, founding = RaftDriver(), EMPTY_LINEAGE[0].named(1, 1_000_000)
+    own = Configuration((N1,), members={N1: MemberRecord("n1", ("http://n1:1",), (), STORES[N1])})
+    first = Entry(
+        Term(1), Index(1), EntryKind.CONFIGURATION, replace(own, version=V0_4, timelines=(founding,)).encode()
+    )
+    driver.open((first,), term=Term(1), commit=Index(1), applied=Index(1))
+    timelines = driver.actor.timelines
+    with mock.patch.object(timelines._probes, "agreed_time", return_value=founding.unix_ms + since_ms):
+        assert timelines._age_ms(raft_of(driver), driver.now) == age_ms
 
 
 @pytest.mark.parametrize("awaits_add", [False, True])
