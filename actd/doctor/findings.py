@@ -314,7 +314,7 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
             remedy = (
                 "The other one has another cluster id, so no repair joins them. Remove no member. Find out on which "
                 "side a volume is not mounted, a machine is forgotten, or a snapshot was restored with other members. "
-                "Stop the wrong side, move its directories away, and add its nodes to the right one:"
+                "Stop the wrong side, move its directories away, and join its nodes to the right one as their logs say:"
             )
             steps = ("actd timeline show",)
         yield Finding("two_timelines", "bad" if is_split else "warn", "Two timelines", evidence, remedy, steps)
