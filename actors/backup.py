@@ -691,6 +691,7 @@ class BackupActor:
         optional = {
             "actd_backup_vanished_timestamp_seconds": self._about.vanished_ms // 1000,
             "actd_backup_branches": self._rivals,
+            "actd_backup_generation": self._generation.began_ms * ("upkeep" in self._tasks),
             "actd_backup_interval_seconds": self._config.interval_ms // 1000 * (self._config.interval_ms > 1000),
         }
         gauges |= {name: value for name, value in optional.items() if value}

@@ -453,11 +453,14 @@ class Archive:
 
 
 def _witnesses(listed: Mapping[str, Stored]) -> list[str]:
-    """Return small files of many folders and ages: old ones can be in a cold class, and new ones under another key."""
-    by_size = sorted(filter(names.parse, listed), key=lambda name: (-listed[name].size, name))
-    smallest = sorted({name.rpartition("/")[0]: name for name in by_size}.values(), key=lambda at: listed[at].unix_ms)
-    places = {(len(smallest) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if smallest else ()
-    return sorted((smallest[place] for place in places), key=lambda name: (listed[name].size, name))
+    """Return the smallest and the oldest file of many folders. Any age can be in a cold class, or under another key."""
+    chosen: set[str] = set()
+    for rank in (lambda name: listed[name].size, lambda name: listed[name].unix_ms):
+        ranked = sorted(filter(names.parse, listed), key=rank, reverse=True)
+        chosen.update({name.rpartition("/")[0]: name for name in ranked}.values())
+    by_age = sorted(chosen, key=lambda name: (listed[name].unix_ms, name))
+    places = {(len(by_age) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if by_age else ()
+    return sorted((by_age[place] for place in places), key=lambda name: (listed[name].size, name))
 
 
 def _log_file(name: str) -> LogFile:

@@ -210,8 +210,9 @@ class History:
         for log in sorted(logs, key=lambda log: (log.first, -log.last.index, log.name)):
             (self.redundant if self.logs and log.last.index <= self.logs[-1].last.index else self.logs).append(log)
         self.points = [_point_of(file) for file in moments if file.name not in self.damaged]
-        self._first_ms = {point.doubts: point.unix_ms for point in reversed(self.points)}
-        self.hides_doubt = self._bound_hidden_doubts()
+        named = [*self.points, *sorted(map(_point_of, unread_moments))]
+        self._first_ms = {point.doubts: point.unix_ms for point in reversed(named)}
+        self.hides_doubt = self._bound_hidden_doubts(named)
         """Whether only a new copy can tell how far back a doubt reaches."""
         self.spans: list[Span] = []
         for copy in self.copies:
@@ -238,12 +239,12 @@ class History:
         self.decisive += left[: len(named) - len(left) + 1]  # twice as many after each round of invalid ones
         return bool(left)
 
-    def _bound_hidden_doubts(self) -> bool:
+    def _bound_hidden_doubts(self, points: list[Point]) -> bool:
         """Take the beginning of a doubt that has ended between two points from a manifest, or else assume a day."""
         told = max([copy.point.doubts for copy in self.manifests], default=0)
         hidden = [
             (after.doubts, max(before.unix_ms - ZONES_MS, 1))
-            for before, after in pairwise(self.points)
+            for before, after in pairwise(points)
             if after.doubts - after.is_doubtful > before.doubts + 1 and after.doubts > told
         ]
         for doubts, unix_ms in (*hidden, *(each for copy in self.manifests.values() for each in copy.taken_back)):
@@ -606,9 +607,14 @@ class Catalog:
             text += f", {origin}: {how} {parent.generation.began_ms} at entry {child.last_inherited}"
         return f"{text}; it ends with entry {history.end.index}, {point_text(history.end)}"
 
-    def choose_for(self, timeline: int, target: Target) -> History:
-        """Return the generation in which the past of a running cluster has `target`. Raises as `choose`."""
+    def choose_for(self, timeline: int, target: Target, written_ms: int = 0) -> History:
+        """Return the generation in which the past of a running cluster has `target`. Raises as `choose`.
+
+        `written_ms` is the generation that its leader writes here, if any. A rollback keeps the timeline, but not that.
+        """
         own = self.of_timeline(timeline)
+        if written_ms and own and all(each.generation.began_ms != written_ms for each in own):
+            raise ArchiveError(f"this cluster's generation {written_ms} has no readable data; give a --generation")
         if not own and all(each.about and each.about.lineage for each in self.with_data()):
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"

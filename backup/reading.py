@@ -49,19 +49,19 @@ def read_range(
     end: bytes | None,
     generation: int | None = None,
     timeline: int = 0,
+    written_ms: int = 0,
 ) -> tuple[int, list[KeyValue]]:
     """Return the revision of a moment, and its pairs from `start` to before `end`. The store needs room in TMPDIR.
 
-    Without a `generation`, the moment is one of the past of `timeline`, if that is known.
+    Without a `generation`, the moment is one of the past of `timeline`, if that is known (`Catalog.choose_for`).
 
     Raises:
         ActdError: the backup cannot be read, or does not have this moment.
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
     catalog = archive.catalog(None if generation else cluster)
-    history = (
-        catalog.choose_for(timeline, target) if timeline and not generation else catalog.choose(target, generation)
-    )
+    is_own = timeline and not generation
+    history = catalog.choose_for(timeline, target, written_ms) if is_own else catalog.choose(target, generation)
     with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
         try:
             store = replay.restore(STORE_DIR, history.generation, target)

@@ -66,7 +66,7 @@ class Source:
         self._copy = self._history.base(self._target)
         if self._target.is_end:
             self._history.check_seen()
-        self._ends = [each.end for each in catalog.histories.values()]
+        self._ends = [each.named_end for each in catalog.histories.values()]
         self._title = catalog.title(self._history)
         self.lineage = self._history.about.lineage if self._history.about else ()
         """That of the generation. Its first copy can still have that of its parent."""

@@ -18,6 +18,7 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.keys import counted, moment_option
 from actd.ctl.output import Json, Yes, confirm, json_field, note, print_json, print_line, progress
+from actd.doctor import Doctor
 from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
 from protocol import errors
@@ -133,25 +134,39 @@ async def _read_backup(
     end: bytes,
 ) -> Iterable[KeyValue]:
     """Read it with the user's own access to the bucket: a member that served it would bypass the roles of that time."""
-    timeline = 0
-    with contextlib.suppress(ActdError, KeyError):
+    own_url, timeline = "", 0
+    with contextlib.suppress(ActdError):
         metrics = await client.metrics()
-        url = url or metrics["actd_backup_info"][0].labels["url"]
-        timeline = int(metrics["actd_timeline_info"][0].labels["timeline"], 16)
+        own_url = "".join(each.labels["url"] for each in metrics.get("actd_backup_info", ()))
+        timeline = sum(int(each.labels["timeline"], 16) for each in metrics.get("actd_timeline_info", ()))
+    url = url or own_url
     if not url:
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
     try:
         reading = importlib.import_module("backup.reading")
     except ImportError as error:
         raise Failure("to read a backup, install the package actd-server", Exit.USAGE) from error
+    written_ms = await _written_generation(client) if timeline and not generation and url == own_url else 0
     note(f"reading the backup at {url}")
+    bounds = start, None if end == FROM_KEY else end
     try:
         _, pairs = reading.read_range(
-            url, identities, client.cluster_id, moment, start, None if end == FROM_KEY else end, generation, timeline
+            url, identities, client.cluster_id, moment, *bounds, generation, timeline, written_ms
         )
     except errors.ActdError as error:
         raise Failure(str(error), Exit.REFUSED) from error
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
+
+
+async def _written_generation(client: AsyncClient) -> int:
+    """Return the generation whose files the leader has found to fit its log. After a rollback they may not."""
+    async with Doctor(client) as doctor:
+        leader = (await doctor.read(with_clients=False)).leader
+    if leader is None or not (began_ms := leader.value("actd_backup_generation")):
+        problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
+        remedy = "give a --generation of `actd backup list`"
+        raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
+    return int(began_ms)
 
 
 def _print_plan(plan: Undo, lines: int | None) -> None:

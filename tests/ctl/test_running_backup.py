@@ -16,6 +16,7 @@ from command_line import ctl
 from flag_nodes import ACTD, FlagCluster, FlagNode, single_node
 
 from actd import ActdError, Client
+from actd.ctl.failure import Exit
 from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR, sockets_directory
 from backup.archive import Archive
 from backup.bucket import open_bucket
@@ -246,6 +247,25 @@ def test_undo_takes_a_named_backup_although_the_history_has_that_revision(backed
     assert ctl(*command, "--generation", lost.began_ms).out.startswith(b"changed")
     ctl(*command, "--generation", lost.began_ms, "--overwrite")
     assert [pair.value for pair in backed.client.range("key").pairs] == [b"value"]
+
+
+def test_undo_takes_only_a_backup_that_the_leader_has_compared_with_its_log(backed: Backed) -> None:
+    """After a rollback the bucket has the same timeline and revisions, with other values."""
+    backed.start()
+    revision = backed.put_and_await()
+    backed.client.delete("key")
+    backed.client.compact(backed.client.put("other", "value").revision)
+    backed.await_metric("actd_backup_restorable_revision", revision + 2, end="to")
+    command = ("undo", "key", "--to", revision, "--endpoints", backed.url, "--dry-run")
+    assert b"1 to restore" in ctl(*command).out
+    backed.node.stop()
+    away = backed.bucket.rename(backed.bucket.with_name("away"))
+    backed.start()
+    backed.await_metric("actd_backup_failing", task="log")
+    assert "give a --generation" in ctl(*command, code=Exit.REFUSED).err
+    away.rename(backed.bucket)
+    backed.await_metric("actd_backup_generation")
+    assert b"1 to restore" in ctl(*command).out
 
 
 def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: Backed) -> None:

@@ -203,6 +203,8 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
     parent = world.lineage[-1].id
     with pytest.raises(ArchiveError, match="no generation of this cluster's timeline"):
         world.archive.catalog().choose_for(parent + 2, Target(revision=2))
+    with pytest.raises(ArchiveError, match="has no readable data"):  # it was rolled back, and has begun another one
+        world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms + 1)
     world.branch(Origin.FOUNDING, HOUR_MS)
     for timeline, generation in ((parent, GENERATION), (world.lineage[-1].id, world.generation)):
         assert world.archive.catalog().choose_for(timeline, Target(revision=4)).generation == generation
@@ -351,6 +353,16 @@ def test_an_image_does_not_own_later_files_that_it_may_not_read() -> None:
     image, earlier = directory_of(world), set(world.bucket)
     world.seconds(3)
     assert succession.successor_of(denying(world, set(world.bucket) - earlier), image) == world.generation
+
+
+def test_the_doubts_in_the_names_of_files_that_may_not_be_read_count() -> None:
+    story = Story()
+    story.write(30, 40_000)
+    earlier = set(story.world.bucket)
+    story.write(2)
+    catalog = denying(story.world, set(story.world.bucket) - earlier).catalog()
+    with pytest.raises(ArchiveError):
+        catalog.choose(Target()).base(Target(unix_ms=story.true_ms + 20_000))
 
 
 def test_a_merge_of_earlier_files_does_not_refute_a_last_one_that_may_not_be_read() -> None:
