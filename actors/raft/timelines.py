@@ -405,8 +405,9 @@ class Timelines:
             return None
         if not timeline.is_named:
             return 0 if core.log.mark.index == 0 and core.configuration.version >= V0_4 else None
-        age_ms = unix_ms - timeline.unix_ms  # a founding in the future shows only that a clock was wrong
-        return max(0, age_ms) if unix_ms and -OLDER_BY_MS < age_ms < NEWBORN_MS else None
+        if not unix_ms or not -OLDER_BY_MS < unix_ms - timeline.unix_ms < NEWBORN_MS:
+            return None  # a founding in the future shows only that a clock was wrong
+        return max(0, unix_ms - timeline.unix_ms)
 
     def _is_younger(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
         age_ms = self._age_ms(core, now)

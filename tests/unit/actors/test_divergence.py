@@ -178,8 +178,10 @@ def test_nothing_counts_as_shared_while_the_parent_serves_without_the_branch() -
     assert doubts == [True, True, False]
 
 
-@pytest.mark.parametrize(("since_ms", "age_ms"), [(-60_000, None), (-1, 0), (60_000, 60_000), (3_600_000, None)])
-def test_a_founding_in_the_future_makes_no_newborn(since_ms: int, age_ms: int | None) -> None:
+@pytest.mark.parametrize(
+    ("since_ms", "age_ms"), [(None, None), (-60_000, None), (-1, 0), (60_000, 60_000), (3_600_000, None)]
+)
+def test_a_founding_in_the_future_makes_no_newborn(since_ms: int | None, age_ms: int | None) -> None:
     """It would be younger than any other cluster, and stop for an empty one."""
     driver, founding = RaftDriver(), EMPTY_LINEAGE[0].named(1, 1_000_000)
     own = Configuration((N1,), members={N1: MemberRecord("n1", ("http://n1:1",), (), STORES[N1])})
@@ -188,7 +190,7 @@ def test_a_founding_in_the_future_makes_no_newborn(since_ms: int, age_ms: int | 
     )
     driver.open((first,), term=Term(1), commit=Index(1), applied=Index(1))
     timelines = driver.actor.timelines
-    with mock.patch.object(timelines._probes, "agreed_time", return_value=founding.unix_ms + since_ms):
+    with mock.patch.object(timelines._probes, "agreed_time", return_value=since_ms and founding.unix_ms + since_ms):
         assert timelines._age_ms(raft_of(driver), driver.now) == age_ms
 
 
