@@ -393,7 +393,7 @@ class History:
     def continues(self, other: "History") -> bool:
         """Return whether its timeline descends from that of `other` with all its entries, and that one has ended."""
         later, branches = self.timelines_after(other), other.about.branches if other.about else ()
-        return bool(later) and self.generation.began_ms not in branches and _has_all(later, other.end)
+        return bool(later) and self.generation.began_ms not in branches and _has_all(later, other.named_end)
 
     def timelines_after(self, other: "History") -> Lineage:
         """Return its lineage after the timeline of `other`; nothing unless it descends from that."""

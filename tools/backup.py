@@ -75,6 +75,8 @@ class Source:
         """When the latest generation began, whichever is chosen."""
         self.last_whole = LOG_START
         """After `restore`: the last entry of the backup that the store has completely."""
+        self.last_whole_ms = 0
+        """After `restore`: as `Timeline.commit_ms` for that entry."""
         self.has_authentication = False
         """After `restore`: whether it is enabled in the store."""
 
@@ -138,6 +140,7 @@ class Source:
             typer.echo(f"Restored {point_text(Point.of(store.state()))}.")
             self.has_authentication = store.auth.enabled
             self.last_whole = LogPosition(store.term, Index(store.applied - replay.ends_within_entry))
+            self.last_whole_ms = 0 if replay.ends_within_entry or Point.of(store.state()).is_doubtful else store.unix_ms
             highest = self.highest_revision
             revision = highest + bump if bump else max(highest + REVISION_MARGIN, revision_min)
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000

@@ -256,8 +256,7 @@ def restore_from_backup(
         restored = source.restore(work, bump, revision_min=revision_by_clock(source))
         with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
-            is_of_entry = source.last_whole.index == state.applied and not state.doubts % 2
-            times = Times(state.unix_ms, highest_ms(engine, state), state.unix_ms if is_of_entry else 0)
+            times = Times(state.unix_ms, highest_ms(engine, state), source.last_whole_ms)
             parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
         lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
@@ -335,9 +334,9 @@ def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> Restor
         restored = source.restore(Path(work), bump)
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
             term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
-            state = unpack_state(engine.get(STATE_KEY))
-            engine.write([(STATE_KEY, pack_state(state._replace(term=term, applied=index)))])
-            write_snapshot(engine, Path(work), file, None if index == state.applied else (index, 0))
+            state = unpack_state(engine.get(STATE_KEY))._replace(term=term, applied=index)
+            engine.write([(STATE_KEY, pack_state(state))])
+            write_snapshot(engine, Path(work), file, (index, source.last_whole_ms))
     return restored
 
 
