@@ -619,9 +619,13 @@ class Catalog:
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"
             )
-        if len(own) == 1 and own[0].has_begun(target):
-            return own[0]
-        return self.choose(target)
+        history = own[0] if len(own) == 1 and own[0].has_begun(target) else self.choose(target)
+        if written_ms and any(cut.number > history.base(target).point.index for cut in history.notes("cut")):
+            raise ArchiveError(
+                "the backup has a gap after that moment, so nothing shows that it is of this cluster's past. Unless "
+                f"the disks were rolled back, use --generation {history.generation.began_ms}"
+            )
+        return history
 
     def choose(self, target: Target, began_ms: int | None = None) -> History:
         """Return the generation that `began_ms` names, or else the one of the only branch in which `target` is.

@@ -109,13 +109,13 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
         applied, of_store = read_store(directory.path, storage)
         highest_ms = max([of_store, *log.times_ms.values()]) if applied >= log.mark else 0
     own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_alone, log.times_ms, highest_ms)
-    limit_s = None if is_alone else READ_TIMEOUT_S
+    waits, limit_s = is_alone, None if is_alone else READ_TIMEOUT_S
     while True:
         try:
             successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), limit_s)
             break
         except (ActdError, OSError) as error:  # also a timeout
-            waits = is_alone or isinstance(error, ArchiveError)  # the bucket has answered, and shows another one
+            waits |= isinstance(error, ArchiveError)  # the bucket has shown another one, whatever it answers later
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"
             structlog.get_logger().warning("backup_not_checked", reason=reason, waits=waits, remedy=KEEP_DATA)
             if not waits:
