@@ -289,7 +289,8 @@ class Timelines:
         secrets = [*self._tickets, *[record.store for record in records]]
         # One that has given way claims no age, or after a jump of its clock the other one would give way too.
         has_age = timeline.is_named and self.memory.withdrawn_for == NO_TIMELINE
-        age_ms = max(0, self._unix_ms(core) - timeline.unix_ms) * has_age
+        age_ms = (self._unix_ms(core) - timeline.unix_ms) * has_age
+        is_age_known = timeline.origin == Origin.FOUNDING and age_ms > -OLDER_BY_MS
         return peer.TimelineReport(
             cluster=identity.cluster,
             name=identity.name,
@@ -299,7 +300,7 @@ class Timelines:
             last=core.log.last,
             committed=(core.commit, _time_at(core, core.commit)),
             has_leader=_has_leader(core),
-            age_ms=age_ms if timeline.origin == Origin.FOUNDING else COUNT_MAX,
+            age_ms=max(0, age_ms) if is_age_known else COUNT_MAX,
             unix_ms=self._unix_ms(core),
             addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
@@ -573,9 +574,9 @@ def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report
         return False
     if unix_ms := child.commit_ms if index == child.commit else _is_one_log(ours) and _time_at(core, index):
         return unix_ms != their_ms
-    # Nothing can tell. A member that this log has lost is only behind, or no recovery would end without a mark.
-    lost = {url for record in core.configuration.returning.values() for url in record.peer_urls}
-    return index < child.commit and lost.isdisjoint(report.peer_urls)
+    # Nothing can tell. A member that a recovery awaits is only behind, or none would end without a mark.
+    lost = core.configuration.returning.values() if child.origin == Origin.RECOVERY else ()
+    return index < child.commit and all(set(each.peer_urls).isdisjoint(report.peer_urls) for each in lost)
 
 
 def _lacks_branch(comparison: Comparison, report: peer.TimelineReport) -> bool:

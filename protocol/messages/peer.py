@@ -360,9 +360,9 @@ class TimelineReport(Message):
     """A member tells whoever is at an address its history; the packet header has zeros for cluster and member.
 
     `addresses` are those of its members that have run, also the awaited ones, and `expected` those of the others.
-    `age_ms` is that of a cluster that was founded empty, and otherwise the largest number. `unix_ms` is the sender's
-    time. `ticket` is a secret that the sender tells only the addresses in its member table. `proofs` shows the tickets
-    that it has got and the data directories that its log has, `removed` those that may return
+    `age_ms` is that of a cluster that was founded empty in the past, and otherwise the largest number. `unix_ms` is the
+    sender's time. `ticket` is a secret that the sender tells only the addresses in its member table. `proofs` shows the
+    tickets that it has got and the data directories that its log has, `removed` those that may return
     (`actors.raft.timelines`). `called` is the name and the URL of its member at whose address this arrives, if any.
     """
 

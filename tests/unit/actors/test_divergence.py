@@ -9,7 +9,7 @@ from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
-from actors.raft.timelines import Rival, _shows_rollback
+from actors.raft.timelines import NEWBORN_MS, Rival, _shows_rollback
 from actors.supervisor.repair import NO_ANSWER, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
@@ -192,6 +192,8 @@ def test_a_founding_in_the_future_makes_no_newborn(since_ms: int | None, age_ms:
     timelines = driver.actor.timelines
     with mock.patch.object(timelines._probes, "agreed_time", return_value=since_ms and founding.unix_ms + since_ms):
         assert timelines._age_ms(raft_of(driver), driver.now) == age_ms
+        if since_ms is not None and age_ms is None:
+            assert timelines._report(raft_of(driver)).age_ms > NEWBORN_MS, "an empty one gives way to it"
 
 
 @pytest.mark.parametrize("awaits_add", [False, True])
