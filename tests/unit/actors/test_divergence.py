@@ -166,6 +166,15 @@ def test_a_parent_that_ends_before_the_branch_is_only_behind_if_the_child_has_it
         assert _shows_rollback(core, Comparison(Relation.DIVERGED, (child_at(3),), theirs), report) is is_rolled_back
 
 
+@pytest.mark.parametrize("origin", [Origin.RECOVERY, Origin.RESTORE])
+def test_only_a_recovery_takes_an_awaited_member_for_behind_without_a_look(origin: Origin) -> None:
+    core, lost = raft_of(with_two_entries(N1)), MemberRecord("n2", ("http://n2:1",), (), STORES[N2])
+    core.configuration.returning[N2] = lost
+    report = _blank_report(0).model_copy(update={"committed": (1, 99_999), "peer_urls": lost.peer_urls})
+    comparison = Comparison(Relation.CONTINUES, (child_at(3)._replace(origin=int(origin)),))
+    assert _shows_rollback(core, comparison, report) is (origin is Origin.RESTORE)
+
+
 def test_nothing_counts_as_shared_while_the_parent_serves_without_the_branch() -> None:
     """Its majority is an old image; or this is a slow follower, and the next report knows better."""
     core, rival = raft_of(with_two_entries(N1)), Rival(_blank_report(0))
