@@ -221,9 +221,8 @@ class History:
 
     def _unread_moments(self, valid: list[LogFile | Copy]) -> list[LogFile | Copy]:
         """Return the files after the end that may not be read, unless one is all there is, or uploads have gone on."""
-        since_ms = max(
-            [0, *(self.stored_ms[file.name] for file in valid if isinstance(file, LogFile) and not file.level)]
-        )
+        uploads = [file for file in valid if isinstance(file, LogFile) and not file.level]  # a merge adds no entry
+        since_ms = max([self.stored_ms[file.name] for file in uploads], default=0)
         unread = [f for f in self.files if isinstance(f, LogFile | Copy) and self.damaged.get(f.name) == UNREADABLE]
         later = [file for file in unread if _point_of(file) > self.end and self._damaged_ms[file.name] >= since_ms]
         return later if len(self.files) > 1 else []

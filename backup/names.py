@@ -22,6 +22,9 @@ MERGED: Final = (".1.zip", ".2.zip")
 FILE_BYTES_MAX: Final = 128 << 20
 """Limit of any file, also unpacked. A log file ends at the first point after 4 MiB, and an entry has 33 MiB at most."""
 
+BEGIN_MAX: Final = 10**17
+"""A restore begins below this revision and term, so that the 18 digits of a name do for all later ones."""
+
 _NUMBER: Final = "([0-9]{1,18})"
 _TIME: Final = "([0-9]{1,14})"
 _POINT: Final = rf"{_NUMBER}-t{_NUMBER}-r{_NUMBER}-{_TIME}(?:d{_NUMBER})?"

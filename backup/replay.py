@@ -61,8 +61,8 @@ class Replay:
         """Fetches the files of a copy; the `map` of an executor does that in parallel."""
         self.on_progress: Callable[[int], None] = lambda _size: None
         """Gets the stored size of each file that has been used."""
-        self.ends_within_entry = False
-        """The restored store lacks a part of its last entry, which has further revisions."""
+        self.before_partial: Point | None = None
+        """If the restored store lacks a part of its last entry, which has further revisions: the point before that."""
 
     def restore(self, path: str, generation: Generation, to: Target) -> MvccStore:
         """Return the store of a moment in the directory `path`, which it replaces. The caller closes its engine.
@@ -208,7 +208,7 @@ class Replay:
                     store.applied = Index(entry.index - 1)
                     store.apply(step)
                     if _has_arrived(store, to) and (has_revision or entry.index < part.last.index):
-                        self.ends_within_entry = next(steps, None) is not None
+                        self.before_partial = None if next(steps, None) is None else before
                         return False
             except (Corruption, InvariantViolation) as error:
                 raise history.refusal(before, f"{part.name}: {str(error).partition(';')[0]}") from error

@@ -170,7 +170,9 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
         if history not in own and not history.unread_about:
             return history.generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline.id)], default=timeline.branch.term)
+    noted_ms = max([each.noted_ms for each in own], default=0)  # an unread note of its own may excuse earlier ones
     for history in unseen if directory.is_only_voter else [each for each in unseen if each not in own]:
-        if history.unread_end or history.end.term > own_term:  # as after every restore
+        # Every restore from a backup raises the term.
+        if history.named_end.term > own_term or (history.unread_end and history.noted_ms >= noted_ms):
             history.check_about("see with `actd backup list` whether it is later, and then restore that --generation")
     return None

@@ -21,7 +21,7 @@ from actd.units import size_text
 from backup.archive import FileDamaged, KeyMissing
 from backup.bucket import BucketFailed
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
-from backup.names import ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
+from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from protocol.entries import LOG_START, LogPosition
@@ -66,7 +66,9 @@ class Source:
         self._copy = self._history.base(self._target)
         if self._target.is_end:
             self._history.check_seen()
-        self._ends = [each.named_end for each in catalog.histories.values()]
+        named = [each.named_end for each in catalog.histories.values()]
+        self._ends = [each.end for each in catalog.histories.values()]
+        self._ends += [end for end in named if max(end.revision, end.term) < BEGIN_MAX // 2]  # anybody can add a name
         self._title = catalog.title(self._history)
         self.lineage = self._history.about.lineage if self._history.about else ()
         """That of the generation. Its first copy can still have that of its parent."""
@@ -139,11 +141,14 @@ class Source:
                 typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
             typer.echo(f"Restored {point_text(Point.of(store.state()))}.")
             self.has_authentication = store.auth.enabled
-            self.last_whole = LogPosition(store.term, Index(store.applied - replay.ends_within_entry))
-            self.last_whole_ms = 0 if replay.ends_within_entry or Point.of(store.state()).is_doubtful else store.unix_ms
+            whole = replay.before_partial or Point.of(store.state())
+            self.last_whole = LogPosition(store.term, Index(whole.index))
+            self.last_whole_ms = 0 if whole.is_doubtful else whole.unix_ms
             highest = self.highest_revision
             revision = highest + bump if bump else max(highest + REVISION_MARGIN, revision_min)
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
+            if bump != 0 and revision >= BEGIN_MAX:
+                raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")
             state = begin_new_cluster(store, term, None if bump == 0 else revision, now_ms)
             users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))

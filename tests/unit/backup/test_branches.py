@@ -11,12 +11,14 @@ import pytest
 from test_archive import GENERATION, HOUR_MS, KEY, World, twins
 from test_doubtful_times import Story
 
+from actors.supervisor import backup_check
 from backup import plans, succession
 from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
 from protocol.timeline import EMPTY_LINEAGE, LINEAGE_MAX, Origin
 from testing.simulator.storage.recorder import START_MS
+from tools.backup import END, Source
 
 DAY_MS = 24 * HOUR_MS
 
@@ -357,6 +359,35 @@ def test_an_image_does_not_own_later_files_that_it_may_not_read() -> None:
     image, earlier = directory_of(world), set(world.bucket)
     world.seconds(3)
     assert succession.successor_of(denying(world, set(world.bucket) - earlier), image) == world.generation
+
+
+def test_one_of_several_voters_does_not_wait_for_a_given_up_parent_that_may_not_be_read() -> None:
+    production, child = production_and_child(Origin.RESTORE, lost=2)
+    child.describe(HOUR_MS, branches=(production.generation.began_ms,))
+    earlier = set(child.bucket)
+    child.seconds(3)
+    assert succession.successor_of(denying(child, earlier), directory_of(child, is_only_voter=False)) is None
+
+
+@pytest.mark.parametrize(("named", "counts"), [(1, False), (10**12, True), (10**18 - 1, False)])
+def test_a_name_raises_the_revision_of_a_restore_only_as_far_as_later_names_can_go(named: int, *, counts: bool) -> None:
+    world = World()
+    world.seconds(3)
+    world.bucket.put(added := f"{GENERATION.folder}/log/9000-9000-t1-r{named}-{world.unix_ms}-1-00000000.zst", b"x")
+    with mock.patch("tools.backup.open_archive", return_value=denying(world, [added])):
+        assert Source("", END, None, None).highest_revision == (named if counts else world.point.revision)
+
+
+def test_a_member_that_waits_for_a_later_generation_does_not_serve_when_the_bucket_fails() -> None:
+    directory, answers = mock.MagicMock(), [ArchiveError("unread"), BucketFailed("503"), GENERATION]
+    with mock.patch.multiple(
+        backup_check,
+        RETRY_S=0,
+        _can_be_outdated=mock.Mock(return_value=True),
+        read_store=mock.Mock(side_effect=ArchiveError("none")),
+        _read=mock.Mock(side_effect=answers),
+    ):
+        assert "may be outdated" in backup_check.reason_not_to_serve(mock.Mock(), directory, mock.Mock())
 
 
 def test_the_doubts_in_the_names_of_files_that_may_not_be_read_count() -> None:
