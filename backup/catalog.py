@@ -619,12 +619,7 @@ class Catalog:
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"
             )
         history = own[0] if len(own) == 1 and own[0].has_begun(target) else self.choose(target)
-        if written_ms and any(cut.number > history.base(target).point.index for cut in history.notes("cut")):
-            raise ArchiveError(
-                "the backup has a gap after that moment, so nothing shows that it is of this cluster's past. Unless "
-                f"the disks were rolled back, use --generation {history.generation.began_ms}"
-            )
-        return history
+        return _without_later_cut(history, target) if written_ms else history
 
     def choose(self, target: Target, began_ms: int | None = None) -> History:
         """Return the generation that `began_ms` names, or else the one of the only branch in which `target` is.
@@ -658,4 +653,16 @@ class Catalog:
             return tips[0]
         line = sorted(found, key=lambda each: sum(each.continues(other) for other in found))
         begun = [each for each in line if each.has_begun(target)]
-        return begun[-1] if begun else line[0]
+        history = begun[-1] if begun else line[0]
+        # A rollback repeats revisions and indexes, but no time.
+        return _without_later_cut(history, target) if began_ms is None and target.unix_ms is None else history
+
+
+def _without_later_cut(history: History, target: Target) -> History:
+    """Return `history`, unless a leader went on after `target` with a log that it could not compare with the files."""
+    if any(cut.number > history.base(target).point.index for cut in history.notes("cut")):
+        raise ArchiveError(
+            "the backup has a gap after that moment, so nothing shows that it is of this cluster's past. Unless "
+            f"the disks were rolled back, use --generation {history.generation.began_ms}"
+        )
+    return history

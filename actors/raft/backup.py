@@ -224,7 +224,9 @@ def _may_have_files(configuration: Configuration) -> bool:
 
 
 def _is_later(point: PointFields, log: RaftLog, applied: PointFields) -> bool:
-    """Whether a point before the log has a later time than its first entry, although no time was doubtful since."""
+    """Whether a point before the log has a later term than its start, or a later time although none was doubtful."""
+    if point[1] > log.mark.term:
+        return True
     if point[4] != applied[4] or point[4] % 2 or applied[0] <= log.mark.index:
         return False
     first = Index(log.mark.index + 1)

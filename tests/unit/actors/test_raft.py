@@ -829,9 +829,12 @@ def test_entries_without_a_point_between_them_are_one_file_of_the_backup_or_a_ga
     assert (read.is_cut, bool(read.entries)) == (is_cut, not is_cut)
 
 
-@pytest.mark.parametrize(("unix_ms", "doubts", "is_foreign"), [(1000, 0, False), (1001, 0, True), (1001, 2, False)])
-def test_a_backup_that_ends_before_the_log_but_at_a_later_time_is_of_another_history(
-    unix_ms: int, doubts: int, *, is_foreign: bool
+@pytest.mark.parametrize(
+    ("term", "unix_ms", "doubts", "is_foreign"),
+    [(1, 1000, 0, False), (1, 1001, 0, True), (1, 1001, 2, False), (2, 1000, 2, True)],
+)
+def test_a_backup_that_ends_before_the_log_but_in_a_later_term_or_time_is_of_another_history(
+    term: int, unix_ms: int, doubts: int, *, is_foreign: bool
 ) -> None:
     log = RaftLog(LogPosition(Term(1), Index(9)), (Entry(Term(1), Index(10), 0, with_time(b"", 1000)),))
-    assert _is_later((5, 1, 2, unix_ms, 0), log, (10, 1, 3, 1000, doubts)) is is_foreign
+    assert _is_later((5, term, 2, unix_ms, 0), log, (10, 1, 3, 1000, doubts)) is is_foreign

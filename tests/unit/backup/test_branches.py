@@ -211,6 +211,9 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
     world.archive.write_note(GENERATION, "cut", world.point.index + 5)
     with pytest.raises(ArchiveError, match="gap after that moment"):
         world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms)
+    with pytest.raises(ArchiveError, match="gap after that moment"):
+        world.archive.catalog().choose(Target(revision=2))
+    assert world.archive.catalog().choose(Target(revision=2), GENERATION.began_ms)
     world.branch(Origin.FOUNDING, HOUR_MS)
     for timeline, generation in ((parent, GENERATION), (world.lineage[-1].id, world.generation)):
         assert world.archive.catalog().choose_for(timeline, Target(revision=4)).generation == generation
