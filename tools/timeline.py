@@ -19,6 +19,7 @@ from tools.local_node import ASK_INTERVAL_S, DataDir, Node, States, connected, t
 
 SURVEY_S: Final = 2.0
 CHOICE_TIMEOUT_S: Final = 15.0
+UNCONFIRMED: Final = "this member does not confirm the choice, so its outcome is unknown; see its log"
 
 app = Command("timeline", __doc__)
 
@@ -109,14 +110,17 @@ def choose(node: Node, timeline: TimelineId, *, leaves: bool) -> None:
     """
     node.confirmed = ChooseTimeline(timeline=timeline, here=False)
     until = time.monotonic() + CHOICE_TIMEOUT_S
-    while len(states := node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0]) > 1 and leaves:
+    while len(states := node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0]) != 1 and leaves:
+        if node.circumstances.lineage[-1].id == timeline:
+            return  # it has joined by itself, because the others have taken its quorum along
         if time.monotonic() > until:
             names = ", ".join(state.name for state in list(states.values())[1:])
-            raise ActdError(f"{names} must hear the other timeline to join it; repair the network, and repeat this")
+            unheard = f"{names} must hear the other timeline to join it; repair the network, and repeat this"
+            raise ActdError(unheard if names else UNCONFIRMED)
     node.confirmed = ChooseTimeline(timeline=timeline, here=True)
     while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaves or node.circumstances.is_withdrawn):
         if time.monotonic() > until + CHOICE_TIMEOUT_S:
-            raise ActdError("this member does not confirm the choice, so its outcome is unknown; see its log")
+            raise ActdError(UNCONFIRMED)
 
 
 if __name__ == "__main__":

@@ -498,9 +498,16 @@ class Timelines:
 
     def _on_choose(self, choice: recovery.ChooseTimeline, core: Raft, now: Millis) -> None:
         """Tell the other members. This one follows last, because the command repeats its request until they have."""
-        for member in core.configuration.members:
-            if member != core.member:
-                self._actor.send_peer(member, peer.TimelineChosen(timeline=choice.timeline))
+        rival, addresses = self.rivals.get(choice.timeline), self._addresses.addresses(core)
+        for member, record in core.configuration.members.items():
+            if member == core.member:
+                continue
+            if rival is not None and set(record.peer_urls).isdisjoint(_view(rival).places):
+                # The other side never calls a machine that has joined since they parted.
+                relayed = codec.encode(rival.report.model_copy(update={"ticket": 0}))
+                for url in addresses.get(member, ()):
+                    self._actor.emit(SendToUrl(url, relayed))
+            self._actor.send_peer(member, peer.TimelineChosen(timeline=choice.timeline))
         if choice.here:
             self.on_chosen(core, choice.timeline, now)
 

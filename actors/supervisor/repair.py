@@ -197,6 +197,8 @@ class Repair:
 
         A node with data asks only at the addresses that it knows, where a recovered copy is not.
         """
+        if self._is_leaving:
+            return  # the timeline that it gives up can be a successor of the chosen one
         is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(report.addresses)
         if not report.has_leader or not is_listed or report.timeline in (self._timeline, BEFORE_UPGRADE.id):
             return

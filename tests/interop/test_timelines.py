@@ -190,6 +190,26 @@ def test_forced_timeline_is_joined_by_each_member_when_it_is_added_there(running
 
 
 @pytest.mark.long
+def test_forced_timeline_is_given_up_with_the_machines_that_it_has_got(running: Running, tmp_path: Path) -> None:
+    forced, *majority = running(3, *QUICK)
+    forced.stop()
+    forced.arguments.append("--force-new-cluster")
+    start(forced)
+    peers = {forced.name: forced.peer_url, "new": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    etcdctl(forced.endpoint, "member", "add", "new", f"--peer-urls={peers['new']}")
+    with closing(Member(tmp_path, "new", peers, "--initial-cluster-state=existing")) as new:
+        start(new)
+        keep = partial(actd, "timeline", "keep", timeline_of(majority[0])["timeline"], forced.data)
+        wait_until(lambda: "member add new" in keep()[1], 120)
+        status, output = keep("--yes")
+        assert status == 0, output
+        new.await_line("has no place")
+        etcdctl(majority[0].endpoint, "member", "add", "new", f"--peer-urls={peers['new']}")
+        new.await_line("repair_finished")
+        assert timeline_of(new)["timeline"] == timeline_of(majority[0])["timeline"]
+
+
+@pytest.mark.long
 def test_members_stay_if_the_timeline_that_they_leave_for_is_gone(running: Running) -> None:
     alone, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
     for member in majority:

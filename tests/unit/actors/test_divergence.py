@@ -10,7 +10,7 @@ from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
 from actors.raft.timelines import NEWBORN_MS, Rival, _shows_rollback
-from actors.supervisor.repair import NO_ANSWER, UNANSWERED_MAX, Repair
+from actors.supervisor.repair import NO_ANSWER, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
 from protocol.errors import LogsDiverged, StartRefused
@@ -211,6 +211,16 @@ def test_silence_of_the_chosen_timeline_ends_a_departure_unless_it_has_no_place(
     repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), history, is_leaving=True, awaits_add=awaits_add)
     assert [repair.has_given_up(now_s) for now_s in (0, 3600)] == [False, not awaits_add]
     assert ("member add" in repair.waits_for) is awaits_add
+
+
+@pytest.mark.parametrize("is_leaving", [False, True])
+def test_a_node_that_leaves_for_a_parent_is_not_repaired_by_its_child(*, is_leaving: bool) -> None:
+    parent, damaged, urls = EMPTY_LINEAGE[0].named(1, 1), Damaged(Damage.REMOVED, ""), ("http://n1:1",)
+    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), urls, (), (ClusterId(0), parent.id), is_leaving=is_leaving)
+    update = {"timeline": child_at(2).id, "lineage": (parent, child_at(2)), "has_leader": True, "addresses": urls}
+    for _ in range(SUCCESSOR_REPORTS):
+        repair._on_report(_blank_report(0).model_copy(update=update))
+    assert bool(repair._successors) is not is_leaving
 
 
 @pytest.mark.parametrize(("term", "is_rolled_back"), [(4, False), (5, False), (6, True)])
