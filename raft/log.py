@@ -53,6 +53,13 @@ class Log:
             return None
         return self._entries[offset - 1].term
 
+    def time_at(self, index: Index) -> int:
+        """Return the time of the last entry up to `index` that has one; 0 if the log has none."""
+        for at in range(min(index, self.last.index) - self.first_index, -1, -1):
+            if unix_ms := time_of(self._entries[at]):
+                return unix_ms
+        return 0
+
     def holds(self, position: LogPosition) -> bool:
         """Whether the log has an entry, or its mark, at `position`."""
         return self.term_at(position.index) == position.term

@@ -238,5 +238,4 @@ def _contradicts(log: RaftLog, point: PointFields) -> bool:
     index, term, _, unix_ms, doubts = point
     if log.term_at(Index(index)) != term:
         return True
-    has_its_time = index > log.mark.index and doubts % 2 == 0
-    return has_its_time and time_of(log.between(Index(index), Index(index))[0]) not in (None, unix_ms)
+    return doubts % 2 == 0 and unix_ms != 0 and log.time_at(Index(index)) not in (0, unix_ms)

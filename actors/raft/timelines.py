@@ -27,7 +27,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
-from protocol.entries import LogPosition, last_time
+from protocol.entries import LogPosition
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
@@ -186,7 +186,7 @@ class Timelines:
     def branch(self, core: Raft, configuration: Configuration, highest_ms: int) -> Configuration:
         """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
         bits, unix_ms = self._random_bits(64), self._unix_ms(core)
-        times = Times(highest_ms=highest_ms, commit_ms=_time_at(core, core.commit))
+        times = Times(highest_ms=highest_ms, commit_ms=core.log.time_at(core.commit))
         return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, times)
 
     def _unix_ms(self, core: Raft) -> int:
@@ -298,7 +298,7 @@ class Timelines:
             timeline=reported,
             lineage=lineage,
             last=core.log.last,
-            committed=(core.commit, _time_at(core, core.commit)),
+            committed=(core.commit, core.log.time_at(core.commit)),
             has_leader=_has_leader(core),
             age_ms=max(0, age_ms) if is_age_known else COUNT_MAX,
             unix_ms=self._unix_ms(core),
@@ -568,7 +568,7 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
     index, is_alone = min(child.commit, log.last.index), core.configuration.all_voters() == (core.member,)
     if index <= log.mark.index:  # an only voter's image reaches the same terms, so only the entry could tell
         return (is_alone and index > 0) or _contradicts(child, log.last, is_alone=is_alone)
-    unix_ms, (entry,) = _time_at(core, min(index, core.commit)), log.between(index, index)
+    unix_ms, (entry,) = core.log.time_at(min(index, core.commit)), log.between(index, index)
     is_same_entry = core.commit >= child.commit and child.commit_ms
     is_other = unix_ms not in (0, child.commit_ms) if is_same_entry else 0 < child.highest_ms < unix_ms
     return is_other or _contradicts(child, entry.position, is_alone=is_alone)
@@ -579,7 +579,7 @@ def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report
     (index, their_ms), child = theirs, ours[0]
     if not their_ms or index > child.commit:
         return False
-    if unix_ms := child.commit_ms if index == child.commit else _is_one_log(ours) and _time_at(core, index):
+    if unix_ms := child.commit_ms if index == child.commit else _is_one_log(ours) and core.log.time_at(index):
         return unix_ms != their_ms
     # Nothing can tell. A member that a recovery awaits is only behind, or none would end without a mark.
     lost = core.configuration.returning.values() if child.origin == Origin.RECOVERY else ()
@@ -595,11 +595,6 @@ def _lacks_branch(comparison: Comparison, report: peer.TimelineReport) -> bool:
 def _is_one_log(later: Lineage) -> bool:
     """A restore from a file begins a new one."""
     return all(each.first == each.branch.index for each in later)
-
-
-def _time_at(core: Raft, index: Index) -> int:
-    """Return the time of the last entry up to `index` that has one; 0 if the log has none."""
-    return last_time(core.log.between(core.log.first_index, index)) if index > core.log.mark.index else 0
 
 
 def _contradicts(child: Timeline, last: LogPosition, *, is_alone: bool) -> bool:

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 import pytest
 
 from actors.raft.actor import REPLAY_LOG_INTERVAL_MS, RaftActor
-from actors.raft.backup import _is_later
+from actors.raft.backup import _contradicts, _is_later
 from actors.raft.snapshots import FAILED_BUILDS_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
@@ -838,3 +838,11 @@ def test_a_backup_that_ends_before_the_log_but_in_a_later_term_or_time_is_of_ano
 ) -> None:
     log = RaftLog(LogPosition(Term(1), Index(9)), (Entry(Term(1), Index(10), 0, with_time(b"", 1000)),))
     assert _is_later((5, term, 2, unix_ms, 0), log, (10, 1, 3, 1000, doubts)) is is_foreign
+
+
+@pytest.mark.parametrize("index", [10, 11])
+@pytest.mark.parametrize("unix_ms", [1000, 1001])
+def test_a_backup_that_ends_at_another_time_is_of_another_history_also_at_a_new_term(index: int, unix_ms: int) -> None:
+    entries = Entry(Term(1), Index(10), 0, with_time(b"", 1000)), Entry(Term(2), Index(11), EntryKind.NOOP, b"")
+    log = RaftLog(LogPosition(Term(1), Index(9)), entries)
+    assert _contradicts(log, (index, index - 9, 2, unix_ms, 0)) is (unix_ms != 1000)
