@@ -129,6 +129,8 @@ class BackupActor:
         self._rivals = 0
         """Other generations for which a restore would ask."""
         self._has_listed = self._has_compared = False
+        self._has_matched = False
+        """The files fit the log, or say that they could not be compared with it."""
         self._is_time_sure = False
         self._skipped = 0
         self._end = NOWHERE
@@ -310,6 +312,7 @@ class BackupActor:
                 note = partial(self._archive.write_note, self._generation, "cut", last.index)
                 while not (yield from self._attempt("log", _call(note))):
                     yield self._pace.log_ms
+            self._has_matched = True
             entries += map(_without_secrets, more)
             if self._hashes is not None:
                 self._hashes += _complete_hashes(more)
@@ -691,7 +694,7 @@ class BackupActor:
         optional = {
             "actd_backup_vanished_timestamp_seconds": self._about.vanished_ms // 1000,
             "actd_backup_branches": self._rivals,
-            "actd_backup_generation": self._generation.began_ms * ("upkeep" in self._tasks),
+            "actd_backup_generation": self._generation.began_ms * self._has_matched,
             "actd_backup_interval_seconds": self._config.interval_ms // 1000 * (self._config.interval_ms > 1000),
         }
         gauges |= {name: value for name, value in optional.items() if value}

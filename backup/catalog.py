@@ -618,8 +618,22 @@ class Catalog:
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"
             )
-        history = own[0] if len(own) == 1 and own[0].has_begun(target) else self.choose(target)
-        return _without_later_cut(history, target) if written_ms else history
+        return own[0] if len(own) == 1 and own[0].has_begun(target) else self.choose(target)
+
+    def refuse_before_gap(self, history: History, target: Target, remedy: str) -> None:
+        """Raise `ArchiveError` if a gap follows `target`: a rollback can hide in it, and repeats revisions."""
+        base, end = history.base(target).point, history.end
+        children = [child for each in self.with_data() for child in each.timelines_after(history)[:1]]
+        is_unlinked = any(
+            end.index <= child.commit
+            and (end.unix_ms != child.commit_ms if child.commit_ms else end.index < child.commit)
+            for child in children
+        )
+        if is_unlinked or any(cut.number > base.index for cut in history.notes("cut")):
+            raise ArchiveError(
+                "the backup has a gap after that moment, so nothing shows that it is of the cluster's present past. "
+                f"Unless the disks were rolled back since, use {remedy}"
+            )
 
     def choose(self, target: Target, began_ms: int | None = None) -> History:
         """Return the generation that `began_ms` names, or else the one of the only branch in which `target` is.
@@ -653,16 +667,4 @@ class Catalog:
             return tips[0]
         line = sorted(found, key=lambda each: sum(each.continues(other) for other in found))
         begun = [each for each in line if each.has_begun(target)]
-        history = begun[-1] if begun else line[0]
-        # A rollback repeats revisions and indexes, but no time.
-        return _without_later_cut(history, target) if began_ms is None and target.unix_ms is None else history
-
-
-def _without_later_cut(history: History, target: Target) -> History:
-    """Return `history`, unless a leader went on after `target` with a log that it could not compare with the files."""
-    if any(cut.number > history.base(target).point.index for cut in history.notes("cut")):
-        raise ArchiveError(
-            "the backup has a gap after that moment, so nothing shows that it is of this cluster's past. Unless "
-            f"the disks were rolled back, use --generation {history.generation.began_ms}"
-        )
-    return history
+        return begun[-1] if begun else line[0]

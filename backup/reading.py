@@ -50,10 +50,13 @@ def read_range(
     generation: int | None = None,
     timeline: int = 0,
     written_ms: int = 0,
+    *,
+    may_be_rolled_back: bool = False,
 ) -> tuple[int, list[KeyValue]]:
     """Return the revision of a moment, and its pairs from `start` to before `end`. The store needs room in TMPDIR.
 
     Without a `generation`, the moment is one of the past of `timeline`, if that is known (`Catalog.choose_for`).
+    With `may_be_rolled_back`, one before a gap is refused.
 
     Raises:
         ActdError: the backup cannot be read, or does not have this moment.
@@ -62,6 +65,8 @@ def read_range(
     catalog = archive.catalog(None if generation else cluster)
     is_own = timeline and not generation
     history = catalog.choose_for(timeline, target, written_ms) if is_own else catalog.choose(target, generation)
+    if may_be_rolled_back:
+        catalog.refuse_before_gap(history, target, "--no-rollback")
     with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
         try:
             store = replay.restore(STORE_DIR, history.generation, target)

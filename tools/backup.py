@@ -63,6 +63,8 @@ class Source:
         self._archive = open_archive(url, identities or ())
         catalog = self._archive.catalog(cluster)
         self._history = catalog.choose(self._target, generation)
+        if generation is None and self._target.unix_ms is None and not self._target.is_end:
+            catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")
         self._copy = self._history.base(self._target)
         if self._target.is_end:
             self._history.check_seen()

@@ -91,6 +91,9 @@ def undo(
     ] = "",
     identity: Annotated[list[Path] | None, typer.Option(exists=True, help="the age key of that backup")] = None,
     generation: Annotated[int | None, typer.Option(help="take them from this one of `actd backup list`")] = None,
+    no_rollback: Annotated[
+        bool, typer.Option("--no-rollback", help="the disks were not rolled back, so the backup needs no comparison")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="only show the plan, with all its keys")] = False,
     yes: Yes = False,
 ) -> None:
@@ -103,7 +106,9 @@ def undo(
             await (plan.plan_return(to) if to else plan.plan_revert(revision))
 
     async def read_backup(moment: Moment, start: bytes, end: bytes) -> Iterable[KeyValue]:
-        return await _read_backup(client, backup, identity or [], generation, moment, start, end)
+        return await _read_backup(
+            client, backup, identity or [], generation, moment, start, end, is_trusted=no_rollback
+        )
 
     only_backup = bool(backup or generation)  # it can be of another history, which has the same revisions and times
     # Not one `asyncio.run`, within which Ctrl-C would not end the question.
@@ -132,6 +137,8 @@ async def _read_backup(
     moment: Moment,
     start: bytes,
     end: bytes,
+    *,
+    is_trusted: bool,
 ) -> Iterable[KeyValue]:
     """Read it with the user's own access to the bucket: a member that served it would bypass the roles of that time."""
     own_url, timeline = "", 0
@@ -146,12 +153,22 @@ async def _read_backup(
         reading = importlib.import_module("backup.reading")
     except ImportError as error:
         raise Failure("to read a backup, install the package actd-server", Exit.USAGE) from error
-    written_ms = await _written_generation(client) if timeline and not generation and url == own_url else 0
+    is_doubted = not (generation or is_trusted)
+    is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
+    written_ms = await _written_generation(client) if is_doubted and is_own else 0
     note(f"reading the backup at {url}")
     bounds = start, None if end == FROM_KEY else end
     try:
         _, pairs = reading.read_range(
-            url, identities, client.cluster_id, moment, *bounds, generation, timeline, written_ms
+            url,
+            identities,
+            client.cluster_id,
+            moment,
+            *bounds,
+            generation,
+            timeline,
+            written_ms,
+            may_be_rolled_back=is_doubted,
         )
     except errors.ActdError as error:
         raise Failure(str(error), Exit.REFUSED) from error
@@ -164,7 +181,7 @@ async def _written_generation(client: AsyncClient) -> int:
         leader = (await doctor.read(with_clients=False)).leader
     if leader is None or not (began_ms := leader.value("actd_backup_generation")):
         problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
-        remedy = "give a --generation of `actd backup list`"
+        remedy = "unless the disks were rolled back, use --no-rollback"
         raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
     return int(began_ms)
 

@@ -21,7 +21,7 @@ from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR, sockets_dir
 from backup.archive import Archive
 from backup.bucket import open_bucket
 from backup.catalog import ArchiveError
-from backup.reading import read_range
+from backup.reading import open_archive, read_range
 from protocol.entries import Entry, EntryKind
 from tools.backup import END, Source
 
@@ -262,10 +262,15 @@ def test_undo_takes_only_a_backup_that_the_leader_has_compared_with_its_log(back
     away = backed.bucket.rename(backed.bucket.with_name("away"))
     backed.start()
     backed.await_metric("actd_backup_failing", task="log")
-    assert "give a --generation" in ctl(*command, code=Exit.REFUSED).err
+    assert "--no-rollback" in ctl(*command, code=Exit.REFUSED).err
     away.rename(backed.bucket)
     backed.await_metric("actd_backup_generation")
     assert b"1 to restore" in ctl(*command).out
+    archive = open_archive(backed.bucket.as_uri(), [])
+    (history,) = archive.catalog().histories.values()
+    archive.write_note(history.generation, "cut", history.end.index)
+    assert "gap after that moment" in ctl(*command, code=Exit.REFUSED).err
+    assert b"1 to restore" in ctl(*command, "--no-rollback").out
 
 
 def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: Backed) -> None:

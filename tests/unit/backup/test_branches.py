@@ -198,6 +198,23 @@ def test_a_backup_whose_cluster_may_still_exist_is_not_claimed(about: dict[str, 
         succession.await_claim(world.archive, world.generation.cluster, 1, lambda _seconds: None)
 
 
+@pytest.mark.parametrize("gap", [None, "cut", "entries", "time"])
+def test_a_moment_before_a_gap_can_be_of_an_abandoned_past(gap: str | None) -> None:
+    production, child = production_and_child(Origin.RECOVERY)
+    end, target = production.point, Target(revision=2)
+    if gap == "cut":
+        production.archive.write_note(GENERATION, "cut", end.index + 5)
+    link = {
+        "commit": end.index + (gap == "entries"),
+        "commit_ms": 0 if gap == "entries" else end.unix_ms + (gap == "time"),
+    }
+    child.lineage = (*child.lineage[:-1], child.lineage[-1]._replace(**link))  # type: ignore[arg-type]  # numbers
+    child.describe(HOUR_MS)
+    catalog = child.archive.catalog()
+    with pytest.raises(ArchiveError, match="gap after that moment") if gap else nullcontext():
+        catalog.refuse_before_gap(catalog.histories[GENERATION], target, "")
+
+
 def test_a_running_cluster_reads_only_its_own_past() -> None:
     world = World()
     world.describe(HOUR_MS)
@@ -208,12 +225,6 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
     with pytest.raises(ArchiveError, match="has no readable data"):  # it was rolled back, and has begun another one
         world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms + 1)
     assert world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms)
-    world.archive.write_note(GENERATION, "cut", world.point.index + 5)
-    with pytest.raises(ArchiveError, match="gap after that moment"):
-        world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms)
-    with pytest.raises(ArchiveError, match="gap after that moment"):
-        world.archive.catalog().choose(Target(revision=2))
-    assert world.archive.catalog().choose(Target(revision=2), GENERATION.began_ms)
     world.branch(Origin.FOUNDING, HOUR_MS)
     for timeline, generation in ((parent, GENERATION), (world.lineage[-1].id, world.generation)):
         assert world.archive.catalog().choose_for(timeline, Target(revision=4)).generation == generation
