@@ -369,7 +369,8 @@ def test_cluster_that_is_destroyed_under_load_is_restored(
         cluster.start()
         puts = write_until_destroyed(cluster, url, 5 if is_timed else 2)
         bucket = open_bucket(url)
-        ancestor = bucket.list("")
+        folder = min(bucket.list("")).rsplit("/", 2)[0]
+        ancestor = bucket.list(folder)  # a member can have been killed while it had a probe beside it
         assert "verified" in run(backup.app, "verify", url, f"--identity={key}")
         printed = run(restore.app, url, cluster.file, f"--data-dir={cluster.data}", f"--identity={key}")
         restored = int(printed.partition("Restored revision ")[2].split()[0].rstrip("."))
@@ -382,7 +383,6 @@ def test_cluster_that_is_destroyed_under_load_is_restored(
         lost_s = max(lost, default=0) - min(lost, default=0)
         print(f"{len(lost)} of {len(puts)} puts are lost, those of the last {lost_s:.2f} s")
         wait_until(lambda: run(backup.app, "list", url).count("restorable from") == 2, START_S, "a new generation")
-        folder = min(ancestor).rsplit("/", 2)[0]
         assert bucket.list(folder) == ancestor
         if is_timed:
             assert lost_s <= 2
