@@ -19,7 +19,6 @@ from tools.local_node import ASK_INTERVAL_S, DataDir, Node, States, connected, t
 
 SURVEY_S: Final = 2.0
 CHOICE_TIMEOUT_S: Final = 15.0
-UNCONFIRMED: Final = "this member does not confirm the choice, so its outcome is unknown; see its log"
 
 app = Command("timeline", __doc__)
 
@@ -45,8 +44,7 @@ def print_timelines(known: Circumstances) -> None:
 def show(data_dir: DataDir = None) -> None:
     """Print this cluster's timeline after its ancestors, and the others that this member hears."""
     with connected(data_dir, {}) as node:
-        if not node.poll(SURVEY_S, lambda _states: True)[1]:
-            raise ActdError("the node does not answer: it reads its log, or waits for a repair; see its log")
+        node.survey(SURVEY_S)
         print_timelines(node.circumstances)
 
 
@@ -62,25 +60,36 @@ def keep(
     """
     with connected(data_dir, {}) as node:
         states = node.survey(SURVEY_S)
-        known = node.circumstances
-        print_timelines(known)
-        rival = next((each for each in known.rivals if each.timeline == timeline), None)
-        if rival is None and timeline != timeline_text(known.lineage[-1].id):
-            raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
-        if rival is None and not known.is_withdrawn:
-            raise ActdError("this is the timeline of this member; run the command on a member of the other cluster")
-        if rival is not None and rival.foreign_cluster:
-            raise ActdError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
-        if rival is not None and rival.state != "serving":
-            raise ActdError(f"timeline {timeline} has no leader, so nobody could join it; give it a quorum first")
+        print_timelines(node.circumstances)
+        rival = rival_for(node.circumstances, timeline)
         typer.echo(plan_text(rival, states))
         if not yes and not (sys.stdin.isatty() and typer.confirm("Apply this plan?")):
             typer.echo("Nothing was changed." + ("" if sys.stdin.isatty() else " To apply the plan, add --yes."))
             raise typer.Exit(1)
-        choose(node, TimelineId(int(timeline, 16)), leaves=rival is not None)
+        node.survey(SURVEY_S)
+        rival_for(node.circumstances, timeline)  # it can have given up while the question was open
+        choose(node, TimelineId(int(timeline, 16)), states if rival is not None else {})
     typer.echo(
         "This timeline serves again." if rival is None else "They are joining it; `actdctl doctor` follows them."
     )
+
+
+def rival_for(known: Circumstances, timeline: str) -> RivalView | None:
+    """Return the timeline to join; None for the own one.
+
+    Raises:
+        ActdError: it cannot be chosen.
+    """
+    rival = next((each for each in known.rivals if each.timeline == timeline), None)
+    if rival is None and timeline != timeline_text(known.lineage[-1].id):
+        raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
+    if rival is None and not known.is_withdrawn:
+        raise ActdError("this is the timeline of this member; run the command on a member of the other cluster")
+    if rival is not None and rival.foreign_cluster:
+        raise ActdError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
+    if rival is not None and rival.state != "serving":
+        raise ActdError(f"timeline {timeline} has no leader, so nobody could join it; give it a quorum first")
+    return rival
 
 
 def plan_text(rival: RivalView | None, states: States) -> str:
@@ -102,25 +111,29 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     )
 
 
-def choose(node: Node, timeline: TimelineId, *, leaves: bool) -> None:
-    """Tell the members, and the node itself last. A node that has left no longer answers.
+def choose(node: Node, timeline: TimelineId, leaving: States) -> None:
+    """Tell the members, and the node itself last. Each of `leaving` must be heard to ask for its repair.
 
     Raises:
         ActdError: some do not follow.
     """
     node.confirmed = ChooseTimeline(timeline=timeline, here=False)
-    until = time.monotonic() + CHOICE_TIMEOUT_S
-    while len(states := node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0]) != 1 and leaves:
-        if node.circumstances.lineage[-1].id == timeline:
-            return  # it has joined by itself, because the others have taken its quorum along
+    awaited, until = dict(list(leaving.items())[1:]), time.monotonic() + CHOICE_TIMEOUT_S
+    while True:
+        node.poll(5 * ASK_INTERVAL_S, lambda _states: False)
+        for member, _ in node.circumstances.repairs:
+            awaited.pop(member, None)
+        if not awaited:
+            break
         if time.monotonic() > until:
-            names = ", ".join(state.name for state in list(states.values())[1:])
-            unheard = f"{names} must hear the other timeline to join it; repair the network, and repeat this"
-            raise ActdError(unheard if names else UNCONFIRMED)
+            names = ", ".join(state.name for state in awaited.values())
+            raise ActdError(
+                f"nothing shows that {names} have left, so this member stays; see their logs, and repeat this"
+            )
     node.confirmed = ChooseTimeline(timeline=timeline, here=True)
-    while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaves or node.circumstances.is_withdrawn):
+    while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaving or node.circumstances.is_withdrawn):
         if time.monotonic() > until + CHOICE_TIMEOUT_S:
-            raise ActdError(UNCONFIRMED)
+            raise ActdError("this member does not confirm the choice, so its outcome is unknown; see its log")
 
 
 if __name__ == "__main__":

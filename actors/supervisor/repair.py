@@ -77,7 +77,7 @@ class Repair:
         contacts: Iterable[str],
         history: tuple[ClusterId, TimelineId],
         *,
-        is_leaving: bool = False,
+        leaves: TimelineId | None = None,
         awaits_add: bool = False,
         voters: Iterable[int] = (),
         name: str = "",
@@ -91,7 +91,7 @@ class Repair:
             peer_urls: its own.
             contacts: those of the members that its flags and its directory name.
             history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
-            is_leaving: its data is whole, but of another timeline than that one.
+            leaves: the timeline of its data, if that is whole but of another one than that.
             awaits_add: as in `Departure`.
             voters: the other voters in its log, if they are known.
             name: its own. Without data it takes only the place of a member with that name.
@@ -111,7 +111,7 @@ class Repair:
         """If this node can restore the cluster: the peer URLs of the members that have not asked without data yet."""
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
-        self._is_leaving = is_leaving
+        self._leaves, self._is_leaving = leaves, leaves is not None
         self._answered_s: float | None = None
         """When `has_given_up` was first called after the last answer."""
         self._member, self._old_store = old
@@ -197,8 +197,9 @@ class Repair:
 
         A node with data asks only at the addresses that it knows, where a recovered copy is not.
         """
-        if self._is_leaving:
-            return  # the timeline that it gives up can be a successor of the chosen one
+        ids = [each.id for each in report.lineage]
+        if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
+            return  # the timeline that it gives up is a successor of the chosen one
         is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(report.addresses)
         if not report.has_leader or not is_listed or report.timeline in (self._timeline, BEFORE_UPGRADE.id):
             return

@@ -236,7 +236,8 @@ class Supervisor:
         is_leaving, store = departure.timeline != directory.memory.timeline, new_store_id()
         repair = Repair(
             damaged, old, store, node.peer_urls, contacts, history,
-            is_leaving=is_leaving, awaits_add=departure.awaits_add, voters=directory.voters, name=node.name,
+            leaves=directory.memory.timeline if is_leaving else None, awaits_add=departure.awaits_add,
+            voters=directory.voters, name=node.name,
         )  # fmt: skip
         repair.on_removed = self.on_removed
         if self._restores and directory.store == NO_STORE and initial:  # its next start asks them all again

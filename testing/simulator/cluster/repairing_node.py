@@ -142,12 +142,10 @@ class RepairingNode:
         old = (node.member, node.store) if self._owner.has_identity else (NO_MEMBER, NO_STORE)
         store, departure = StoreId(node.rng.getrandbits(62) | 1), self._owner.departure
         timeline = departure.timeline if departure else node.memory.timeline if node.disk.list("") else NO_TIMELINE
-        history, is_leaving = (
-            (self._world.cluster, timeline),
-            departure is not None and timeline != node.memory.timeline,
-        )
+        history = self._world.cluster, timeline
+        leaves = node.memory.timeline if departure is not None and timeline != node.memory.timeline else None
         urls, awaits_add = node.reachable_peer_urls, departure is not None and departure.awaits_add
-        return Repair(damaged, old, store, urls, self._contacts, history, is_leaving=is_leaving, awaits_add=awaits_add)
+        return Repair(damaged, old, store, urls, self._contacts, history, leaves=leaves, awaits_add=awaits_add)
 
     def ask(self) -> None:
         node, world, repair = self._node, self._world, self.repair

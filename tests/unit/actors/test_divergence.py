@@ -208,19 +208,20 @@ def test_a_founding_in_the_future_makes_no_newborn(since_ms: int | None, age_ms:
 @pytest.mark.parametrize("awaits_add", [False, True])
 def test_silence_of_the_chosen_timeline_ends_a_departure_unless_it_has_no_place(*, awaits_add: bool) -> None:
     history, damaged = (ClusterId(1), TimelineId(5 << 32)), Damaged(Damage.REMOVED, "")
-    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), history, is_leaving=True, awaits_add=awaits_add)
+    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), history, leaves=NO_TIMELINE, awaits_add=awaits_add)
     assert [repair.has_given_up(now_s) for now_s in (0, 3600)] == [False, not awaits_add]
     assert ("member add" in repair.waits_for) is awaits_add
 
 
-@pytest.mark.parametrize("is_leaving", [False, True])
-def test_a_node_that_leaves_for_a_parent_is_not_repaired_by_its_child(*, is_leaving: bool) -> None:
+@pytest.mark.parametrize("leaves", ["nothing", "the child", "another one"])
+def test_a_node_follows_a_successor_of_the_chosen_timeline_unless_it_gives_that_up(leaves: str) -> None:
+    own = {"the child": child_at(2).id, "another one": TimelineId(9 << 32 | 1)}.get(leaves)
     parent, damaged, urls = EMPTY_LINEAGE[0].named(1, 1), Damaged(Damage.REMOVED, ""), ("http://n1:1",)
-    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), urls, (), (ClusterId(0), parent.id), is_leaving=is_leaving)
+    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), urls, (), (ClusterId(0), parent.id), leaves=own)
     update = {"timeline": child_at(2).id, "lineage": (parent, child_at(2)), "has_leader": True, "addresses": urls}
     for _ in range(SUCCESSOR_REPORTS):
         repair._on_report(_blank_report(0).model_copy(update=update))
-    assert bool(repair._successors) is not is_leaving
+    assert bool(repair._successors) is (leaves != "the child")
 
 
 @pytest.mark.parametrize(("term", "is_rolled_back"), [(4, False), (5, False), (6, True)])
