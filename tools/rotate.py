@@ -8,7 +8,8 @@ follow with `actd renew` within `--grace`. Run it again after an interruption.
 import ssl
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -25,7 +26,7 @@ from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import OTHER_ROTATION, SIDES, Authorities, Authority, Side
 from tools.pki.directory import CLIENT_PORT, NodeDirectory
-from tools.pki.port import Hello, Merge, Reply, Request, ask, is_accepted, keeper_address, tls_context
+from tools.pki.port import Hello, Merge, Reply, Request, ask, asking, is_accepted, keeper_address, tls_context
 
 CALL_S_MAX: Final = 15.0
 RETRY_S: Final = 0.5
@@ -93,6 +94,29 @@ def choose_recipients(members: Sequence[Member], to: str) -> list[Member]:
             remedy = f"if that machine is not yours, run `etcdctl member remove {each.id:x}`"
             raise ConfigError(f"--to lacks the voter at {address_of(each)}; {remedy}")
     return [each for each in members if address_of(each) in named]
+
+
+@contextmanager
+def alone(node: NodeDirectory, recipients: Sequence[Member]) -> Iterator[None]:
+    """Return a context within which no other rotation begins. All ask the same voter.
+
+    Raises:
+        ConfigError: another one runs, or that voter does not answer.
+    """
+    first = min(recipients, key=lambda each: (each.is_learner, each.id))
+    context = tls_context(ssl.PROTOCOL_TLS_CLIENT, node.authorities().bundle("members"), node.certificate("members"))
+    with ExitStack() as stack:
+        with _needing(first):
+            stack.enter_context(asking(keeper_address(first.peer_urls[0]), context, Hello(holds=True)))
+        yield
+
+
+@contextmanager
+def _needing(member: Member) -> Iterator[None]:
+    try:
+        yield
+    except ConnectionError as error:
+        raise ConfigError(f"all members must be up, but {error}; {REMEDY.format(f'{member.id:x}')}") from error
 
 
 class Rotation:
@@ -184,10 +208,8 @@ class Rotation:
 
     def _ask(self, member: Member, request: Request, trusted: bytes) -> Reply:
         context = tls_context(ssl.PROTOCOL_TLS_CLIENT, trusted, self._node.certificate("members"))
-        try:
+        with _needing(member):
             return ask(keeper_address(member.peer_urls[0]), context, request)
-        except ConnectionError as error:
-            raise ConfigError(f"all members must be up, but {error}; {REMEDY.format(f'{member.id:x}')}") from error
 
 
 def _urls_of(member: Member, side: Side) -> tuple[str, ...]:
@@ -249,15 +271,16 @@ def main(
     lifetime_s = node.authorities().lifetime_s
     grace_s = console.seconds("--grace", grace, 0) if grace else lifetime_s
     recipients = choose_recipients(read_members(node), to)
-    rotation = Rotation(node, recipients, sides)
-    rotation.check()
-    rotation.begin()
-    # 0 is past on every clock.
-    ends_s = {side: time.time() + grace_s if side == "clients" and grace_s else 0 for side in sides}
-    rotation.finish(ends_s)
-    if not all(ends_s.values()):
-        time.sleep(2 * TRUST_CHECK_S)  # what the operator writes next must not reach a watch of the thief
-    rotation.verify()
+    with alone(node, recipients):
+        rotation = Rotation(node, recipients, sides)
+        rotation.check()
+        rotation.begin()
+        # 0 is past on every clock.
+        ends_s = {side: time.time() + grace_s if side == "clients" and grace_s else 0 for side in sides}
+        rotation.finish(ends_s)
+        if not all(ends_s.values()):
+            time.sleep(2 * TRUST_CHECK_S)  # what the operator writes next must not reach a watch of the thief
+        rotation.verify()
     for side, end_s in ends_s.items():
         until = f"until {datetime.fromtimestamp(end_s, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_s else "no longer"
         typer.echo(f"Older certificates of {side} are accepted {until}.")

@@ -49,6 +49,10 @@ CALL_S_MAX: Final = 8.0
 INTERVAL_S: Final = 5.0
 """Between looks at the certificates and at the member list, and before a restart."""
 LOOKS_PER_LIFETIME_MIN: Final = 30
+ROTATION_S_MAX: Final = 300.0
+"""For so long a rotation whose machine has vanished keeps others from beginning."""
+ROTATION_WAIT_S: Final = 1.0
+"""For the connection of a rotation that has just ended."""
 
 
 def listen(address: Address) -> socket.socket:
@@ -75,6 +79,7 @@ class Keeper:
         self._log = structlog.get_logger(actor="keeper")
         self._callers: list[str] = []
         """The host of each open connection."""
+        self._rotation, self._rotating_host = threading.Lock(), ""
 
     def start(self) -> None:
         """Fork a process that runs the keeper, restarts it, and ends with this process."""
@@ -168,9 +173,29 @@ class Keeper:
                     request = port.REQUEST.validate_json(port.receive(connection, bytes_max, STRANGER_S_MAX))
                     reply = self._reply(request, caller)
                     connection.settimeout(STRANGER_S_MAX)
-                    port.send(connection, reply)
+                    is_member = name and side == "members" and not reply.refusal
+                    if is_member and isinstance(request, port.Hello) and request.holds:
+                        self._hold(connection, reply, caller)
+                    else:
+                        port.send(connection, reply)
         finally:
             self._callers.remove(host)
+
+    def _hold(self, connection: ssl.SSLSocket, reply: port.Reply, caller: Caller) -> None:
+        """Answer, and refuse other rotations until the caller hangs up. Two at once could each end the other's keys."""
+        if not self._rotation.acquire(timeout=ROTATION_WAIT_S):
+            refusal = (
+                f"{self._rotating_host} is running a rotation, so nothing was changed; one on any member is enough"
+            )
+            port.send(connection, port.Reply(refusal=refusal))
+            return
+        try:
+            self._rotating_host = caller.host
+            port.send(connection, reply)
+            connection.settimeout(ROTATION_S_MAX)
+            connection.recv(1)
+        finally:
+            self._rotation.release()
 
     def _reply(self, request: port.Request, caller: Caller) -> port.Reply:
         try:

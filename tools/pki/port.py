@@ -7,7 +7,8 @@ the side: with `MEMBERS_NAME` both ends use the members' authority, otherwise th
 import socket
 import ssl
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -33,6 +34,8 @@ class Hello(BaseModel):
     """Anybody asks for the certificates of the members' authorities, the generations, and the time."""
 
     kind: Literal["hello"] = "hello"
+    holds: bool = False
+    """Of a member that begins a rotation: until this connection ends, no other one may."""
 
 
 class Join(BaseModel):
@@ -125,16 +128,26 @@ def ask(keeper: Address, context: ssl.SSLContext, request: Request) -> Reply:
         ConfigError: it refuses, or TLS does.
         ConnectionError: it does not answer, or cannot do it now; a later attempt can succeed.
     """
+    with asking(keeper, context, request) as reply:
+        return reply
+
+
+@contextmanager
+def asking(keeper: Address, context: ssl.SSLContext, request: Request) -> Iterator[Reply]:
+    """Return a context with the result of `ask`, within which the connection stays open."""
+    with ExitStack() as stack:
+        yield _exchange(stack, keeper, context, request)
+
+
+def _exchange(stack: ExitStack, keeper: Address, context: ssl.SSLContext, request: Request) -> Reply:
     # Every certificate of the members' authority is that of a member, so its host does not matter.
     context.check_hostname = isinstance(request, Renew)
     name = keeper.host if context.check_hostname else MEMBERS_NAME
     try:
-        with (
-            socket.create_connection((keeper.host, keeper.port), EXCHANGE_S_MAX) as plain,
-            context.wrap_socket(plain, server_hostname=name) as connection,
-        ):
-            send(connection, request)
-            reply = Reply.model_validate_json(receive(connection, MESSAGE_BYTES_MAX, EXCHANGE_S_MAX))
+        plain = stack.enter_context(socket.create_connection((keeper.host, keeper.port), EXCHANGE_S_MAX))
+        connection = stack.enter_context(context.wrap_socket(plain, server_hostname=name))
+        send(connection, request)
+        reply = Reply.model_validate_json(receive(connection, MESSAGE_BYTES_MAX, EXCHANGE_S_MAX))
     except ssl.SSLCertVerificationError as error:
         remedy = "it is not a member of this cluster, has missed a rotation, or one of the clocks is wrong"
         raise ConfigError(f"{keeper.host_port}: {error.verify_message}: {remedy}") from error

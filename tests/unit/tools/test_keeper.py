@@ -85,6 +85,17 @@ def test_rotation_is_unfinished_between_its_steps_and_each_keeper_logs_each_reci
     assert nodes[0].authorities() == nodes[1].authorities()
 
 
+def test_no_rotation_begins_while_another_one_runs(nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch) -> None:
+    members = [node.member().model_copy(update={"id": at}) for at, node in enumerate(nodes, 1)]
+    with rotate.alone(nodes[0], members), monkeypatch.context() as patch:
+        patch.setattr(keeper, "ROTATION_WAIT_S", 0)
+        with pytest.raises(ConfigError, match="is running a rotation"), rotate.alone(nodes[1], members[::-1]):
+            pass
+    monkeypatch.setattr(keeper, "ROTATION_WAIT_S", WAIT_S)
+    with rotate.alone(nodes[1], members):
+        rotation_at(nodes[1], nodes).check()
+
+
 @pytest.mark.parametrize(("ahead_s", "text"), [(2 * HOUR_S, "behind"), (-300, "ahead of")])
 def test_first_round_refuses_a_wrong_clock(
     nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch, ahead_s: int, text: str
