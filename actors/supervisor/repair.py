@@ -200,7 +200,8 @@ class Repair:
         ids = [each.id for each in report.lineage]
         if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
             return  # the timeline that it gives up is a successor of the chosen one
-        is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(report.addresses)
+        places = (*report.addresses, *(report.expected if self._is_leaving else ()))  # it waits for a `member add`
+        is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(places)
         if not report.has_leader or not is_listed or report.timeline in (self._timeline, BEFORE_UPGRADE.id):
             return
         later = [each for at, each in enumerate(report.lineage[1:]) if report.lineage[at].id == self._timeline]
