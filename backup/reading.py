@@ -65,10 +65,10 @@ def read_range(
     catalog = archive.catalog(None if generation else cluster)
     is_own = timeline and not generation
     history = catalog.choose_for(timeline, target, written_ms) if is_own else catalog.choose(target, generation)
-    if may_be_rolled_back:
-        catalog.refuse_before_gap(history, target, "--no-rollback")
     with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
         try:
+            if may_be_rolled_back:
+                catalog.refuse_before_gap(history, target, "--no-rollback")
             store = replay.restore(STORE_DIR, history.generation, target)
         except OutOfReach as error:
             raise error.for_keys from None
