@@ -196,7 +196,12 @@ class Replay:
 
     def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: "_Stop") -> bool:
         """Apply the entries of one file; return whether the target is after them."""
-        to = stop.to
+        to, applied = stop.to, stop.last_entry
+        if applied is not None and applied.index >= part.first:
+            again = entries[applied.index - part.first]
+            if (again.term, time_of(again)) != (applied.term, time_of(applied)):
+                raise ArchiveError(f"{part.name}: has another entry {applied.index}, so two clusters have written here")
+        stop.last_entry = entries[-1]
         has_revision = to.revision is not None and part.last.revision >= to.revision
         for entry in entries[store.applied + 1 - part.first :]:
             if to.unix_ms is not None and stop.is_before(entry):
@@ -230,6 +235,8 @@ class _Stop:
 
     def __init__(self, store: MvccStore, to: Target) -> None:
         self._store, self.to = store, to
+        self.last_entry: Entry | None = None
+        """Of the previous file. The next one can have it too."""
         self.latest_ms = 0
         """The earliest time of a point from the present file on. An entry that is later has a wrong time."""
         doubt = last_doubt(store.engine) if store.doubts % 2 else None

@@ -314,6 +314,21 @@ def test_the_files_of_a_cluster_and_of_its_clone_are_not_mixed_in_a_restore() ->
     assert original.restore(revision=2).revision == 2
 
 
+def test_overlapping_files_of_a_cluster_and_of_its_clone_are_not_woven_although_their_times_rise() -> None:
+    original, clone = twins()
+    for world, unix_ms in ((clone, 0), (original, 500)):
+        world.unix_ms += unix_ms
+        world.put(b"one")
+        world.put(b"two")
+    clone.log()
+    original.put(b"three")
+    original.archived += 1
+    original.log()
+    assert not original.history().is_forked
+    with pytest.raises(ArchiveError, match="two clusters have written"):
+        original.restore()
+
+
 def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tmp_path: Path) -> None:
     def open_engine(member: str, path: str) -> RocksEngine:
         return RocksEngine(tmp_path / member, path, StorageConfig())
