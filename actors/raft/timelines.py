@@ -144,9 +144,8 @@ class Timelines:
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
         self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        # The copies of an only voter meet in its backup.
-        can_meet_copy = len(core.configuration.all_voters()) > 1 or core.configuration.generation != 0
-        if core.configuration.lineage[-1].is_named and can_meet_copy:
+        has_peers = core.configuration.lineage[-1].is_named and len(core.configuration.all_voters()) > 1
+        if has_peers or core.configuration.generation:  # copies also meet in the backup
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
         # Nobody could update the address of an only voter.
         may_be_clone = self.memory.has_moved and len(core.configuration.all_voters()) > 1
