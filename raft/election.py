@@ -67,8 +67,6 @@ class Elections:
         self.terms_to_skip = 0
         """At the next campaign, unless a leader is known before. Copies of a cluster that start from the same state
         would otherwise elect the same terms, and nothing would tell their entries and requests apart."""
-        self.leaderless_terms = range(0)
-        """Those that this member has skipped as the only voter, so that nobody can have won them."""
         self._has_longer_log = False
         """Since it last heard a leader, this member has met a candidate with a shorter log. If that one needs its vote,
         this member must lead for a moment even without a store, or nobody would."""
@@ -265,10 +263,7 @@ class Elections:
         assert cause in (Cause.PRE_VOTE_WON, Cause.TIMEOUT_NOW_RECEIVED), f"{cause} starts no campaign"
         state = self._state
         self._change_role(cause)
-        term = Term(state.term + 1 + self.terms_to_skip)
-        if self.terms_to_skip and state.configuration.all_voters() == (state.member,):
-            self.leaderless_terms = range(state.term + 1, term)
-        state.enter_term(term)
+        state.enter_term(Term(state.term + 1 + self.terms_to_skip))
         self.terms_to_skip = 0
         state.vote_for(state.member)
         # The next write contains the vote.

@@ -134,8 +134,6 @@ class Follower:
         """Follow the sender if its term is current; otherwise reply with our term and return False."""
         state = self._state
         if message.term < state.term:
-            if message.term in self._elections.leaderless_terms:
-                raise LogsDiverged(f"{sender:x} leads term {message.term}, which the only voter has skipped")
             # A stale leader steps down when it sees our term (thesis, section 3.3).
             stale_term_reply = AppendEntriesReply(term=state.term, matched=Index(0), rejected=True, conflict=LOG_START)
             state.send(sender, stale_term_reply)

@@ -112,17 +112,17 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
 
 
-@pytest.mark.parametrize("later", [0, 1])
-def test_only_voter_with_a_backup_skips_terms_and_still_halts_for_a_leader_of_one(later: int) -> None:
+@pytest.mark.parametrize(("learners", "generation", "term"), [((), 5, 102), ((), 0, 2), ((N2,), 5, 2)])
+def test_only_voter_skips_terms_if_it_has_a_backup_and_no_learner(
+    learners: tuple[MemberId, ...], generation: int, term: int
+) -> None:
     driver = RaftDriver()
-    records = {each: MemberRecord(f"n{each}", (f"http://n{each}:2380",), (), STORES[each]) for each in (N1, N2)}
-    own = Configuration((N1,), learners=(N2,), members=records, generation=5)
+    records = {each: MemberRecord(f"n{each}", (f"http://n{each}:2380",), (), STORES[each]) for each in (N1, *learners)}
+    own = Configuration((N1,), learners=learners, members=records, generation=generation)
     entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
     with mock.patch.object(driver.actor.timelines, "_random_bits", return_value=100):
         driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
-    assert raft_of(driver).term == 102
-    driver.turn(peer.Heartbeat(term=Term(1 + later), commit=Index(0), round=0), sender=N2)
-    assert [halt.damage for halt in driver.halts()] == [Damage.OUTDATED] * later
+    assert raft_of(driver).term == term
 
 
 def with_two_entries(*voters: MemberId) -> RaftDriver:
