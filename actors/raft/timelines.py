@@ -568,7 +568,7 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
         return False
     child, log = theirs[0], core.log
     index, is_alone = min(child.commit, log.last.index), core.configuration.all_voters() == (core.member,)
-    if index <= log.mark.index:  # an only voter's image reaches the same terms, so only the entry could tell
+    if index <= log.mark.index:  # an only voter's image can reach the same terms, so only the entry could tell
         return (is_alone and index > 0) or _contradicts(child, log.last, is_alone=is_alone)
     unix_ms, (entry,) = core.log.time_at(min(index, core.commit)), log.between(index, index)
     is_same_entry = core.commit >= child.commit and child.commit_ms

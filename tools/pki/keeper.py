@@ -185,7 +185,8 @@ class Keeper:
         """Answer, and refuse other rotations until the caller hangs up. Two at once could each end the other's keys."""
         if not self._rotation.acquire(timeout=ROTATION_WAIT_S):
             refusal = (
-                f"{self._rotating_host} is running a rotation, so nothing was changed; one on any member is enough"
+                f"{self._rotating_host} is running a rotation, so nothing was changed; run this again when it has "
+                f"ended, at the latest in {ROTATION_S_MAX / 60:.0f} minutes"
             )
             port.send(connection, port.Reply(refusal=refusal))
             return
