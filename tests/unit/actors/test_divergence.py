@@ -99,6 +99,17 @@ def test_snapshot_that_knows_nothing_of_a_committed_member_is_refused() -> None:
         snapshot.check_later(core, older)
 
 
+def test_snapshot_from_before_the_promotion_of_a_committed_voter_is_refused() -> None:
+    """An old image of the first member has a quorum of its own, and can reach a higher term and a longer log."""
+    core = raft_of(bound_driver())
+    members = core.configuration.members
+    older = replace(core.configuration, voters=(N1, N2), learners=(N3,))
+    with pytest.raises(LogsDiverged, match=f"member {N3:x} was promoted"):
+        snapshot.check_later(core, older)
+    snapshot.check_later(core, replace(older, members=members | {N3: members[N3]._replace(spare=True)}))
+    snapshot.check_later(core, replace(older, voters=(N1, N2, STRANGER), members=members | {STRANGER: members[N3]}))
+
+
 @pytest.mark.parametrize("is_learner", [False, True])
 def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_learner: bool) -> None:
     driver = RaftDriver()
