@@ -80,8 +80,8 @@ class Authority(BaseModel):
             raise ConfigError("an authority has another key than its certificate")
         is_ca = any(isinstance(each.value, BasicConstraints) and each.value.ca for each in certificate.extensions)
         is_alone = certificate.public_bytes(Encoding.PEM) == self.certificate
-        if not is_ca or not is_alone or len(self.model_dump_json()) > AUTHORITY_BYTES_MAX:
-            raise ConfigError("an authority must be one small certificate of a CA")
+        if not is_ca or not is_alone or not is_issued_by(certificate.public_bytes(Encoding.DER), _cas([self])):
+            raise ConfigError("an authority must be one certificate of a CA, signed by itself")
 
     @property
     def predecessors_end(self) -> float:
@@ -138,6 +138,18 @@ class Authorities(BaseModel):
     def make(cls, lifetime_s: float) -> Self:
         return cls(lifetime_s=lifetime_s, sides={side: [Authority.make(side)] for side in SIDES})
 
+    @classmethod
+    def parse(cls, data: bytes) -> Self | None:
+        """Return the authorities of a file; None if it is damaged. Wrong ones must not replace the trusted CAs."""
+        try:
+            parsed = cls.model_validate_json(data)
+            for side in SIDES:
+                for each in parsed._trusted(side):
+                    each.check()
+        except Exception:  # noqa: BLE001 - `cryptography` has no list of its errors, and pydantic's contain keys
+            return None
+        return parsed
+
     def signer(self, side: Side) -> Authority:
         return self.sides[side][-1]
 
@@ -190,6 +202,8 @@ class Authorities(BaseModel):
                 # Certificates are public, and a planted key would let its owner make tokens. So a new authority must
                 # have its own key, and of a known one only the end is taken.
                 if each.certificate not in distinct:
+                    if len(each.model_dump_json()) > AUTHORITY_BYTES_MAX:
+                        raise ConfigError("an authority must be small")
                     each.check()
                 known = distinct.setdefault(each.certificate, each)
                 if each.predecessors_end < known.predecessors_end:

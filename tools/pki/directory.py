@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography.x509 import load_pem_x509_certificate
-from pydantic import ValidationError
 
 from actd import ActdError, Client, Member
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
@@ -323,14 +322,15 @@ class NodeDirectory:
     def authorities(self) -> Authorities:
         remedy = "run `actd join` with a new token"
         try:
-            return Authorities.model_validate_json(self.authorities_file.read_bytes())
+            authorities = Authorities.parse(self.authorities_file.read_bytes())
         except FileNotFoundError:
             self.settings()
             raise ConfigError(
                 f"{self.path}: the node was removed from its cluster, or has not joined; {remedy}"
             ) from None
-        except ValidationError:  # its text would contain keys
-            raise ConfigError(f"{self.authorities_file}: is damaged; copy this file from another member") from None
+        if authorities is None:
+            raise ConfigError(f"{self.authorities_file}: is damaged; copy this file from another member")
+        return authorities
 
     def replace_authorities(self, authorities: Authorities) -> None:
         """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
