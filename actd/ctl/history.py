@@ -171,7 +171,10 @@ async def _read_backup(
             may_be_rolled_back=is_doubted,
         )
     except errors.ActdError as error:
-        raise Failure(str(error), Exit.REFUSED) from error
+        *tree, line = str(error).split("\n")
+        for row in tree:
+            note(row)
+        raise Failure(line, Exit.REFUSED) from error
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 
 
