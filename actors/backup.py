@@ -5,7 +5,8 @@ never delays the log. Each is a generator that yields what it waits for: a pause
 which runs in a thread.
 
 Invariants: it writes only committed entries, and only into the generation that the log has committed, so a second
-actor does no harm; it holds one log file and one piece of a copy in memory; it takes at most half of the free disk.
+actor does no harm; no file ends in a later term than its writer has led; it holds one log file and one piece of a copy
+in memory; it takes at most half of the free disk.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -121,6 +122,11 @@ class BackupActor:
         self._member = member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see = int(str(arguments.get("revision", 0)))
+        self._term = int(str(arguments.get("term", 0)))
+        self._known_index = int(str(arguments.get("inherited", 0)))
+        self._sent: set[Point] = set()
+        """After that index, the ends of all files that this actor has tried to write."""
+        self._has_met_clone = False
         self._about = About(
             keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=bool(archive.recipients)
         )
@@ -301,10 +307,10 @@ class BackupActor:
         while True:
             began, is_last = self._now, self._stop_at is not None  # a read from before the stop can lack entries
             read, more = yield from self._read_to_point(last)
-            if read.is_foreign or read.generation != self._generation.began_ms:
+            last = Point(*read.end or last)
+            if read.is_foreign or read.generation != self._generation.began_ms or last.term > self._term > 0:
                 self._is_relieved = True
                 return  # the next actor chooses anew
-            last = Point(*read.end or last)
             self._last = max(self._last, last)
             if read.is_cut:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
@@ -326,6 +332,7 @@ class BackupActor:
                 or is_doubt_new
                 or (has_writes and (began >= write_at or self._stop_at is not None))
             ):
+                self._sent.add(last)
                 write = partial(self._archive.write_log, self._generation, entries, last)
                 while (yield from self._attempt("log", _call(write))) is None:
                     yield self._pace.log_ms
@@ -365,7 +372,25 @@ class BackupActor:
             seen = yield partial(self._archive.catalog, is_for_node=True)
         if not self._archive.recipients and (folder := (yield partial(self._archive.find_encrypted, seen))):
             raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
+        self._term *= bool(read.voters)  # a deposed leader of release 0.3 writes files of its successor's term
+        for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
+            yield from self._look_for_clone(history, 0)
         return catalog
+
+    def _look_for_clone(self, history: History, written: int) -> Task[None]:
+        """Note a valid file of this leader's term that is not its own. Those up to `written` are all listed.
+
+        A machine that resumes with its memory repeats a term, and so does an only voter that has skipped none.
+        A successor can write such a file too, but then this leader commits no new generation.
+        """
+        later = {name: end for name, end in history.ends.items() if end.index > self._known_index}
+        strange = [name for name, end in later.items() if end.term == self._term > 0 and end not in self._sent]
+        if not strange:
+            self._known_index = max(self._known_index, written)
+            self._sent = {end for end in self._sent if end.index > written}
+        elif not self._has_met_clone and (yield partial(self._archive.has_intact, strange)):
+            self._has_met_clone = True
+            self._log("warning", "backup_clone_found", generation=history.generation.began_ms, term=self._term)
 
     def _history(self, catalog: Catalog) -> History:
         return catalog.histories.get(self._generation) or History(self._generation, [])
@@ -400,7 +425,7 @@ class BackupActor:
         self._generation = self._generation._replace(began_ms=read.generation)
         history = self._history(catalog)
         is_own = history.about is None or not history.about.lineage or self._about.follows(history.about)
-        is_own &= bool(read.generation) and not history.is_forked
+        is_own &= bool(read.generation) and not history.is_forked and not self._has_met_clone
         for end in dict.fromkeys((history.end, history.named_end)):
             is_own = is_own and not (yield from self._read(end)).is_foreign
         if is_own:
@@ -434,7 +459,7 @@ class BackupActor:
             self._effects.append(Send("raft", BeginGeneration(generation=generation.began_ms)))
             yield SOON_MS
             if (yield from self._read(NOWHERE)).generation == generation.began_ms:
-                self._generation = generation
+                self._generation, self._has_met_clone = generation, False
 
     @property
     def _may_lead(self) -> bool:
@@ -496,11 +521,13 @@ class BackupActor:
         if self._spans and max((span.last.index for span in history.spans), default=0) < self._spans[-1].last.index:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
+        yield from self._look_for_clone(history, written)
         is_ahead = history.end.index > self._last.index or history.end.term > self._last.term > 0
-        if is_ahead or history.is_forked:  # by a later leader, or by a copy
+        is_forked = history.is_forked or self._has_met_clone
+        if is_ahead or is_forked:  # by a later leader, or by a copy
             self._is_relieved = True
             self._on_stop(StopActor())  # the next actor compares the files with its log, or begins a generation
-        if history.is_forked:
+        if is_forked:
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
         others = [each.generation for each in catalog.beside(self._about.lineage) if each is not history]
         branches = [each.began_ms for each in (*others, *catalog.strangers)]
@@ -590,6 +617,7 @@ class BackupActor:
                 raise DiskFailed("the store has made no checkpoint")
             point, hashed, files, doubts, skipped = yield from self._examine(path)
             self._last = max(self._last, point)
+            self._sent.add(point)
             catalog = yield self._list
             taken_ms = max(self._unix_ms, point.unix_ms)
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
@@ -699,7 +727,7 @@ class BackupActor:
         }
         gauges |= {name: value for name, value in optional.items() if value}
         if not self._spans:
-            return BackupReported(restorable=0, gauges=gauges)
+            return BackupReported(restorable=0, gauges=gauges, has_met_clone=self._has_met_clone)
         (*earlier, (first, _)), last = self._spans, self._restorable
         for end, point in (("from", first), ("to", last)):
             gauges[f'actd_backup_restorable_revision{{end="{end}"}}'] = point.revision
@@ -707,7 +735,8 @@ class BackupActor:
             gauges[f'actd_backup_restorable_timestamp_seconds{{end="{end}"}}'] = unix_ms / 1000
         if earlier:
             gauges["actd_backup_gap_timestamp_seconds"] = earlier[-1].last.unix_ms / 1000
-        return BackupReported(restorable=max(last.index, self._read_index if self._is_whole else 0), gauges=gauges)
+        restorable = max(last.index, self._read_index if self._is_whole else 0)
+        return BackupReported(restorable=restorable, gauges=gauges, has_met_clone=self._has_met_clone)
 
 
 def _call(call: Callable[[], Result]) -> Task[Result]:

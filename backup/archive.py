@@ -359,6 +359,14 @@ class Archive:
         self._intact.add(name)
         return data
 
+    def has_intact(self, wanted: Sequence[str]) -> bool:
+        """Return whether one of these files matches its name."""
+        for name in wanted:
+            with suppress(FileDamaged):
+                self.get(name)
+                return True
+        return False
+
     def _fetch(self, name: str) -> bytes | None:
         try:
             return self._bucket.get(name)

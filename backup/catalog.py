@@ -209,7 +209,8 @@ class History:
         logs = [file for file in sound if isinstance(file, LogFile)]
         for log in sorted(logs, key=lambda log: (log.first, -log.last.index, log.name)):
             (self.redundant if self.logs and log.last.index <= self.logs[-1].last.index else self.logs).append(log)
-        self.points = [_point_of(file) for file in moments if file.name not in self.damaged]
+        self.ends = {file.name: _point_of(file) for file in moments if file.name not in self.damaged}
+        self.points = list(self.ends.values())
         named = [*self.points, *sorted(map(_point_of, unread_moments))]
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(named)}
         self.hides_doubt = self._bound_hidden_doubts(named)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged
-from backup.catalog import ArchiveError, History, StoreFile, Target, point_text
+from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target, point_text
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import Origin, decode_kinds_and_bodies, encode_batch
 from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has_doubtful_time, time_of, with_time_of
@@ -196,11 +196,12 @@ class Replay:
 
     def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: "_Stop") -> bool:
         """Apply the entries of one file; return whether the target is after them."""
-        to, applied = stop.to, stop.last_entry
-        if applied is not None and applied.index >= part.first:
-            again = entries[applied.index - part.first]
-            if (again.term, time_of(again)) != (applied.term, time_of(applied)):
-                raise ArchiveError(f"{part.name}: has another entry {applied.index}, so two clusters have written here")
+        to = stop.to
+        if store.applied >= part.first and _differs(entries[store.applied - part.first], stop.last_entry, store):
+            raise ArchiveError(
+                f"{part.name}: has another entry {store.applied}, so two clusters have written here. Use another "
+                f"--generation, or --to {ENTRY_PREFIX}{part.first - 1}"
+            )
         stop.last_entry = entries[-1]
         has_revision = to.revision is not None and part.last.revision >= to.revision
         for entry in entries[store.applied + 1 - part.first :]:
@@ -266,6 +267,14 @@ class _Stop:
             between = f"from {first} to {store.revision}"
             raise ArchiveError(f"the cluster's time was doubtful then; give one of the revisions {between}")
         return True
+
+
+def _differs(entry: Entry, applied: Entry | None, store: MvccStore) -> bool:
+    """Return whether `entry` is not the store's last one. That is `applied`, unless the store is still its copy."""
+    if applied is not None:
+        return (entry.term, time_of(entry)) != (applied.term, time_of(applied))
+    is_sure = store.doubts % 2 == 0
+    return entry.term != store.state().term or (is_sure and time_of(entry) not in (None, store.unix_ms))
 
 
 def _has_later_base(history: History, store: MvccStore, to: Target) -> bool:

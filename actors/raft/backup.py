@@ -66,6 +66,9 @@ class BackupFeed:
         """That of the running actor's checkpoint; empty if none runs."""
         self._term: Term | None = None
         """The term in which this member leads."""
+        self._last_led = self._archived_term = Term(0)
+        self._inherited = 0
+        """Up to this index, the files of the term that the last actor has archived can be its own."""
         self._spawned = 0
         self._spawned_at = self._spawn_at = Millis(0)
         self._pause_ms = 0
@@ -95,7 +98,7 @@ class BackupFeed:
         term = core.term if core.leading is not None else None
         self._is_owed = self._term is not None and (not self._name or self._is_check)
         if term != self._term:
-            self._term, self._awaited = term, None
+            self._term, self._awaited, self._last_led = term, None, term or self._last_led
             self._report = BackupReported(restorable=0, gauges={})
             core.backup_needs_after = core.log.mark.index
             if self._name:
@@ -127,6 +130,9 @@ class BackupFeed:
         self._is_owed &= self._is_check
         self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
         has_begun = self._actor.core is not None and _may_have_files(self._actor.core.configuration)
+        if not self._is_check:
+            arguments = {"term": self._last_led, "inherited": self._inherited * (self._archived_term == self._last_led)}
+            self._archived_term = self._last_led
         self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, "has_begun": has_begun, **arguments}))
 
     def on_started(self, core: Raft) -> None:
@@ -142,6 +148,7 @@ class BackupFeed:
             return
         for directory in (name, name + VERIFIED_SUFFIX) if name else ():
             self._actor.emit(Send("applier", DropSnapshot(name=directory)))
+        self._inherited = 0 if self._report.has_met_clone else self.points[-1][0]
         is_repeated = failure and now - self._spawned_at < RESTART_MS_MAX
         self._pause_ms = min(max(2 * self._pause_ms, RESTART_MS), RESTART_MS_MAX) if is_repeated else 0
         self._spawn_at = Millis(now + max(self._pause_ms, RESTART_MS))

@@ -73,6 +73,8 @@ class BackupReported(LocalMessage):
 
     restorable: int
     gauges: dict[str, float]
+    has_met_clone: bool = False
+    """Another process has written files of this leader's term, so the next actor must not take them for its own."""
 
 
 class BackupJobEnded(LocalMessage):

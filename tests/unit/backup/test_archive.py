@@ -329,6 +329,19 @@ def test_overlapping_files_of_a_cluster_and_of_its_clone_are_not_woven_although_
         original.restore()
 
 
+def test_the_log_of_a_clone_is_not_applied_to_the_copy_of_the_original() -> None:
+    original, clone = twins()
+    original.put(b"only in the original")
+    original.copy()
+    clone.unix_ms += 500
+    clone.put(b"one")
+    clone.put(b"two")
+    clone.log()
+    assert not original.history().is_forked
+    with pytest.raises(ArchiveError, match="two clusters have written"):
+        original.restore()
+
+
 def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tmp_path: Path) -> None:
     def open_engine(member: str, path: str) -> RocksEngine:
         return RocksEngine(tmp_path / member, path, StorageConfig())

@@ -17,7 +17,7 @@ from protocol.entries import Entry, EntryKind
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
-from protocol.messages.raft_backup import BeginGeneration, LogRead, ReadLog
+from protocol.messages.raft_backup import BackupReported, BeginGeneration, LogRead, ReadLog
 from protocol.types import Index, MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
@@ -208,3 +208,47 @@ def test_empty_file_in_the_place_of_a_cut_decides_nothing() -> None:
     store.copy()
     bucket.put(f"{GENERATION.folder}/cut/1000000-0-00000000.json", b"")
     assert store.archive.catalog().histories[GENERATION].base(Target())
+
+
+def voting_leader(**arguments: int) -> Leader:
+    leader = Leader(GENERATION.began_ms, (), **arguments)
+    leader.read = leader.read.model_copy(update={"voters": (1,)})
+    return leader
+
+
+@pytest.mark.parametrize(("term", "inherited", "is_clone"), [(1, 0, True), (1, 1, True), (1, 2, False), (2, 0, False)])
+def test_files_of_its_term_that_no_earlier_actor_has_written_end_the_generation(
+    term: int, inherited: int, *, is_clone: bool
+) -> None:
+    """Raft finds nothing wrong with them, as when their times are doubtful."""
+    assert begins_generation(voting_leader(term=term, inherited=inherited).run(1000)) == is_clone
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_file_of_a_clone_within_its_log_is_noticed(*, is_intact: bool) -> None:
+    leader = voting_leader(term=1, inherited=2)
+    leader.run(2000)
+    store, idle = leader.store, leader.read
+    (log,) = store.seconds(1)
+    if not is_intact:
+        leader.bucket.put(log.name, bytes(log.size))
+    last = log.last._replace(index=log.last.index + 1, unix_ms=log.last.unix_ms + 1)
+    entries = tuple(Entry(Term(1), Index(index), EntryKind.NOOP, b"") for index in (log.first, last.index))
+    leader.read = idle.model_copy(update={"entries": entries, "end": last})
+    while not any(isinstance(each, RunInBackground) for each in leader.run(SOON_MS)):
+        pass
+    leader.read = idle
+    sent = [each.message for each in leader.run(70_000) if isinstance(each, Send)]
+    assert any(isinstance(each, BackupReported) and each.has_met_clone for each in sent) == is_intact
+    assert log.name in leader.bucket.list("") or not is_intact
+
+
+def test_deposed_leader_writes_no_file_of_a_later_term() -> None:
+    """Its successor would take that for a clone's."""
+    leader = voting_leader(term=1, inherited=2)
+    leader.run(2000)
+    last = leader.store.point._replace(index=leader.store.point.index + 1, term=2)
+    entries = (Entry(Term(2), Index(last.index), EntryKind.NOOP, b""),)
+    leader.read = leader.read.model_copy(update={"entries": entries, "end": last})
+    assert isinstance(leader.run(5000, StopActor())[-1], Halt)
+    assert leader.store.archive.catalog().histories[GENERATION].end == leader.store.point
