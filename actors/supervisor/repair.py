@@ -111,7 +111,7 @@ class Repair:
         """If this node can restore the cluster: the peer URLs of the members that have not asked without data yet."""
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
-        self._leaves, self._is_leaving = leaves, leaves is not None
+        self._leaves = leaves
         self._answered_s: float | None = None
         """When `has_given_up` was first called after the last answer."""
         self._member, self._old_store = old
@@ -139,7 +139,7 @@ class Repair:
         """Return whether the node starts again, on its own timeline or from the backup. Call it regularly."""
         if self._answered_s is None:
             self._answered_s = now_s
-        has_other_way = (self._is_leaving and not self._is_refused) or self.gives_way_to_backup == []
+        has_other_way = (self._leaves is not None and not self._is_refused) or self.gives_way_to_backup == []
         return has_other_way and now_s - self._answered_s >= DEPARTURE_PATIENCE_S
 
     def next_request(self) -> bytes:
@@ -200,7 +200,10 @@ class Repair:
         ids = [each.id for each in report.lineage]
         if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
             return  # the timeline that it gives up is a successor of the chosen one
-        places = (*report.addresses, *(report.expected if self._is_leaving else ()))  # it waits for a `member add`
+        places = (
+            *report.addresses,
+            *(report.expected if self._leaves is not None else ()),
+        )  # it waits for a `member add`
         is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(places)
         if not report.has_leader or not is_listed or report.timeline in (self._timeline, BEFORE_UPGRADE.id):
             return
@@ -223,7 +226,7 @@ class Repair:
         if shared_until is None and not is_found and (reply.ticket or not reply.reason):  # its timeline has a leader
             self._reports, self._successors = 0, {}
         if reply.verdict == "refused":
-            if not self._is_leaving:
+            if self._leaves is None:
                 if reply.reason == removed_member(header.receiver):
                     self.on_removed()
                 raise StartRefused(f"{self.damaged}. It is not repaired: {reply.reason}")
@@ -242,7 +245,7 @@ class Repair:
         self.waits_for = reply.reason or self.waits_for
         if reply.verdict == "replaced":
             self.joined = JoinedCluster.from_reply(header, reply.members)
-            if self.damaged.unshared_after is None and not self._is_leaving:
+            if self.damaged.unshared_after is None and self._leaves is None:
                 self.damaged.unshared_after = (
                     0 if shared_until is None and self._can_have_gone_on(header, reply) else shared_until
                 )
