@@ -96,6 +96,20 @@ def test_no_rotation_begins_while_another_one_runs(nodes: list[NodeDirectory], m
         rotation_at(nodes[1], nodes).check()
 
 
+def test_command_changes_nothing_beside_another_rotation(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = [node.member().model_copy(update={"id": at}) for at, node in enumerate(nodes, 1)]
+    monkeypatch.setattr(rotate, "read_members", lambda _node: members)
+    monkeypatch.setattr(rotate, "choose_recipients", lambda listed, _to: listed)
+    before = files_of(nodes)
+    with rotate.alone(nodes[0], members):
+        monkeypatch.setattr(keeper, "ROTATION_WAIT_S", 0)
+        with pytest.raises(ConfigError, match="is running a rotation"):
+            rotate.main(node_dir=nodes[1].path)
+    assert files_of(nodes) == before
+
+
 @pytest.mark.parametrize(("ahead_s", "text"), [(2 * HOUR_S, "behind"), (-300, "ahead of")])
 def test_first_round_refuses_a_wrong_clock(
     nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch, ahead_s: int, text: str
