@@ -284,7 +284,9 @@ class NodeDirectory:
         self.note_place()
 
     def remember(self, members: Sequence[Member]) -> None:
-        """Write the member list to the configuration, and its endpoints to the users' variables."""
+        """Write the member list to the configuration, and its endpoints to the users' variables. Empty is unknown."""
+        if not members:
+            return
         own = self.member()
         everybody = [own, *(each for each in members if set(each.peer_urls).isdisjoint(own.peer_urls))]
         # A member has no name before its first start.

@@ -250,8 +250,12 @@ class Keeper:
         self._authorities_for(request.token, caller)
         self._log.warning("join_token_used", caller=caller.host, peer_url=request.peer_url)
         with self._node.client(CALL_S_MAX) as client:
-            # The quorum can depend on a member that has missed a rotation, and that returns with its data.
-            members = client.members(linearizable=request.peer_url is not None)
+            try:
+                members = client.members(linearizable=request.peer_url is not None)
+            except actd.ActdError:
+                if request.peer_url is not None:
+                    raise
+                members = []  # the quorum can depend on a member that has missed a rotation, and returns with its data
             if request.peer_url and not any(request.peer_url in member.peer_urls for member in members):
                 _check_reachable(parse_url(request.peer_url))
                 try:

@@ -197,6 +197,25 @@ def test_wrong_token_is_logged_with_its_caller_and_without_its_text(nodes: list[
     assert expired.secret not in str(logs)
 
 
+def test_member_with_data_gets_the_keys_from_a_node_that_serves_nothing_without_it(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "CALL_S_MAX", 0.01)
+    token, own = nodes[0].authorities().token(int(time.time()) + HOUR_S).text, nodes[1].member()
+    address, context = (
+        port.keeper_address(nodes[0].member().peer_urls[0]),
+        port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b""),
+    )
+    with pytest.raises(ConnectionError):
+        port.ask(address, context, port.Join(token=token, peer_url=own.peer_urls[0]))
+    reply = port.ask(address, context, port.Join(token=token, peer_url=None))
+    assert reply.authorities == nodes[0].authorities()
+    nodes[1].remember([node.member() for node in nodes])
+    before = files_of(nodes)
+    nodes[1].create(own, reply.members, reply.authorities)
+    assert files_of(nodes) == before
+
+
 MEMBERS = [
     Member(id=1, name="a", peer_urls=("https://a:2380",)),
     Member(id=2, name="b", peer_urls=("https://b:12380",)),
