@@ -7,6 +7,7 @@ that signs for members before or after the merge, so a thief of an older key can
 
 import hashlib
 import hmac
+import json
 import math
 import re
 import secrets
@@ -39,8 +40,8 @@ Side = Literal["clients", "members"]
 SIDES: Final[tuple[Side, ...]] = ("clients", "members")
 
 
-def fingerprint(certificate_pem: bytes) -> str:
-    return hashlib.sha256(certificate_pem).hexdigest()[:DIGEST_DIGITS]
+def fingerprint(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:DIGEST_DIGITS]
 
 
 class Authority(BaseModel):
@@ -80,8 +81,8 @@ class Authority(BaseModel):
             raise ConfigError("an authority has another key than its certificate")
         is_ca = any(isinstance(each.value, BasicConstraints) and each.value.ca for each in certificate.extensions)
         is_alone = certificate.public_bytes(Encoding.PEM) == self.certificate
-        if not is_ca or not is_alone or not is_issued_by(certificate.public_bytes(Encoding.DER), _cas([self])):
-            raise ConfigError("an authority must be one certificate of a CA, signed by itself")
+        if not is_ca or not is_alone or len(self.model_dump_json()) > AUTHORITY_BYTES_MAX:
+            raise ConfigError("an authority must be one small certificate of a CA")
 
     @property
     def predecessors_end(self) -> float:
@@ -139,16 +140,18 @@ class Authorities(BaseModel):
         return cls(lifetime_s=lifetime_s, sides={side: [Authority.make(side)] for side in SIDES})
 
     @classmethod
-    def parse(cls, data: bytes) -> Self | None:
-        """Return the authorities of a file; None if it is damaged. Wrong ones must not replace the trusted CAs."""
+    def from_file(cls, data: bytes) -> Self | None:
+        """Return the authorities of a file; None if it is damaged. One of release 0.3 has no checksum."""
         try:
-            parsed = cls.model_validate_json(data)
-            for side in SIDES:
-                for each in parsed._trusted(side):
-                    each.check()
-        except Exception:  # noqa: BLE001 - `cryptography` has no list of its errors, and pydantic's contain keys
+            parsed, checksum = cls.model_validate_json(data), json.loads(data).get("checksum")
+        except ValueError:  # its text would contain keys
             return None
-        return parsed
+        return parsed if checksum in (None, fingerprint(parsed.model_dump_json().encode())) else None
+
+    def to_file(self) -> bytes:
+        """A flipped bit could make an ended authority the signer, or extend its trust. So there is a checksum."""
+        checksum = fingerprint(self.model_dump_json().encode())
+        return json.dumps(self.model_dump(mode="json") | {"checksum": checksum}, indent=2).encode()
 
     def signer(self, side: Side) -> Authority:
         return self.sides[side][-1]
@@ -202,8 +205,6 @@ class Authorities(BaseModel):
                 # Certificates are public, and a planted key would let its owner make tokens. So a new authority must
                 # have its own key, and of a known one only the end is taken.
                 if each.certificate not in distinct:
-                    if len(each.model_dump_json()) > AUTHORITY_BYTES_MAX:
-                        raise ConfigError("an authority must be small")
                     each.check()
                 known = distinct.setdefault(each.certificate, each)
                 if each.predecessors_end < known.predecessors_end:

@@ -324,7 +324,7 @@ class NodeDirectory:
     def authorities(self) -> Authorities:
         remedy = "run `actd join` with a new token"
         try:
-            authorities = Authorities.parse(self.authorities_file.read_bytes())
+            authorities = Authorities.from_file(self.authorities_file.read_bytes())
         except FileNotFoundError:
             self.settings()
             raise ConfigError(
@@ -340,7 +340,7 @@ class NodeDirectory:
         with self._locked():
             for path in (*map(self.certificate, SIDES), *(user.certificate for user in self._users())):
                 path.unlink(missing_ok=True)
-            write_file(self.authorities_file, authorities.model_dump_json(indent=2).encode(), 0o600)
+            write_file(self.authorities_file, authorities.to_file(), 0o600)
 
     def erase_authorities(self, data_dir: Path) -> bool:
         """Give up the keys if the removed member at `data_dir` is this node; return whether they were there."""
@@ -359,7 +359,7 @@ class NodeDirectory:
         with self._locked():
             merged = self.authorities() if self.authorities_file.exists() else authorities
             merged.merge(authorities, sender)
-            write_if_changed(self.authorities_file, merged.model_dump_json(indent=2).encode(), 0o600)
+            write_if_changed(self.authorities_file, merged.to_file(), 0o600)
         self.renew()
         return merged
 
@@ -368,6 +368,7 @@ class NodeDirectory:
         self.check_renewable()
         with self._locked():
             authorities, own = self.authorities(), self.member()
+            write_if_changed(self.authorities_file, authorities.to_file(), 0o600)  # it may lack a checksum
             urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
             holders: list[_Holder] = []
             for side, each in urls.items():
@@ -417,7 +418,7 @@ class NodeDirectory:
         """Make authorities of its own, because whatever those of its original sign is valid there."""
         # A removed member has none. The old certificates stay until they are replaced, so that this can be repeated.
         new = Authorities.make(self.authorities().lifetime_s if self.authorities_file.exists() else YEAR_S)
-        write_file(self.authorities_file, new.model_dump_json(indent=2).encode(), 0o600)
+        write_file(self.authorities_file, new.to_file(), 0o600)
         shutil.rmtree(self.retired, ignore_errors=True)
         self.renew()
         self.remember([self.member()])

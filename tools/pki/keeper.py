@@ -255,7 +255,7 @@ class Keeper:
             except actd.ActdError:
                 if request.peer_url is not None:
                     raise
-                members = []  # the quorum can depend on a member that has missed a rotation, and returns with its data
+                members = ()  # the quorum can depend on a member that has missed a rotation, and returns with its data
             if request.peer_url and not any(request.peer_url in member.peer_urls for member in members):
                 _check_reachable(parse_url(request.peer_url))
                 try:

@@ -27,8 +27,8 @@ from tools import init, join, start, user
 from tools.actd import directory_of, keeper_of
 from tools.command import Command
 from tools.pki import console
-from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, SIDES, Authorities, Authority, Caller, Side
-from tools.pki.directory import YEAR_S, NodeDirectory, new_member
+from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Caller, Side
+from tools.pki.directory import NodeDirectory, new_member
 from tools.pki.keeper import Keeper
 from tools.pki.port import MESSAGE_BYTES_MAX, Renew, tls_context
 
@@ -152,7 +152,7 @@ def test_merge_refuses_what_no_rotation_makes(kind: str) -> None:
         new.cross_certificate *= 10
     else:
         new.certificate += authorities.signer("clients").certificate
-    with pytest.raises(ConfigError, match="an authority must be"):
+    with pytest.raises(ConfigError, match="one small certificate"):
         authorities.merge(forged)
 
 
@@ -375,14 +375,10 @@ def test_revoked_certificate_is_not_renewed(tmp_path: Path) -> None:
         assert "revoked" in Keeper(node.path, settings)._reply(Renew(signing_request=b""), caller).refusal
 
 
-def test_a_flipped_bit_in_the_file_changes_no_trusted_ca_and_no_key() -> None:
-    """Or the next renewal would lock the member out."""
-    whole = Authorities.make(YEAR_S)
-    data = whole.model_dump_json().encode()
-    assert Authorities.parse(data) == whole
-    for at in range(len(data)):
-        parsed = Authorities.parse(data[:at] + bytes([data[at] ^ 1 << at % 7]) + data[at + 1 :])
-        for side in SIDES if parsed else ():
-            assert parsed is not None
-            assert parsed.bundle(side) == whole.bundle(side)
-            assert parsed.signer(side).pair.key_pem == whole.signer(side).pair.key_pem
+def test_no_flipped_bit_in_the_file_changes_the_authorities() -> None:
+    """One in a generation would let an ended authority sign again, and one in a certificate lock the member out."""
+    whole = Authorities.make(3600.5)
+    data = whole.to_file()
+    assert Authorities.from_file(data) == Authorities.from_file(whole.model_dump_json().encode()) == whole
+    for at, bit in itertools.product(range(len(data)), range(8)):
+        assert Authorities.from_file(data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :]) in (None, whole)
