@@ -126,7 +126,8 @@ class BackupActor:
         self._known_index = int(str(arguments.get("inherited", 0)))
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
-        self._has_met_clone = False
+        self._knows_term = self._has_met_clone = False
+        """The first is false at cluster version 0.3, where a deposed leader writes files of its successor's term."""
         self._about = About(
             keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=bool(archive.recipients)
         )
@@ -332,10 +333,8 @@ class BackupActor:
                 or is_doubt_new
                 or (has_writes and (began >= write_at or self._stop_at is not None))
             ):
-                self._sent.add(last)
-                write = partial(self._archive.write_log, self._generation, entries, last)
-                while (yield from self._attempt("log", _call(write))) is None:
-                    yield self._pace.log_ms
+                if not (yield from self._write_log(entries, last)):
+                    return
                 entries, self._end, has_writes = [], last, False
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
@@ -344,6 +343,21 @@ class BackupActor:
                 return
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
+
+    def _write_log(self, entries: list[Entry], last: Point) -> Task[bool]:
+        """Write the next file; return False if the generation has ended instead."""
+        # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
+        has_jumped = last.is_doubtful and not self._end.is_doubtful and self._stop_at is None
+        while has_jumped and (yield from self._attempt("log", self._look_for_clone())) is None:
+            yield self._pace.log_ms
+        if self._has_met_clone:
+            self._is_relieved = True
+            return False
+        self._sent.add(last)
+        write = partial(self._archive.write_log, self._generation, entries, last)
+        while (yield from self._attempt("log", _call(write))) is None:
+            yield self._pace.log_ms
+        return True
 
     def _beat(self) -> Task[None]:
         while True:
@@ -372,25 +386,24 @@ class BackupActor:
             seen = yield partial(self._archive.catalog, is_for_node=True)
         if not self._archive.recipients and (folder := (yield partial(self._archive.find_encrypted, seen))):
             raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
-        self._term *= bool(read.voters)  # a deposed leader of release 0.3 writes files of its successor's term
+        self._knows_term = bool(read.voters)
         for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
-            yield from self._look_for_clone(history, 0)
+            yield from self._look_for_clone(history.ends)
         return catalog
 
-    def _look_for_clone(self, history: History, written: int) -> Task[None]:
-        """Note a valid file of this leader's term that is not its own. Those up to `written` are all listed.
+    def _look_for_clone(self, ends: dict[str, Point] | None = None) -> Task[bool]:
+        """Note a valid file of this leader's term that is not its own; return whether all files are its own.
 
-        A machine that resumes with its memory repeats a term, and so does an only voter that has skipped none.
-        A successor can write such a file too, but then this leader commits no new generation.
+        A machine that resumes with its memory repeats a term. A successor can write such a file too, but then this
+        leader commits no new generation. Without the `ends` of the files, it lists them.
         """
-        later = {name: end for name, end in history.ends.items() if end.index > self._known_index}
-        strange = [name for name, end in later.items() if end.term == self._term > 0 and end not in self._sent]
-        if not strange:
-            self._known_index = max(self._known_index, written)
-            self._sent = {end for end in self._sent if end.index > written}
-        elif not self._has_met_clone and (yield partial(self._archive.has_intact, strange)):
+        listed: dict[str, Point] = (yield partial(self._archive.ends, self._generation)) if ends is None else ends
+        later = {name: end for name, end in listed.items() if end.index > self._known_index and self._knows_term}
+        strange = [name for name, end in later.items() if end.term == self._term and end not in self._sent]
+        if strange and not self._has_met_clone and (yield partial(self._archive.has_intact, strange)):
             self._has_met_clone = True
-            self._log("warning", "backup_clone_found", generation=history.generation.began_ms, term=self._term)
+            self._log("warning", "backup_clone_found", term=self._term)
+        return not strange
 
     def _history(self, catalog: Catalog) -> History:
         return catalog.histories.get(self._generation) or History(self._generation, [])
@@ -428,6 +441,10 @@ class BackupActor:
         is_own &= bool(read.generation) and not history.is_forked and not self._has_met_clone
         for end in dict.fromkeys((history.end, history.named_end)):
             is_own = is_own and not (yield from self._read(end)).is_foreign
+        for log in history.covered():  # a clone's file that the next tidying would delete
+            if is_own and (yield from self._read(log.last)).is_foreign:
+                is_intact = _call(partial(self._archive.has_intact, [log.name]))
+                is_own = (yield from self._attempt("log", is_intact)) is False
         if is_own:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
@@ -521,7 +538,9 @@ class BackupActor:
         if self._spans and max((span.last.index for span in history.spans), default=0) < self._spans[-1].last.index:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
-        yield from self._look_for_clone(history, written)
+        if (yield from self._look_for_clone(history.ends)):
+            self._known_index = max(self._known_index, written)
+            self._sent = {end for end in self._sent if end.index > written}
         is_ahead = history.end.index > self._last.index or history.end.term > self._last.term > 0
         is_forked = history.is_forked or self._has_met_clone
         if is_ahead or is_forked:  # by a later leader, or by a copy

@@ -72,7 +72,7 @@ def read_identities(files: Sequence[Path]) -> list[Any]:
 class Archive:
     """The archive in one bucket. Calls block, and raise `BucketFailed` if the bucket does.
 
-    `write_log` can run in one thread while another thread makes the other calls.
+    `write_log`, `ends` and `has_intact` can run in one thread while another thread makes the other calls.
     """
 
     def __init__(
@@ -123,6 +123,12 @@ class Archive:
             catalog = Catalog(files, listing, has_newer=has_newer, strangers=strangers)
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
                 return catalog
+
+    def ends(self, generation: Generation) -> dict[str, Point]:
+        """Return the last points of a generation's log files and copies, by their names. It reads no file."""
+        files = [file for _, file in filter(None, map(names.parse, self._bucket.list(generation.folder)))]
+        logs = {file.name: file.last for file in files if isinstance(file, LogFile)}
+        return logs | {file.name: file.point for file in files if isinstance(file, Copy)}
 
     def find_encrypted(self, catalog: Catalog) -> str:
         """Return the folder of an encrypted generation, or "". One without copies may show that only in a zip."""

@@ -258,6 +258,11 @@ class History:
         has_moment = any(isinstance(file, LogFile | Copy) for file in self.files)
         return self.end == NOWHERE and has_note and (has_moment or bool(self.about and self.about.copied))
 
+    def covered(self) -> list[LogFile]:
+        """Return the redundant log files that no merged one stands for. Another writer has made them."""
+        merged = [log for log in self.logs if log.level]
+        return [log for log in self.redundant if all(not each.first <= log.first <= each.last.index for each in merged)]
+
     def notes(self, kind: str) -> list[Note]:
         return [note for note in self._notes if note.kind == kind]
 

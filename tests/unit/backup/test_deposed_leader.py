@@ -12,6 +12,7 @@ from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
 from backup.catalog import ArchiveError, Target
+from backup.names import Point
 from config.backup import BackupConfig
 from protocol.entries import Entry, EntryKind
 from protocol.message import Message
@@ -43,6 +44,8 @@ class Leader:
             GENERATION.cluster, MemberId(1), config, archive, disk, open_engine, {"name": "backup-1", **arguments}, pace
         )
         self._now, self.is_hanging = Millis(0), False
+        self.foreign: Point | None = None
+        """A point that the log contradicts."""
         self._mailbox: list[Message] = []
         self._actor.start(self._now)
 
@@ -60,7 +63,9 @@ class Leader:
                 if isinstance(effect, RunInBackground) and not self.is_hanging:
                     self._mailbox.append(effect.job())
                 elif isinstance(effect, Send) and isinstance(effect.message, ReadLog):
-                    self._mailbox.append(self.read)
+                    self._mailbox.append(
+                        self.read.model_copy(update={"is_foreign": effect.message.after == self.foreign})
+                    )
         return effects
 
 
@@ -243,9 +248,34 @@ def test_file_of_a_clone_within_its_log_is_noticed(*, is_intact: bool) -> None:
     assert log.name in leader.bucket.list("") or not is_intact
 
 
-def test_deposed_leader_writes_no_file_of_a_later_term() -> None:
-    """Its successor would take that for a clone's."""
+def test_resumed_machine_writes_nothing_over_the_files_since_its_snapshot() -> None:
     leader = voting_leader(term=1, inherited=2)
+    leader.run(2000)
+    (log,) = leader.store.seconds(1)
+    entries = (Entry(Term(1), Index(log.first), EntryKind.NOOP, b""),)
+    leader.read = leader.read.model_copy(update={"entries": entries, "end": log.last._replace(doubts=1)})
+    assert isinstance(leader.run(5000)[-1], Halt)
+    assert leader.store.archive.catalog().histories[GENERATION].end == log.last
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_covered_file_of_an_earlier_term_that_the_log_contradicts_ends_the_generation(*, is_intact: bool) -> None:
+    leader = voting_leader(term=2)
+    store, start = leader.store, leader.store.archived
+    (covered,) = store.seconds(1)
+    store.archived = start
+    store.seconds(1)
+    if not is_intact:
+        leader.bucket.put(covered.name, bytes(covered.size))
+    leader.foreign = covered.last
+    assert begins_generation(leader.run(1000)) == is_intact
+
+
+@pytest.mark.parametrize("voters", [(), (1, 2, 3)])
+def test_deposed_leader_writes_no_file_of_a_later_term(voters: tuple[int, ...]) -> None:
+    """Its successor would take that for a clone's. Without voters, the actor has started at cluster version 0.3."""
+    leader = Leader(GENERATION.began_ms, (), term=1, inherited=2)
+    leader.read = leader.read.model_copy(update={"voters": voters})
     leader.run(2000)
     last = leader.store.point._replace(index=leader.store.point.index + 1, term=2)
     entries = (Entry(Term(2), Index(last.index), EntryKind.NOOP, b""),)
