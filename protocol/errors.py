@@ -294,6 +294,10 @@ class LogsDiverged(PeerFault):
     """A member contradicts what this one has committed: a directory was rolled back or cloned, and both went on."""
 
 
+class LeaderOutdated(LogsDiverged):
+    """A leader lacks a committed change of voters. Its member can run elsewhere too, and be right there."""
+
+
 class MalformedMessage(ValueError):
     """The bytes are not a protobuf message of the expected type."""
 

@@ -49,7 +49,10 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
     },
     V0_4: {
         "command": "ASSIGN_HASHED_TOKEN",
-        "message": "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement",
+        "message": (
+            "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement "
+            "SoleHeartbeat VotersChanged"
+        ),
         "change": "ALLOW_REPAIR",
         "format": "hash-check/2 store-origin/1 entry-time/2",
     },

@@ -78,6 +78,8 @@ class Configuration:
     """The folder of this history in the backup; 0: it has none yet."""
     timelines: Lineage = ()
     """Empty before cluster version 0.4, and until the first leader of a new cluster names its timeline."""
+    voter_changes: int = 0
+    """How often the voters have changed since cluster version 0.4. No leader has fewer than were committed."""
 
     @property
     def lineage(self) -> Lineage:
@@ -231,6 +233,7 @@ class Configuration:
             auto_leave=auto_leave,
             members=kept,
             removed=self.removed_without(kept),
+            voter_changes=self.voter_changes + (self.version >= V0_4),
         )
 
     def removed_without(self, members: Collection[MemberId]) -> tuple[MemberId, ...]:

@@ -87,6 +87,8 @@ class Raft(MemberState):
         self._on(peer.TimeoutNow, self.elections.on_timeout_now)
         self._on(peer.AppendEntries, self.follower.on_append_entries)
         self._on(peer.Heartbeat, self.follower.on_heartbeat)
+        self._on(peer.SoleHeartbeat, self.follower.on_sole_heartbeat)
+        self._on(peer.VotersChanged, self.replication.on_voters_changed)
         self._on(peer.AppendEntriesReply, self.replication.on_append_entries_reply)
         self._on(peer.HeartbeatReply, self.replication.on_heartbeat_reply)
         self._on(peer.UnverifiedHeartbeatReply, self.replication.on_heartbeat_reply)

@@ -8,14 +8,16 @@ nothing.
 from typing import Final
 
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, check_checksums
-from protocol.errors import EntriesLost, LogsDiverged, PeerFault
+from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.messages.peer import (
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
     PeerMessage,
+    SoleHeartbeat,
     UnverifiedHeartbeatReply,
+    VotersChanged,
 )
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4, Version
@@ -197,6 +199,14 @@ class Follower:
             if self._proposals.pending:
                 self._proposals.appended(new_entries)
             return
+
+    def on_sole_heartbeat(self, sender: MemberId, message: SoleHeartbeat) -> None:
+        """As `on_heartbeat`. Raises `LeaderOutdated`, whatever the term, if the voters have changed since."""
+        state = self._state
+        if message.voter_changes < (committed := state.configurations.at(state.commit).voter_changes):
+            state.send(sender, VotersChanged(term=state.term, voter_changes=committed))
+            raise LeaderOutdated(f"{sender:x} leads as the only voter, and does not know that the voters have changed")
+        self.on_heartbeat(sender, message)
 
     def on_heartbeat(self, sender: MemberId, message: Heartbeat) -> None:
         """Answer a heartbeat, unless our disk is stuck: the leader then does not count this member as active.

@@ -15,9 +15,12 @@ from protocol.messages.peer import (
     Heartbeat,
     HeartbeatReply,
     PeerMessage,
+    SoleHeartbeat,
     UnverifiedHeartbeatReply,
+    VotersChanged,
 )
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
+from protocol.versions import V0_4
 from raft import check_quorum, lazy_followers
 from raft.election import Elections
 from raft.log import Log
@@ -92,10 +95,16 @@ class Replication:
             commit = Index(min(progress.matched, state.commit))
             commit_term = state.log.term_at(commit) or 0
             heartbeat = Heartbeat.make(term=state.term, commit=commit, round=leading.round, commit_term=commit_term)
+            if self._is_sole():
+                heartbeat = SoleHeartbeat(**heartbeat.model_dump(), voter_changes=state.configuration.voter_changes)
             state.send(member, heartbeat)
             progress.commit_sent = max(progress.commit_sent, commit)
             if progress.timed_round is None or progress.timed_round[0] != leading.round:
                 progress.timed_round = (leading.round, state.now)
+
+    def _is_sole(self) -> bool:
+        state = self._state
+        return state.configuration.voters == (state.member,) and not state.configuration.joint and state.version >= V0_4
 
     def _append_timeout_ms(self) -> int:
         """Return how long an append can stay unanswered before the leader asks for it."""
@@ -211,7 +220,7 @@ class Replication:
             # The log was cut before this follower had all entries.
             progress.probe_again()
         if progress.state is ProgressState.PROBE:
-            if not progress.probe_sent:
+            if not progress.probe_sent and (progress.last_reply_at is not None or not self._is_sole()):
                 self._probe(progress)
             return
         if self._can_send_entries(progress):
@@ -327,6 +336,11 @@ class Replication:
             if self._reads.round_acknowledged() and progress.lazy:
                 lazy_followers.choose_lazy_followers(state)  # a quorum follower was slower than this one
         self._look_for_lost_appends(progress)
+
+    def on_voters_changed(self, sender: MemberId, message: VotersChanged) -> None:
+        """Raise `LogsDiverged` if this is the old image. The answer to a clone comes to its original."""
+        if self._is_sole() and message.voter_changes > self._state.configuration.voter_changes:
+            raise LogsDiverged(f"{sender:x} knows of other voters, and the only voter does not")
 
     def advance_commit(self) -> None:
         """Commit the entries that a majority has on disk, if the last of them is of this term.

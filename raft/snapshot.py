@@ -126,11 +126,6 @@ def check_later(state: MemberState, offered: Configuration) -> None:
     """Raise `LogsDiverged` unless the members of a snapshot can follow from those that are committed here."""
     if not any(0 < index <= state.commit for index, _ in state.configurations.entries):
         return  # a new member begins with the table of the time when it joined
-    own = state.configurations.at(state.commit)
-    unknown = own.members.keys() - offered.members.keys() - set(offered.removed)
+    unknown = state.configurations.at(state.commit).members.keys() - offered.members.keys() - set(offered.removed)
     if unknown and len(offered.removed) < REMOVED_REMEMBERED_MAX:
         raise LogsDiverged(f"the snapshot knows nothing of member {min(unknown):x}")
-    # A voter becomes a learner only as a spare, and another one then votes in its place.
-    demoted = [each for each in offered.learners if each in own.voters and not offered.members[each].spare]
-    if demoted and set(offered.voters) <= set(own.voters):
-        raise LogsDiverged(f"the snapshot does not know that member {demoted[0]:x} was promoted")

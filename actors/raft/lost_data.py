@@ -14,7 +14,7 @@ from actors.raft.metrics import labels_text
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure, empty_directory
-from protocol.errors import ActdError, LogsDiverged
+from protocol.errors import ActdError, LeaderOutdated, LogsDiverged
 from protocol.message import Message
 from protocol.messages.peer import AppendEntries, AppendEntriesReply, ClusterDescription, Heartbeat
 from protocol.node import Memory
@@ -54,6 +54,8 @@ class Divergence:
         self._leaderships: dict[MemberId, tuple[Term, Millis]] = {}
         """Of the ignored members that can be heard again: the term, and the last message as its leader."""
         self._pardoned_at: dict[MemberId, Millis] = {}
+        self._outdated: dict[MemberId, tuple[str, Millis, Millis]] = {}
+        """Of leaders that are refused, although their members are heard: why, since when, and when last."""
         self._starting_until = Millis(0)
 
     def on_start(self, core: Raft, now: Millis) -> None:
@@ -80,6 +82,11 @@ class Divergence:
 
         Return whether this is an only voter that goes on beside other voters.
         """
+        if isinstance(diverged, LeaderOutdated):
+            if sender in core.configuration.members:
+                _, since, _ = self._outdated.get(sender, ("", core.now, 0))
+                self._outdated[sender] = str(diverged), since, core.now
+            return False
         views = message.members if isinstance(message, ClusterDescription) else ()
         # Learners alone show no other quorum, and could not repair this member.
         voters = [view.member for view in views if not view.is_learner]
@@ -102,6 +109,12 @@ class Divergence:
     def measure(self, core: Raft) -> None:
         self._pardon(core, core.now)
         gauges = self._actor.metrics.gauges
+        for member, (reason, since, heard_at) in list(self._outdated.items()):
+            if core.now - heard_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
+                del self._outdated[member]
+                gauges.pop(_gauge(member, reason), None)
+            elif heard_at - since >= core.config.election_timeout_ms:  # a late heartbeat shows nothing
+                gauges[_gauge(member, reason)] = 1
         for member, reason in self.reasons.items():
             key = _gauge(member, reason)
             if member in core.configuration.removed:

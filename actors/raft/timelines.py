@@ -144,9 +144,9 @@ class Timelines:
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
         self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        has_peers = core.configuration.lineage[-1].is_named and len(core.configuration.all_voters()) > 1
-        # The copies of an only member meet in its backup. With learners, a higher term would let an old copy lead them.
-        if has_peers or (core.configuration.generation and core.configuration.all_members() == (core.member,)):
+        is_alone = core.configuration.all_members() == (core.member,)
+        # The copies of an only member meet in its backup.
+        if core.configuration.generation if is_alone else core.configuration.lineage[-1].is_named:
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
         # Nobody could update the address of an only voter.
         may_be_clone = self.memory.has_moved and len(core.configuration.all_voters()) > 1

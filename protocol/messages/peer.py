@@ -86,6 +86,21 @@ class Heartbeat(PeerMessage):
     commit_term: Term = Term(0)
 
 
+class SoleHeartbeat(Heartbeat):
+    """The `Heartbeat` of an only voter. It was elected by nobody, so it can be an old image of a member.
+
+    `voter_changes` is that of its configuration. It sends entries only to members that have answered.
+    """
+
+    voter_changes: Count = 0
+
+
+class VotersChanged(PeerMessage):
+    """Refuses a `SoleHeartbeat`: the sender has committed so many changes of voters, which is more."""
+
+    voter_changes: Count
+
+
 class HeartbeatReply(PeerMessage):
     """The follower received the heartbeat and still follows; `round` is that of the heartbeat.
 
@@ -455,7 +470,7 @@ PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
     | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
-    | {"Announcement", "DamagedPing", "UnverifiedHeartbeatReply"}
+    | {"Announcement", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

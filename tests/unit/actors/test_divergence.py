@@ -12,7 +12,7 @@ from actors.raft.echo import _blank_report
 from actors.raft.timelines import NEWBORN_MS, Rival, _shows_rollback
 from actors.supervisor.repair import NO_ANSWER, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
-from protocol.entries import Entry, EntryKind, LogPosition, with_time
+from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, with_time
 from protocol.errors import LogsDiverged, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
@@ -99,17 +99,6 @@ def test_snapshot_that_knows_nothing_of_a_committed_member_is_refused() -> None:
         snapshot.check_later(core, older)
 
 
-def test_snapshot_from_before_the_promotion_of_a_committed_voter_is_refused() -> None:
-    """An old image of the first member has a quorum of its own, and can reach a higher term and a longer log."""
-    core = raft_of(bound_driver())
-    members = core.configuration.members
-    older = replace(core.configuration, voters=(N1, N2), learners=(N3,))
-    with pytest.raises(LogsDiverged, match=f"member {N3:x} was promoted"):
-        snapshot.check_later(core, older)
-    snapshot.check_later(core, replace(older, members=members | {N3: members[N3]._replace(spare=True)}))
-    snapshot.check_later(core, replace(older, voters=(N1, N2, STRANGER), members=members | {STRANGER: members[N3]}))
-
-
 @pytest.mark.parametrize("is_learner", [False, True])
 def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_learner: bool) -> None:
     driver = RaftDriver()
@@ -123,17 +112,58 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
 
 
-@pytest.mark.parametrize(("learners", "generation", "term"), [((), 5, 102), ((), 0, 2), ((N2,), 5, 2)])
-def test_only_voter_skips_terms_if_it_has_a_backup_and_no_learner(
-    learners: tuple[MemberId, ...], generation: int, term: int
-) -> None:
+def only_voter(*learners: MemberId, generation: int = 0, voter_changes: int = 0) -> RaftDriver:
     driver = RaftDriver()
     records = {each: MemberRecord(f"n{each}", (f"http://n{each}:2380",), (), STORES[each]) for each in (N1, *learners)}
-    own = Configuration((N1,), learners=learners, members=records, generation=generation)
+    own = Configuration((N1,), learners=learners, members=records, generation=generation, voter_changes=voter_changes)
+    own = own.branched(Origin.FOUNDING, LOG_START, Index(0), 1 << 40, 1000)
     entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
     with mock.patch.object(driver.actor.timelines, "_random_bits", return_value=100):
         driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
-    assert raft_of(driver).term == term
+    driver.persist()
+    return driver
+
+
+@pytest.mark.parametrize(("learners", "generation", "term"), [((), 5, 102), ((), 0, 2), ((N2,), 0, 102)])
+def test_only_voter_skips_terms_if_its_copies_can_meet(
+    learners: tuple[MemberId, ...], generation: int, term: int
+) -> None:
+    assert raft_of(only_voter(*learners, generation=generation)).term == term
+
+
+def test_only_voter_sends_entries_only_to_a_member_that_has_accepted_it() -> None:
+    driver = only_voter(N2, voter_changes=2)
+    driver.wait()
+    assert {each.voter_changes for _, each in driver.to_peers(peer.SoleHeartbeat)} == {2}
+    assert not driver.to_peers(peer.AppendEntries)
+    driver.turn(peer.HeartbeatReply(term=raft_of(driver).term, round=0), sender=N2)
+    assert driver.to_peers(peer.AppendEntries)
+
+
+@pytest.mark.parametrize(("theirs", "halts"), [(2, []), (3, [Damage.OUTDATED])])
+def test_only_voter_that_starts_halts_for_a_later_change_of_voters(theirs: int, halts: list[Damage]) -> None:
+    driver = only_voter(N2, voter_changes=2)
+    driver.turn(peer.VotersChanged(term=Term(1), voter_changes=theirs), sender=N2)
+    assert [halt.damage for halt in driver.halts()] == halts
+
+
+def test_old_image_of_an_only_voter_is_refused_and_reported_while_its_member_is_still_heard() -> None:
+    """It can reach any term, and its log can be the longer one."""
+    driver, records = RaftDriver(), raft_of(bound_driver()).configuration.members
+    before = Configuration((N2,), learners=(N1, N3), members=records)
+    promoted = before.enter_joint((N1, N2, N3), (), records, auto_leave=True).leave_joint()
+    driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, promoted.encode()),), term=Term(1), commit=Index(1))
+    image = peer.SoleHeartbeat(term=Term(9), commit=Index(0), round=0, voter_changes=before.voter_changes)
+    reported = []
+    for messages in ([image], [image], *[[]] * CLAIM_ELECTION_TIMEOUTS):
+        driver.turn(*messages, sender=N2)
+        driver.follow()
+        assert (raft_of(driver).term, raft_of(driver).leader) == (1, N2)
+        driver.actor.measure()
+        reported.append(any(key.startswith("actd_log_diverged_info") for key in driver.actor.metrics.gauges))
+        driver.now = Millis(driver.now + driver.config.election_timeout_ms)
+    assert reported == [False, True, True, True, False]
+    assert driver.to_peers(peer.VotersChanged)[0] == (N2, peer.VotersChanged(term=Term(1), voter_changes=1))
 
 
 def with_two_entries(*voters: MemberId) -> RaftDriver:
