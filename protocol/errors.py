@@ -294,7 +294,7 @@ class LogsDiverged(PeerFault):
     """A member contradicts what this one has committed: a directory was rolled back or cloned, and both went on."""
 
 
-class LeaderOutdated(LogsDiverged):
+class LeaderOutdated(PeerFault):
     """A leader lacks a committed change of voters. Its member can run elsewhere too, and be right there."""
 
 

@@ -41,6 +41,7 @@ from protocol.errors import (
     EntriesLost,
     ErrorCode,
     InvariantViolation,
+    LeaderOutdated,
     LogsDiverged,
     PeerFault,
     UnsupportedVersion,
@@ -484,6 +485,8 @@ class RaftActor(ActorEffects):
                     self.recovery.on_message(core, source.member, message, now)
             else:
                 self.admission.on_fault(source.member, PeerFault(f"{message.kind} is not for raft"), now)
+        except LeaderOutdated as error:
+            self.divergence.note_outdated(core, source.member, error)
         except PeerFault as error:
             self.admission.on_fault(source.member, error, now)
             memory = self.timelines.memory

@@ -55,7 +55,7 @@ class Divergence:
         """Of the ignored members that can be heard again: the term, and the last message as its leader."""
         self._pardoned_at: dict[MemberId, Millis] = {}
         self._outdated: dict[MemberId, tuple[str, Millis, Millis]] = {}
-        """Of leaders that are refused, although their members are heard: why, since when, and when last."""
+        """Of leaders that are refused, although their members are heard: the gauge, since when, and when last."""
         self._starting_until = Millis(0)
 
     def on_start(self, core: Raft, now: Millis) -> None:
@@ -82,11 +82,6 @@ class Divergence:
 
         Return whether this is an only voter that goes on beside other voters.
         """
-        if isinstance(diverged, LeaderOutdated):
-            if sender in core.configuration.members:
-                _, since, _ = self._outdated.get(sender, ("", core.now, 0))
-                self._outdated[sender] = str(diverged), since, core.now
-            return False
         views = message.members if isinstance(message, ClusterDescription) else ()
         # Learners alone show no other quorum, and could not repair this member.
         voters = [view.member for view in views if not view.is_learner]
@@ -106,15 +101,24 @@ class Divergence:
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(diverged)}))
         return is_beside_voters and not is_outgrown
 
+    def note_outdated(self, core: Raft, sender: MemberId, outdated: LeaderOutdated) -> None:
+        """Report a refused leader if it goes on. One heartbeat can be a late one from before the change."""
+        timeout_ms, gauges = core.config.election_timeout_ms, self._actor.metrics.gauges
+        key, since, heard_at = self._outdated.get(sender, (_gauge(sender, str(outdated)), core.now, core.now))
+        since = since if core.now - heard_at < CLAIM_ELECTION_TIMEOUTS * timeout_ms else core.now
+        if sender in core.configuration.members:
+            self._outdated[sender] = key, since, core.now
+        if core.now - since >= timeout_ms and key not in gauges:
+            gauges[key] = 1
+            self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(outdated)}))
+
     def measure(self, core: Raft) -> None:
         self._pardon(core, core.now)
         gauges = self._actor.metrics.gauges
-        for member, (reason, since, heard_at) in list(self._outdated.items()):
+        for member, (key, _, heard_at) in list(self._outdated.items()):
             if core.now - heard_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
                 del self._outdated[member]
-                gauges.pop(_gauge(member, reason), None)
-            elif heard_at - since >= core.config.election_timeout_ms:  # a late heartbeat shows nothing
-                gauges[_gauge(member, reason)] = 1
+                gauges.pop(key, None)
         for member, reason in self.reasons.items():
             key = _gauge(member, reason)
             if member in core.configuration.removed:
