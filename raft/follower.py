@@ -154,8 +154,8 @@ class Follower:
         state = self._state
         log, previous = state.log, message.previous
         if previous.index < log.mark.index:
-            # Entries before the mark are committed, so they match.
-            acknowledge(state, state.commit)
+            # Entries before the mark are committed, so they match. Later ones are sent again, and are then compared.
+            acknowledge(state, log.mark.index)
             return
         if not log.holds(previous):
             hint = log.find_conflict_by_term(previous)

@@ -61,6 +61,15 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
     assert any(key.startswith(f'actd_log_diverged_info{{member="{N3:x}"') for key in driver.actor.metrics.gauges)
 
 
+def test_probe_before_the_mark_confirms_no_entry_that_can_still_be_compared() -> None:
+    driver = bound_driver()
+    snapshot.cut_at(raft_of(driver), Index(1))
+    driver.forget()
+    probe = peer.AppendEntries(term=Term(1), previous=LOG_START, entries=(), commit=Index(0), commit_only=False)
+    driver.turn(probe, sender=N2)
+    assert (raft_of(driver).commit, [each.matched for _, each in driver.to_peers(peer.AppendEntriesReply)]) == (2, [1])
+
+
 def test_member_is_heard_again_once_when_its_contradicting_leadership_has_ended() -> None:
     """That leader can have been its copy in a drill."""
     driver = bound_driver()
