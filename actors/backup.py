@@ -126,8 +126,9 @@ class BackupActor:
         self._known_index = int(str(arguments.get("inherited", 0)))
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
-        self._knows_term = self._has_met_clone = False
-        """The first is false at cluster version 0.3, where a deposed leader writes files of its successor's term."""
+        self._has_met_clone = False
+        self._is_old_version = False
+        """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(
             keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=bool(archive.recipients)
         )
@@ -386,7 +387,6 @@ class BackupActor:
             seen = yield partial(self._archive.catalog, is_for_node=True)
         if not self._archive.recipients and (folder := (yield partial(self._archive.find_encrypted, seen))):
             raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
-        self._knows_term = bool(read.voters)
         for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
             yield from self._look_for_clone(history.ends)
         return catalog
@@ -398,7 +398,9 @@ class BackupActor:
         leader commits no new generation. Without the `ends` of the files, it lists them.
         """
         listed: dict[str, Point] = (yield partial(self._archive.ends, self._generation)) if ends is None else ends
-        later = {name: end for name, end in listed.items() if end.index > self._known_index and self._knows_term}
+        later = {
+            name: end for name, end in listed.items() if end.index > self._known_index and not self._is_old_version
+        }
         strange = [name for name, end in later.items() if end.term == self._term and end not in self._sent]
         if strange and not self._has_met_clone and (yield partial(self._archive.has_intact, strange)):
             self._has_met_clone = True
@@ -413,6 +415,9 @@ class BackupActor:
         if read.unix_ms is not None:
             self._clock_offset_ms = read.unix_ms - self._now
         self._is_time_sure, self._skipped = read.is_sure, read.skipped
+        if self._is_old_version:
+            self._known_index = max(self._known_index, read.commit)
+        self._is_old_version = not read.voters
         lineage = read.lineage if read.lineage and read.lineage[-1].is_named else ()
         self._about = self._about.model_copy(update={"lineage": lineage, "voters": read.voters})
         return read

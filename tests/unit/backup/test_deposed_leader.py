@@ -248,9 +248,12 @@ def test_file_of_a_clone_within_its_log_is_noticed(*, is_intact: bool) -> None:
     assert log.name in leader.bucket.list("") or not is_intact
 
 
-def test_resumed_machine_writes_nothing_over_the_files_since_its_snapshot() -> None:
-    leader = voting_leader(term=1, inherited=2)
-    leader.run(2000)
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_resumed_machine_writes_nothing_over_the_files_since_its_snapshot(*, is_upgraded: bool) -> None:
+    leader = voting_leader(term=1, inherited=0 if is_upgraded else 2)
+    for voters in (() if is_upgraded else (1,), (1,)):
+        leader.read = leader.read.model_copy(update={"voters": voters})
+        leader.run(2000)
     (log,) = leader.store.seconds(1)
     entries = (Entry(Term(1), Index(log.first), EntryKind.NOOP, b""),)
     leader.read = leader.read.model_copy(update={"entries": entries, "end": log.last._replace(doubts=1)})
