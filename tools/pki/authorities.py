@@ -169,6 +169,12 @@ class Authorities(BaseModel):
                 break
         return trusted
 
+    def has_ended(self, certificate: bytes) -> bool:
+        """Return whether a rotation has replaced this authority for members."""
+        return certificate in self.certificates() and all(
+            each.certificate != certificate for each in self._trusted("members")
+        )
+
     @property
     def generations(self) -> dict[Side, int]:
         return {side: self.signer(side).generation for side in SIDES}

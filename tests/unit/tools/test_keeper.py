@@ -22,7 +22,7 @@ from actors.tls import x509
 from actors.tls.expiry import ROTATING_FILE
 from actors.tls.x509 import make_key, signing_request
 from protocol.errors import ConfigError
-from tools import init, renew, rotate
+from tools import init, join, renew, rotate
 from tools.pki import keeper, port
 from tools.pki.authorities import AUTHORITIES_MAX, SIDES, Authorities, Authority, Side
 from tools.pki.directory import NodeDirectory, new_member
@@ -213,6 +213,20 @@ def test_member_with_data_gets_the_keys_from_a_node_that_serves_nothing_without_
     nodes[1].remember([node.member() for node in nodes])
     before = files_of(nodes)
     nodes[1].create(own, reply.members, reply.authorities)
+    assert files_of(nodes) == before
+
+
+def test_no_node_joins_one_that_has_missed_its_rotation(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rotation = rotation_at(nodes[0], nodes[:1])
+    rotation.begin()
+    rotation.finish(AT_ONCE)
+    monkeypatch.setattr(join.console, "check_ports", lambda _own: None)
+    token, before = nodes[1].authorities().token(int(time.time()) + HOUR_S), files_of(nodes)
+    address = port.keeper_address(nodes[1].member().peer_urls[0])
+    with pytest.raises(ConfigError, match="a rotation has replaced here"):
+        join.join(nodes[0], nodes[0].member(), address, token, nodes[0].authorities().certificates())
     assert files_of(nodes) == before
 
 
