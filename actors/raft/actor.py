@@ -437,6 +437,8 @@ class RaftActor(ActorEffects):
             if self.is_known_member(source.member, source.store):
                 self.probes.on_probe(source.member, message, now)
             return
+        if self.divergence.may_be_outdated(core, source.member, message):
+            return
         is_empty = core.log.last.index == 0
         if (
             is_empty

@@ -16,7 +16,15 @@ from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure, empty_directory
 from protocol.errors import ActdError, LeaderOutdated, LogsDiverged
 from protocol.message import Message
-from protocol.messages.peer import AppendEntries, AppendEntriesReply, ClusterDescription, Heartbeat
+from protocol.messages.peer import (
+    AppendEntries,
+    AppendEntriesReply,
+    ClusterDescription,
+    ConfirmMembership,
+    Heartbeat,
+    PeerRefused,
+    TimelineChosen,
+)
 from protocol.node import Memory
 from protocol.types import MemberId, Millis, Term
 from raft.core import Raft
@@ -28,6 +36,7 @@ PROBATION_ELECTION_TIMEOUTS: Final = 30
 """A member that really has another history shows that again within this time, if it can win an election."""
 DIVERGED_MAX: Final = 16
 """The most members that are remembered, because a sender chooses its own id."""
+_ABOUT_MEMBERS: Final = (ClusterDescription, ConfirmMembership, PeerRefused, TimelineChosen)
 
 
 def halt_for_loss(core: Raft, proof: ActdError | None = None, departure: Departure | None = None) -> Halt:
@@ -68,6 +77,12 @@ class Divergence:
             self._leaderships[sender] = term, now
         self._pardon(core, now)
         return sender in self.reasons
+
+    def may_be_outdated(self, core: Raft, sender: MemberId, message: Message) -> bool:
+        """Return whether a message says who is a member and where, and can be of a leader that is refused now."""
+        if sender not in self._outdated or not isinstance(message, _ABOUT_MEMBERS):
+            return False
+        return core.now - self._outdated[sender][2] < CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
 
     def _pardon(self, core: Raft, now: Millis) -> None:
         for member, (_, heard_at) in list(self._leaderships.items()):

@@ -148,9 +148,7 @@ class Timelines:
         # The copies of an only member meet in its backup.
         if core.configuration.generation if is_alone else core.configuration.lineage[-1].is_named:
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
-        # Nobody could update the address of an only voter.
-        may_be_clone = self.memory.has_moved and len(core.configuration.all_voters()) > 1
-        may_be_copy = self.memory.is_copy or may_be_clone
+        may_be_copy = self.memory.is_copy or self.memory.has_moved
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
         if self._actor.is_mute:
             self._hurry(core, now)
@@ -182,7 +180,10 @@ class Timelines:
         if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
         memory = self.memory._replace(timeline=own, has_caught_up=self.memory.has_caught_up or has_joined)
-        self._remember(memory._replace(is_copy=False, has_moved=False) if self._has_had_leader else memory)
+        if self._leads_mutely(core) and not self.is_elsewhere(core):
+            self.speak(core)
+        is_in_place = self._has_had_leader and not self._actor.is_mute
+        self._remember(memory._replace(is_copy=False, has_moved=False) if is_in_place else memory)
         self._update_gate(core)
 
     def branch(self, core: Raft, configuration: Configuration, highest_ms: int) -> Configuration:
@@ -205,9 +206,13 @@ class Timelines:
             self._actor.emit(SendOperator(lifecycle.Remember(memory=memory)))
 
     def _update_gate(self, core: Raft) -> None:
-        is_closed = self._actor.is_mute or self.memory.withdrawn_for != NO_TIMELINE
-        self.accepted = CLOSED if is_closed else self.own
-        core.elections.is_barred = is_closed or self.abstains
+        is_mute, is_withdrawn = self._actor.is_mute, self.memory.withdrawn_for != NO_TIMELINE
+        self.accepted = CLOSED if is_mute or is_withdrawn else self.own
+        core.elections.is_barred = (is_mute and not self._leads_mutely(core)) or is_withdrawn or self.abstains
+
+    def _leads_mutely(self, core: Raft) -> bool:
+        """Whether this is an only voter that has moved. Nobody else could update its address."""
+        return self._actor.is_mute and not self.memory.is_copy and core.configuration.all_voters() == (core.member,)
 
     def admits(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
         """Whether raft may get a message whose timeline is not `accepted`."""

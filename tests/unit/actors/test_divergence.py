@@ -14,6 +14,7 @@ from actors.supervisor.repair import NO_ANSWER, SUCCESSOR_REPORTS, UNANSWERED_MA
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, with_time
 from protocol.errors import LogsDiverged, StartRefused
+from protocol.message import Message
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import (
@@ -30,7 +31,7 @@ from protocol.timeline import (
 )
 from protocol.types import ClusterId, Index, MemberId, Millis, StoreId, Term
 from protocol.versions import V0_4
-from raft import snapshot
+from raft import membership, snapshot
 from raft.configuration import Configuration, MemberRecord
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
 
@@ -121,8 +122,11 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
 
 
-def only_voter(*learners: MemberId, generation: int = 0, voter_changes: int = 0) -> RaftDriver:
+def only_voter(*learners: MemberId, generation: int = 0, voter_changes: int = 0, moved_to: str = "") -> RaftDriver:
     driver = RaftDriver()
+    if moved_to:
+        driver.actor.identity = driver.actor.identity._replace(peer_urls=(moved_to,))
+        driver.actor.timelines.memory = driver.actor.timelines.memory._replace(has_moved=True)
     records = {each: MemberRecord(f"n{each}", (f"http://n{each}:2380",), (), STORES[each]) for each in (N1, *learners)}
     own = Configuration((N1,), learners=learners, members=records, generation=generation, voter_changes=voter_changes)
     own = own.branched(Origin.FOUNDING, LOG_START, Index(0), 1 << 40, 1000)
@@ -149,6 +153,20 @@ def test_only_voter_sends_entries_only_to_a_member_that_has_accepted_it() -> Non
     assert driver.to_peers(peer.AppendEntries)
 
 
+def test_only_voter_at_another_address_serves_but_is_silent_until_its_member_is_updated() -> None:
+    driver = only_voter(N2, moved_to="http://n9:2380")
+    core = raft_of(driver)
+    driver.persist()
+    driver.wait()
+    assert (core.leader, driver.to_peers(Message), driver.actor.timelines.memory.has_moved) == (N1, [], True)
+    membership.update_member(core, N1, core.configuration.members[N1]._replace(peer_urls=("http://n9:2380",)))
+    driver.turn()
+    driver.persist()
+    driver.wait(Millis(driver.now + driver.config.heartbeat_interval_ms))
+    assert driver.to_peers(peer.SoleHeartbeat)
+    assert not driver.actor.timelines.memory.has_moved
+
+
 @pytest.mark.parametrize(("theirs", "halts"), [(2, []), (3, [Damage.OUTDATED])])
 def test_only_voter_that_starts_halts_for_a_later_change_of_voters(theirs: int, halts: list[Damage]) -> None:
     driver = only_voter(N2, voter_changes=2)
@@ -164,14 +182,15 @@ def test_old_image_of_an_only_voter_is_refused_and_reported_while_its_member_is_
     driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, promoted.encode()),), term=Term(1), commit=Index(1))
     image = peer.SoleHeartbeat(term=Term(9), commit=Index(0), round=0, voter_changes=before.voter_changes)
     reported = []
-    for messages in ([image], [image], *[[]] * CLAIM_ELECTION_TIMEOUTS):
-        driver.turn(*messages, sender=N2)
+    removal = peer.PeerRefused(reason="removed in the clone", store=STORES[N1], removed=True)
+    for messages in ([image], [image, removal], *[[]] * CLAIM_ELECTION_TIMEOUTS):
         driver.follow()
+        driver.turn(*messages, sender=N2)
         assert (raft_of(driver).term, raft_of(driver).leader) == (1, N2)
         driver.actor.measure()
         reported.append(any(key.startswith("actd_log_diverged_info") for key in driver.actor.metrics.gauges))
         driver.now = Millis(driver.now + driver.config.election_timeout_ms)
-    assert reported == [False, True, True, True, False]
+    assert (reported, driver.halts()) == ([False, True, True, True, False], [])
     assert driver.to_peers(peer.VotersChanged)[0] == (N2, peer.VotersChanged(term=Term(1), voter_changes=1))
 
 
