@@ -145,7 +145,7 @@ class BackupActor:
         """The point after which the log is archived next."""
         self._last = NOWHERE
         """The point up to which the log is read, or was archived by earlier actors."""
-        self._noted_voters: tuple[int, ...] = ()
+        self._noted_voters: tuple[object, ...] = ()
         self._read_index = 0
         """Up to here, the entries after `_end` are only hash checks."""
         self._copied = 0
@@ -419,7 +419,9 @@ class BackupActor:
             self._known_index = max(self._known_index, read.commit)
         self._is_old_version = not read.voters
         lineage = read.lineage if read.lineage and read.lineage[-1].is_named else ()
-        self._about = self._about.model_copy(update={"lineage": lineage, "voters": read.voters})
+        self._about = self._about.model_copy(
+            update={"lineage": lineage, "voters": read.voters, "peer_urls": read.peer_urls}
+        )
         return read
 
     def _read_to_point(self, after: Point) -> Task[tuple[LogRead, list[Entry]]]:
@@ -495,7 +497,7 @@ class BackupActor:
             self._archive.write_note(history.generation, "seen", self._member)
         if history.about != about and not history.unread_about:
             self._archive.write_about(history, about)
-        self._noted_voters = about.voters
+        self._noted_voters = about.voters, about.peer_urls
         return True
 
     def _on_vanished(self) -> None:
@@ -532,7 +534,7 @@ class BackupActor:
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
                 yield pace.log_ms
                 # A node that is to restore at its start must know whom to wait for.
-                if self._is_doubted or self._about.voters != self._noted_voters:
+                if self._is_doubted or (self._about.voters, self._about.peer_urls) != self._noted_voters:
                     break
 
     def _look(self) -> Task[Catalog]:

@@ -76,6 +76,8 @@ class About(BaseModel):
     """The index since which its setting is this shorter one. `keep_ms` still holds for the moments up to there."""
     voters: tuple[int, ...] = Field((), fail_fast=True)
     """Any of them can be the next to write."""
+    peer_urls: tuple[tuple[str, ...], ...] = Field((), fail_fast=True)
+    """Those of each voter."""
     branches: tuple[int, ...] = Field((), fail_fast=True)
     """The generations that it has seen while it still ran, except the ancestors that it continues."""
     beats: bool = False

@@ -63,7 +63,9 @@ class Ages:
         # A directory can have the member's own clock. That can become wrong at a start or a jump, so the time across
         # one counts only after a day of other time, in which it is noticed.
         points = [point for each in (*ancestors, own) for point in each.points if point.unix_ms]
-        points = [next(same) for _, same in groupby(points, attrgetter("unix_ms"))]  # a term begins with the old time
+        # A term begins with the old time, so its first point can be before or after the step of its start.
+        points[1:] = [at._replace(term=-at.term) if at.term != before.term else at for before, at in pairwise(points)]
+        points = [next(same) for _, same in groupby(points, attrgetter("unix_ms"))]
         shows_jumps, steady_ms = own.about is not None and bool(own.about.lineage), 0
         for before, after in reversed(list(pairwise(points))):
             step_ms = max(after.unix_ms - before.unix_ms, 0)

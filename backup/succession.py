@@ -9,7 +9,7 @@ Invariant: that silence is found without comparing two clocks.
 
 import random
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -24,7 +24,7 @@ BEAT_MS: Final = 5000
 SILENT_BEATS: Final = 3
 
 
-def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict[str, int]]:
+def _latest(archive: Archive, cluster: int, asked: Collection[str]) -> tuple[History, dict[str, int]]:
     """Return the generation to restore, and when each file of the cluster was written."""
     catalog = archive.catalog(cluster)
     history = catalog.choose(Target())
@@ -32,7 +32,7 @@ def _latest(archive: Archive, cluster: int, members: int) -> tuple[History, dict
         raise ArchiveError("the cluster in the backup does not show whether it runs; restore it with `actd restore`")
     if not history.about.lineage:
         raise ArchiveError("at cluster version 0.3 nothing would stop an older disk; restore it with `actd restore`")
-    if len(history.about.voters) > members:
+    if any(set(urls).isdisjoint(asked) for urls in history.about.peer_urls):
         raise ArchiveError("the cluster in the backup has members that this node cannot ask; start those first")
     end = Directory(0, history.about.lineage, history.generation.began_ms, history.end.index, is_only_voter=True)
     # A stranger can be its successor: etcdutl keeps neither id nor lineage.
@@ -66,7 +66,7 @@ class Claim:
         return all(self._history.stored_ms.get(name) == at for name, at in now.stored_ms.items() if name != self.note)
 
 
-def await_claim(archive: Archive, cluster: int, members: int, pause: Callable[[float], None]) -> Claim | None:
+def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: Callable[[float], None]) -> Claim | None:
     """Wait for three beats, and return this node's claim to the backup; None if somebody else writes to it.
 
     That can be a member whose volume has come since it answered, so all must be asked again.
@@ -74,19 +74,19 @@ def await_claim(archive: Archive, cluster: int, members: int, pause: Callable[[f
     Args:
         archive: the backup.
         cluster: the id of the node's cluster.
-        members: how many initial members, itself among them, are known to have no data.
+        asked: the peer URLs of the initial members, itself among them, which are known to have no data.
         pause: waits for some seconds.
 
     Raises:
         ActdError: the backup cannot be read, or does not tell what to restore.
     """
     number = random.SystemRandom().getrandbits(62)
-    history, before = _latest(archive, cluster, members)
+    history, before = _latest(archive, cluster, asked)
     pause((SILENT_BEATS + random.SystemRandom().random()) * BEAT_MS / 1000)
-    if _latest(archive, cluster, members)[1] != before:
+    if _latest(archive, cluster, asked)[1] != before:
         return None
     claim = Claim(archive, history, number)
-    return claim if _latest(archive, cluster, members)[1] | {claim.note: 0} == before | {claim.note: 0} else None
+    return claim if _latest(archive, cluster, asked)[1] | {claim.note: 0} == before | {claim.note: 0} else None
 
 
 @contextmanager

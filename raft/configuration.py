@@ -108,6 +108,10 @@ class Configuration:
         """Return the voters of both halves, sorted."""
         return tuple(sorted({*self.voters, *self.outgoing}))
 
+    def voter_urls(self) -> tuple[tuple[str, ...], ...]:
+        """Return the peer URLs of each of `voters`."""
+        return tuple([self.members[member].peer_urls for member in self.voters])
+
     def encode(self) -> bytes:
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         version, is_held = values.pop("version"), values.pop("is_held")

@@ -295,6 +295,7 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         is_encrypted=bool(backup.recipients),
         keep_ms=backup.keep_ms,
         voters=configuration.voters,
+        peer_urls=configuration.voter_urls(),
         branches=tuple(each.began_ms for each in catalog.strangers),
         beats=True,
     )
@@ -318,7 +319,8 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
         log.warning("restore_waits", reason="a predecessor may still write to the backup", seconds=round(seconds))
         time.sleep(seconds)
 
-    claim = await_claim(open_archive(backup.url, ()), founding.cluster, len(founding.initial_members), pause)
+    asked = [url for member in founding.initial_members for url in member.peer_urls]
+    claim = await_claim(open_archive(backup.url, ()), founding.cluster, asked, pause)
     if claim is None:
         return
     with renewing(claim.renew):

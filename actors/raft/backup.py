@@ -196,6 +196,7 @@ class BackupFeed:
         read = LogRead(
             lineage=committed.timelines,
             voters=committed.voters if committed.version >= V0_4 else (),
+            peer_urls=committed.voter_urls(),
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,

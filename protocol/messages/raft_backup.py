@@ -48,6 +48,7 @@ class LogRead(LocalMessage):
     commit: int
     lineage: Lineage = ()
     voters: tuple[int, ...] = ()
+    peer_urls: tuple[tuple[str, ...], ...] = ()
     generation: int
     unix_ms: int | None
     is_sure: bool = True

@@ -184,18 +184,23 @@ def test_a_node_claims_a_backup_only_when_nobody_else_writes(other: str, monkeyp
 
     if other == "successor":  # it claims at the same moment
         monkeypatch.setattr(world.archive, "write_note", lambda *arguments: beat() or write_note(*arguments))
-    claims = [succession.await_claim(world.archive, world.generation.cluster, 1, pause) for _ in range(3)]
+    claims = [succession.await_claim(world.archive, world.generation.cluster, ["http://n1"], pause) for _ in range(3)]
     assert [claim is None for claim in claims] == [True, True, False]
 
 
 @pytest.mark.parametrize(
-    ("about", "text"), [({}, "whether it runs"), ({"beats": True, "voters": (1, 2)}, "cannot ask")]
+    ("about", "text"),
+    [
+        ({}, "whether it runs"),
+        ({"beats": True, "peer_urls": (("http://n1",), ("http://n2",))}, "cannot ask"),
+        ({"beats": True, "peer_urls": (("http://n2",),)}, "cannot ask"),
+    ],
 )
 def test_a_backup_whose_cluster_may_still_exist_is_not_claimed(about: dict[str, object], text: str) -> None:
     world = World()
     world.describe(HOUR_MS, **about)
     with pytest.raises(ArchiveError, match=text):
-        succession.await_claim(world.archive, world.generation.cluster, 1, lambda _seconds: None)
+        succession.await_claim(world.archive, world.generation.cluster, ["http://n1"], lambda _seconds: None)
 
 
 @pytest.mark.parametrize("gap", [None, "cut", "entries", "time"])
@@ -234,7 +239,7 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
     production, child = twins()
     production.describe(HOUR_MS, beats=True)
     archive, cluster, directory = production.archive, GENERATION.cluster, directory_of(production)
-    claim = succession.await_claim(archive, cluster, 1, lambda _seconds: None)
+    claim = succession.await_claim(archive, cluster, ["http://n1"], lambda _seconds: None)
     assert claim.holds()
     assert succession.successor_of(archive, directory) is None
     assert not claim.holds()
@@ -544,7 +549,7 @@ def test_a_node_neither_lists_what_lies_beside_the_backup_nor_follows_an_invalid
     world.bucket.put(f"{GENERATION._replace(began_ms=10**14 - 1).folder}/seen/1-0-00000000.json", b"")
     with mock.patch.object(world.bucket, "list", wraps=world.bucket.list) as listed:
         assert succession.successor_of(world.archive, directory_of(world)) is None
-        claim = succession.await_claim(world.archive, GENERATION.cluster, 1, lambda _seconds: None)
+        claim = succession.await_claim(world.archive, GENERATION.cluster, ["http://n1"], lambda _seconds: None)
     assert {call.args for call in listed.call_args_list} == {("v1",)}
     assert claim.next_generation(START_MS) == START_MS + 1
 
@@ -583,7 +588,9 @@ def test_no_restore_at_the_start_beside_a_cluster_that_the_restored_one_has_not_
     production.describe(HOUR_MS, beats=True)
     other.generation = other.generation._replace(cluster=GENERATION.cluster + 1)
     other.branch(Origin.FOUNDING, HOUR_MS)
-    claim = partial(succession.await_claim, production.archive, GENERATION.cluster, 1, lambda _seconds: None)
+    claim = partial(
+        succession.await_claim, production.archive, GENERATION.cluster, ["http://n1"], lambda _seconds: None
+    )
     with pytest.raises(ArchiveError, match=other.generation.folder):
         claim()
     production.describe(HOUR_MS, beats=True, branches=(other.generation.began_ms,))
@@ -666,11 +673,12 @@ def test_generations_are_deleted_also_if_one_clock_has_put_all_their_names_a_yea
     assert len(world.archive.catalog().with_data()) <= 3
 
 
-def test_a_start_with_a_clock_that_is_hours_ahead_makes_no_file_old() -> None:
+@pytest.mark.parametrize("unarchived_ms", [0, 50])
+def test_a_start_with_a_clock_that_is_hours_ahead_makes_no_file_old(unarchived_ms: int) -> None:
     world = World()
     run_for(world, 2, 6 * HOUR_MS)
     world.term += 1
-    world.seconds(1, 0)  # the first entry of a term has the time of the last write
+    world.seconds(1, unarchived_ms)  # the first entry of a term has the time of the last write
     world.seconds(2, 4 * HOUR_MS)
     world.copy()
     world.tidy(7 * HOUR_MS)
