@@ -7,6 +7,7 @@ never removes acknowledged entries that it does not contain.
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import LogsDiverged
 from protocol.types import NO_MEMBER, Index, Millis, Term
+from protocol.versions import V0_4
 from raft.configuration import REMOVED_REMEMBERED_MAX, Configuration
 from raft.core import Raft
 from raft.follower import acknowledge
@@ -126,6 +127,13 @@ def check_later(state: MemberState, offered: Configuration) -> None:
     """Raise `LogsDiverged` unless the members of a snapshot can follow from those that are committed here."""
     if not any(0 < index <= state.commit for index, _ in state.configurations.entries):
         return  # a new member begins with the table of the time when it joined
-    unknown = state.configurations.at(state.commit).members.keys() - offered.members.keys() - set(offered.removed)
+    own = state.configurations.at(state.commit)
+    if offered.version < own.version or offered.voter_changes < own.voter_changes:
+        raise LogsDiverged("the snapshot is from before a committed upgrade or change of voters")
+    # Version 0.3 counts no changes. A voter becomes a learner only as a spare, and another one then votes in its place.
+    demoted = [each for each in offered.learners if each in own.voters and not offered.members[each].spare]
+    if demoted and offered.version < V0_4 and set(offered.voters) <= set(own.voters):
+        raise LogsDiverged(f"the snapshot does not know that member {demoted[0]:x} was promoted")
+    unknown = own.members.keys() - offered.members.keys() - set(offered.removed)
     if unknown and len(offered.removed) < REMOVED_REMEMBERED_MAX:
         raise LogsDiverged(f"the snapshot knows nothing of member {min(unknown):x}")

@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from dataclasses import replace
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -30,7 +31,7 @@ from protocol.timeline import (
     branched,
 )
 from protocol.types import ClusterId, Index, MemberId, Millis, StoreId, Term
-from protocol.versions import V0_4
+from protocol.versions import V0_3, V0_4
 from raft import membership, snapshot
 from raft.configuration import Configuration, MemberRecord
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
@@ -107,6 +108,26 @@ def test_snapshot_that_knows_nothing_of_a_committed_member_is_refused() -> None:
     snapshot.check_later(core, core.configuration.alone(N1, older.members[N1]))
     with pytest.raises(LogsDiverged, match=f"member {N3:x}"):
         snapshot.check_later(core, older)
+
+
+@pytest.mark.parametrize(
+    ("own", "offered", "is_refused"),
+    [
+        ({}, {"version": V0_3}, True),
+        ({"voter_changes": 1}, {}, True),
+        ({"version": V0_3}, {"version": V0_3, "voters": (N1, N2), "learners": (N3,)}, True),
+        ({}, {"voter_changes": 2, "voters": (N1, N2), "learners": (N3,)}, False),
+        ({"version": V0_3}, {}, False),
+    ],
+)
+def test_snapshot_from_before_an_upgrade_or_a_promotion_is_refused(
+    own: dict[str, Any], offered: dict[str, Any], *, is_refused: bool
+) -> None:
+    driver, table = RaftDriver(), raft_of(bound_driver()).configuration
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, replace(table, **own).encode())
+    driver.open((entry,), term=Term(1), commit=Index(1))
+    with pytest.raises(LogsDiverged) if is_refused else nullcontext():
+        snapshot.check_later(raft_of(driver), replace(table, **offered))
 
 
 @pytest.mark.parametrize("is_learner", [False, True])
