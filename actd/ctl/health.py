@@ -34,7 +34,8 @@ async def _examine(connection: Connection, times: int) -> tuple[list[Reading], l
                 await asyncio.sleep(PAUSE_S if readings else 0)
                 readings.append(await examining.read(with_clients=times > 1))
                 error = readings[-1].error
-                if isinstance(error, RequestRefused) or (error and not readings[-1].members):
+                has_learner = any(each.member.is_learner for each in readings[-1].answering)  # it lists no members
+                if (isinstance(error, RequestRefused) and not has_learner) or (error and not readings[-1].members):
                     raise error
                 show(done)
         if error:
