@@ -144,7 +144,10 @@ class Authorities(BaseModel):
         """Return the authorities of a file; None if it is damaged. One of release 0.3 has no checksum."""
         try:
             parsed, checksum = cls.model_validate_json(data), json.loads(data).get("checksum")
-        except ValueError:  # its text would contain keys
+            for each in [each for side in SIDES for each in parsed._trusted(side)] if checksum is None else ():
+                each.check()
+                each.pair.certificate.verify_directly_issued_by(each.pair.certificate)
+        except Exception:  # noqa: BLE001 - `cryptography` has no list of its errors, and pydantic's contain keys
             return None
         return parsed if checksum in (None, fingerprint(parsed.model_dump_json().encode())) else None
 

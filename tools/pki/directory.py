@@ -349,7 +349,8 @@ class NodeDirectory:
         """Give up the keys if the removed member at `data_dir` is this node; return whether they were there."""
         with suppress(ConfigError, FileNotFoundError):
             if self.data.resolve() == data_dir.resolve():
-                self.authorities_file.unlink()
+                with self._locked():  # or a renewal could write them again
+                    self.authorities_file.unlink()
                 return True
         return False
 

@@ -27,7 +27,7 @@ from tools import init, join, start, user
 from tools.actd import directory_of, keeper_of
 from tools.command import Command
 from tools.pki import console
-from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, Authorities, Authority, Caller, Side
+from tools.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, SIDES, Authorities, Authority, Caller, Side
 from tools.pki.directory import NodeDirectory, new_member
 from tools.pki.keeper import Keeper
 from tools.pki.port import MESSAGE_BYTES_MAX, Renew, tls_context
@@ -382,3 +382,11 @@ def test_no_flipped_bit_in_the_file_changes_the_authorities() -> None:
     assert Authorities.from_file(data) == Authorities.from_file(whole.model_dump_json().encode()) == whole
     for at, bit in itertools.product(range(len(data)), range(8)):
         assert Authorities.from_file(data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :]) in (None, whole)
+
+
+def test_no_flipped_bit_in_a_file_without_a_checksum_changes_the_trusted_cas() -> None:
+    whole = Authorities.make(HOUR_S)
+    data = whole.model_dump_json().encode()
+    for at in range(len(data)):
+        parsed = Authorities.from_file(data[:at] + bytes([data[at] ^ 1 << at % 7]) + data[at + 1 :]) or whole
+        assert list(map(parsed.bundle, SIDES)) == list(map(whole.bundle, SIDES))
