@@ -79,7 +79,7 @@ class Configuration:
     timelines: Lineage = ()
     """Empty before cluster version 0.4, and until the first leader of a new cluster names its timeline."""
     voter_changes: int = 0
-    """How often the voters have changed since cluster version 0.4. No leader has fewer than were committed."""
+    """How often the voters or their peer URLs have changed at cluster version 0.4. No leader lacks a committed one."""
 
     @property
     def lineage(self) -> Lineage:
@@ -266,6 +266,7 @@ class Configuration:
             auto_leave=False,
             members={member: MemberRecord(record.name, record.peer_urls, record.client_urls, record.store)},
             removed=self.removed_without((member,)),
+            voter_changes=self.voter_changes + (self.version >= V0_4),
             generation=0,  # the others may have committed more, so the history forks here
         )
 

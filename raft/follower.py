@@ -203,8 +203,10 @@ class Follower:
     def on_sole_heartbeat(self, sender: MemberId, message: SoleHeartbeat) -> None:
         """As `on_heartbeat`. Raises `LeaderOutdated`, whatever the term, if the voters have changed since."""
         state = self._state
-        if message.voter_changes < (committed := state.configurations.at(state.commit).voter_changes):
-            state.send(sender, VotersChanged(term=state.term, voter_changes=committed))
+        committed = state.configurations.at(state.commit)
+        is_other = message.voter_changes == committed.voter_changes > 0 and committed.voters != (sender,)
+        if message.voter_changes < committed.voter_changes or is_other:
+            state.send(sender, VotersChanged(term=state.term, voter_changes=committed.voter_changes))
             raise LeaderOutdated(f"{sender:x} leads as the only voter, and does not know that the voters have changed")
         self.on_heartbeat(sender, message)
 

@@ -225,6 +225,8 @@ def change_members(
     if ordered == tuple(sorted(current.voters)):
         removed = current.removed_without(members)
         changed = replace(current, voters=ordered, learners=tuple(sorted(learners)), members=members, removed=removed)
+        if changed.voter_urls() != current.voter_urls() and current.version >= V0_4:
+            changed = replace(changed, voter_changes=current.voter_changes + 1)  # the old machine can still run
     else:
         changed = current.enter_joint(ordered, tuple(sorted(learners)), members, auto_leave=auto_leave)
     _propose(state, changed.with_returning(current, lost))

@@ -96,7 +96,7 @@ class SoleHeartbeat(Heartbeat):
 
 
 class VotersChanged(PeerMessage):
-    """Refuses a `SoleHeartbeat`: the sender has committed so many changes of voters, which is more."""
+    """Refuses a `SoleHeartbeat`: the sender has committed so many changes of voters."""
 
     voter_changes: Count
 

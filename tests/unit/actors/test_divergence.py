@@ -17,6 +17,7 @@ from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, with_time
 from protocol.errors import LogsDiverged, StartRefused
 from protocol.message import Message
 from protocol.messages import peer
+from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import (
     EMPTY_LINEAGE,
@@ -195,13 +196,24 @@ def test_only_voter_that_starts_halts_for_a_later_change_of_voters(theirs: int, 
     assert [halt.damage for halt in driver.halts()] == halts
 
 
-def test_old_image_of_an_only_voter_is_refused_and_reported_while_its_member_is_still_heard() -> None:
+def test_new_address_of_a_voter_counts_as_a_change() -> None:
+    driver = only_voter(N2)
+    driver.persist()
+    driver.apply()
+    core = raft_of(driver)
+    membership.propose_change(core, MemberChange(ChangeKind.UPDATE, N1, peer_urls=("http://n9:2380",)))
+    assert core.configuration.voter_changes == 1
+    assert core.configuration.alone(N2, core.configuration.members[N2]).voter_changes == 2, "and so does a recovery"
+
+
+@pytest.mark.parametrize("own_changes", [0, 1])
+def test_old_image_of_an_only_voter_is_refused_and_reported_while_its_member_is_still_heard(own_changes: int) -> None:
     """It can reach any term, and its log can be the longer one."""
     driver, records = RaftDriver(), raft_of(bound_driver()).configuration.members
     before = Configuration((N2,), learners=(N1, N3), members=records)
     promoted = before.enter_joint((N1, N2, N3), (), records, auto_leave=True).leave_joint()
     driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, promoted.encode()),), term=Term(1), commit=Index(1))
-    image = peer.SoleHeartbeat(term=Term(9), commit=Index(0), round=0, voter_changes=before.voter_changes)
+    image = peer.SoleHeartbeat(term=Term(9), commit=Index(0), round=0, voter_changes=own_changes)
     reported = []
     removal = peer.PeerRefused(reason="removed in the clone", store=STORES[N1], removed=True)
     for messages in ([image], [image, removal], *[[]] * CLAIM_ELECTION_TIMEOUTS):
