@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
-from backup.names import FILE_BYTES_MAX, FORMAT_DIR
+from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR
 from config.backup import url_problem
 from protocol.errors import ActdError, ConfigError, DiskFailed
 from storage.engine.disk import PosixDisk
@@ -237,15 +237,25 @@ class Directory:
             return dict(file for folder in folders if prefix or folder.is_dir() for file in self._files(folder))
 
     def _files(self, folder: Path) -> Iterator[tuple[str, Stored]]:
-        """Links and pipes are left out, because reading them can take for ever."""
-        with suppress(FileNotFoundError):
-            for path in sorted(folder.iterdir()):
-                with suppress(FileNotFoundError):
-                    status = path.lstat()
-                    if stat.S_ISREG(status.st_mode):
-                        yield str(path.relative_to(self.root)), Stored(status.st_size, status.st_mtime_ns // 10**6)
-                    elif stat.S_ISDIR(status.st_mode) and path.name != "lost+found":
-                        yield from self._files(path)
+        """Pipes are left out, because reading them can take for ever. So are links to folders of no archive."""
+        try:
+            paths = sorted(folder.iterdir())
+        except FileNotFoundError:
+            return
+        for path in paths:
+            name = str(path.relative_to(self.root))
+            is_link = path.is_symlink()
+            is_linked_folder = is_link and FOLDER.fullmatch(name) is not None
+            try:
+                status = path.stat()
+            except OSError as error:
+                if is_linked_folder or not (is_link or isinstance(error, FileNotFoundError)):
+                    raise  # its volume may not be mounted
+                continue
+            if stat.S_ISREG(status.st_mode):
+                yield name, Stored(status.st_size, status.st_mtime_ns // 10**6)
+            elif stat.S_ISDIR(status.st_mode) and path.name != "lost+found" and is_linked_folder == is_link:
+                yield from self._files(path)
 
     def get(self, name: str) -> bytes:
         with _failing(self.root, passes=FileNotFoundError):

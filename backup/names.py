@@ -29,6 +29,9 @@ _NUMBER: Final = "([0-9]{1,18})"
 _TIME: Final = "([0-9]{1,14})"
 _POINT: Final = rf"{_NUMBER}-t{_NUMBER}-r{_NUMBER}-{_TIME}(?:d{_NUMBER})?"
 _NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}})/(.*)-{_NUMBER}-[0-9a-f]{{8}}(\..*)")
+FOLDER: Final = re.compile(
+    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|cut))?)?"
+)
 _LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
 _COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
 _PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")

@@ -401,6 +401,21 @@ def test_a_directory_follows_a_link_for_its_format_and_ignores_what_is_beside_it
         bucket.list("")
 
 
+@pytest.mark.parametrize("depth", [0, 1, 2, 3])
+def test_a_linked_part_of_an_archive_is_not_taken_for_absent(tmp_path: Path, depth: int) -> None:
+    root, name = tmp_path / "bucket", f"{GENERATION.folder}/log/file"
+    bucket = open_bucket(root.as_uri())
+    bucket.put(name, b"1")
+    (root / GENERATION.folder / "log/circle").symlink_to(root)
+    (root / "v1/loop").symlink_to(root / "v1/loop")
+    linked = [root / name, *(root / name).parents][depth]
+    linked.symlink_to(linked.rename(tmp_path / "larger disk"))
+    assert list(bucket.list("")) == [name]
+    (tmp_path / "larger disk").rename(tmp_path / "not mounted")
+    with pytest.raises(BucketFailed, match="No such file") if depth else nullcontext():
+        bucket.list("")
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_what_root_writes_belongs_to_the_owner_of_the_directory(tmp_path: Path) -> None:
     os.chown(tmp_path, 1234, 1234)
