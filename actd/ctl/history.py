@@ -89,7 +89,7 @@ def undo(
     backup: Annotated[
         str, typer.Option(metavar="URL", help="take the old values from there; else the cluster's, if compacted")
     ] = "",
-    identity: Annotated[list[Path] | None, typer.Option(exists=True, help="the age key of that backup")] = None,
+    identity: Annotated[list[Path] | None, typer.Option(help="the age key of that backup")] = None,
     generation: Annotated[int | None, typer.Option(help="take them from this one of `actd backup list`")] = None,
     no_rollback: Annotated[
         bool, typer.Option("--no-rollback", help="the disks were not rolled back, so the backup needs no comparison")
