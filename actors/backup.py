@@ -127,7 +127,7 @@ class BackupActor:
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone = False
-        self._is_old_version = False
+        self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(
             keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=bool(archive.recipients)
@@ -349,9 +349,10 @@ class BackupActor:
         """Write the next file; return False if the generation has ended instead."""
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
         has_jumped = last.is_doubtful and not self._end.is_doubtful and self._stop_at is None
-        while has_jumped and (yield from self._attempt("log", self._look_for_clone())) is None:
+        is_overtaken: bool | None = False
+        while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms
-        if self._has_met_clone:
+        if is_overtaken or self._has_met_clone:
             self._is_relieved = True
             return False
         self._sent.add(last)
@@ -359,6 +360,13 @@ class BackupActor:
         while (yield from self._attempt("log", _call(write))) is None:
             yield self._pace.log_ms
         return True
+
+    def _is_overtaken(self) -> Task[bool]:
+        """Look for a clone, and return whether a valid file is of a later term."""
+        ends: dict[str, Point] = yield partial(self._archive.ends, self._generation)
+        yield from self._look_for_clone(ends)
+        later = [name for name, end in ends.items() if end.term > self._term > 0]
+        return bool(later and (yield partial(self._archive.has_intact, later)))
 
     def _beat(self) -> Task[None]:
         while True:
@@ -391,16 +399,13 @@ class BackupActor:
             yield from self._look_for_clone(history.ends)
         return catalog
 
-    def _look_for_clone(self, ends: dict[str, Point] | None = None) -> Task[bool]:
+    def _look_for_clone(self, ends: dict[str, Point]) -> Task[bool]:
         """Note a valid file of this leader's term that is not its own; return whether all files are its own.
 
         A machine that resumes with its memory repeats a term. A successor can write such a file too, but then this
-        leader commits no new generation. Without the `ends` of the files, it lists them.
+        leader commits no new generation.
         """
-        listed: dict[str, Point] = (yield partial(self._archive.ends, self._generation)) if ends is None else ends
-        later = {
-            name: end for name, end in listed.items() if end.index > self._known_index and not self._is_old_version
-        }
+        later = {name: end for name, end in ends.items() if end.index > self._known_index and not self._is_old_version}
         strange = [name for name, end in later.items() if end.term == self._term and end not in self._sent]
         if strange and not self._has_met_clone and (yield partial(self._archive.has_intact, strange)):
             self._has_met_clone = True

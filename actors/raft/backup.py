@@ -67,6 +67,8 @@ class BackupFeed:
         self._term: Term | None = None
         """The term in which this member leads."""
         self._last_led = self._archived_term = Term(0)
+        self._began_old = False
+        """The last term that it has led began at cluster version 0.3."""
         self._inherited = 0
         """Up to this index, the files of the term that the last actor has archived can be its own."""
         self._spawned = 0
@@ -99,6 +101,7 @@ class BackupFeed:
         self._is_owed = self._term is not None and (not self._name or self._is_check)
         if term != self._term:
             self._term, self._awaited, self._last_led = term, None, term or self._last_led
+            self._began_old = self._began_old if term is None else core.version < V0_4
             self._report = BackupReported(restorable=0, gauges={})
             core.backup_needs_after = core.log.mark.index
             if self._name:
@@ -131,7 +134,9 @@ class BackupFeed:
         self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
         has_begun = self._actor.core is not None and _may_have_files(self._actor.core.configuration)
         if not self._is_check:
-            arguments = {"term": self._last_led, "inherited": self._inherited * (self._archived_term == self._last_led)}
+            is_first = self._archived_term != self._last_led
+            inherited, began_old = 0 if is_first else self._inherited, is_first and self._began_old
+            arguments = {"term": self._last_led, "inherited": inherited, "began_old": began_old}
             self._archived_term = self._last_led
         self._actor.emit(SpawnHelper(BACKUP, {"name": self._name, "has_begun": has_begun, **arguments}))
 

@@ -248,17 +248,22 @@ def test_file_of_a_clone_within_its_log_is_noticed(*, is_intact: bool) -> None:
     assert log.name in leader.bucket.list("") or not is_intact
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_resumed_machine_writes_nothing_over_the_files_since_its_snapshot(*, is_upgraded: bool) -> None:
+def test_files_of_a_term_that_began_before_the_upgrade_can_be_those_of_its_predecessor() -> None:
+    assert not begins_generation(voting_leader(term=1, began_old=True).run(1000))
+
+
+@pytest.mark.parametrize(("is_upgraded", "restarts"), [(False, 0), (True, 0), (False, 1)])
+def test_resumed_machine_writes_nothing_over_the_files_since_its_snapshot(*, is_upgraded: bool, restarts: int) -> None:
     leader = voting_leader(term=1, inherited=0 if is_upgraded else 2)
     for voters in (() if is_upgraded else (1,), (1,)):
         leader.read = leader.read.model_copy(update={"voters": voters})
         leader.run(2000)
+    leader.store.term += restarts
     (log,) = leader.store.seconds(1)
     entries = (Entry(Term(1), Index(log.first), EntryKind.NOOP, b""),)
-    leader.read = leader.read.model_copy(update={"entries": entries, "end": log.last._replace(doubts=1)})
+    leader.read = leader.read.model_copy(update={"entries": entries, "end": log.last._replace(term=1, doubts=1)})
     assert isinstance(leader.run(5000)[-1], Halt)
-    assert leader.store.archive.catalog().histories[GENERATION].end == log.last
+    assert not any(point.is_doubtful for point in leader.store.archive.ends(GENERATION).values())
 
 
 @pytest.mark.parametrize("is_intact", [True, False])
