@@ -36,8 +36,9 @@ class LogRead(LocalMessage):
     """Entries after the point of `ReadLog`. `end` is the point after them; None: there are none, or more follow.
 
     `is_cut`: the log does not have them any more, and `end` is the newest point. `is_foreign`: the log contradicts the
-    point. `generation`, `lineage` and `voters` are those of the committed configuration, and `unix_ms` is the members'
-    time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that the store has skipped.
+    point. `generation`, `lineage`, `voters` and their `peer_urls` are those of the committed configuration, and
+    `unix_ms` is the members' time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that
+    the store has skipped.
     """
 
     entries: tuple[Entry, ...] = ()
