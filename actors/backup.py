@@ -348,7 +348,7 @@ class BackupActor:
     def _write_log(self, entries: list[Entry], last: Point) -> Task[bool]:
         """Write the next file; return False if the generation has ended instead."""
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
-        has_jumped = last.is_doubtful and not self._end.is_doubtful and self._stop_at is None
+        has_jumped = last.is_doubtful and not self._end.is_doubtful and (self._stop_at is None or self._is_relieved)
         is_overtaken: bool | None = False
         while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms

@@ -32,8 +32,11 @@ def _latest(archive: Archive, cluster: int, asked: Collection[str]) -> tuple[His
         raise ArchiveError("the cluster in the backup does not show whether it runs; restore it with `actd restore`")
     if not history.about.lineage:
         raise ArchiveError("at cluster version 0.3 nothing would stop an older disk; restore it with `actd restore`")
-    if any(set(urls).isdisjoint(asked) for urls in history.about.peer_urls):
-        raise ArchiveError("the cluster in the backup has members that this node cannot ask; start those first")
+    if unasked := [url for urls in history.about.peer_urls if set(urls).isdisjoint(asked) for url in urls]:
+        raise ArchiveError(
+            f"the cluster in the backup has voters that this node cannot ask, at {', '.join(unasked)}; if those have "
+            "lost their data too, restore it with `actd restore`"
+        )
     end = Directory(0, history.about.lineage, history.generation.began_ms, history.end.index, is_only_voter=True)
     # A stranger can be its successor: etcdutl keeps neither id nor lineage.
     if catalog.strangers and (other := _successor(archive.catalog(is_for_node=True), end)):

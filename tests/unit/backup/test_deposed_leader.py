@@ -266,6 +266,20 @@ def test_resumed_machine_writes_nothing_over_the_files_since_its_snapshot(*, is_
     assert not any(point.is_doubtful for point in leader.store.archive.ends(GENERATION).values())
 
 
+def test_actor_that_has_seen_a_later_term_does_not_write_a_jump_as_its_last_file() -> None:
+    leader = voting_leader(term=1, inherited=2)
+    leader.run(2000)
+    leader.store.term += 1
+    (log,) = leader.store.seconds(1)
+    while leader._actor._stop_at is None:
+        leader.run(SOON_MS)
+    entries = (Entry(Term(1), Index(log.first), EntryKind.NOOP, b""),)
+    leader.read = leader.read.model_copy(update={"entries": entries, "end": log.last._replace(term=1, doubts=1)})
+    leader._mailbox[:] = [leader.read if isinstance(each, LogRead) else each for each in leader._mailbox]
+    assert isinstance(leader.run(5000)[-1], Halt)
+    assert not any(point.is_doubtful for point in leader.store.archive.ends(GENERATION).values())
+
+
 @pytest.mark.parametrize("is_intact", [True, False])
 def test_covered_file_of_an_earlier_term_that_the_log_contradicts_ends_the_generation(*, is_intact: bool) -> None:
     leader = voting_leader(term=2)
