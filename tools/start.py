@@ -16,7 +16,8 @@ app = Command("start", __doc__)
 def main(node_dir: console.Directory = None, systemd: console.Systemd = False) -> None:
     """Run this machine's node."""
     node = console.open_directory(node_dir)
-    node.authorities()  # says what is wrong if there is no node
+    if not node.authorities_file.exists():  # a damaged one stops only the renewal of the certificates
+        node.authorities()  # says what is wrong
     if systemd:
         console.run_node(node, systemd=True)
     else:

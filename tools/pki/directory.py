@@ -331,10 +331,7 @@ class NodeDirectory:
                 f"{self.path}: the node was removed from its cluster, or has not joined; {remedy}"
             ) from None
         if authorities is None:
-            raise ConfigError(
-                f"{self.authorities_file}: is damaged; copy this file from another member. If there is none, set its "
-                "checksum to null, start the node, and run `actd rotate --grace 0s`"
-            )
+            raise ConfigError(f"{self.authorities_file}: is damaged; copy this file from another member")
         return authorities
 
     def replace_authorities(self, authorities: Authorities) -> None:

@@ -74,7 +74,7 @@ class Keeper:
         self._node = NodeDirectory(directory)
         self._node.running = self._node.settings()
         self._settings = settings
-        with suppress(OSError, DiskFailed):  # the old certificates may still do; `_run` tries again, and reports
+        with suppress(OSError, DiskFailed, ConfigError):  # the old certificates may do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
         self._callers: list[str] = []

@@ -230,6 +230,13 @@ def test_no_node_joins_one_that_has_missed_its_rotation(
     assert files_of(nodes) == before
 
 
+def test_damaged_authorities_keep_no_node_from_starting(nodes: list[NodeDirectory]) -> None:
+    nodes[0].authorities_file.write_text("damaged")
+    before = files_of(nodes)
+    keeper.Keeper(nodes[0].path, nodes[0].settings())
+    assert files_of(nodes) == before
+
+
 MEMBERS = [
     Member(id=1, name="a", peer_urls=("https://a:2380",)),
     Member(id=2, name="b", peer_urls=("https://b:12380",)),
