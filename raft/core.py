@@ -83,7 +83,7 @@ class Raft(MemberState):
         self._on(peer.RequestVote, self.elections.on_request_vote)
         self._on(peer.RequestVoteReply, self.elections.on_request_vote_reply)
         self._on(peer.ConfirmMembership, self.elections.on_confirm_membership)
-        self._on(peer.Announcement, self.elections.on_confirm_membership)
+        self._on(peer.Announcement, self.follower.on_announcement)
         self._on(peer.TimeoutNow, self.elections.on_timeout_now)
         self._on(peer.AppendEntries, self.follower.on_append_entries)
         self._on(peer.Heartbeat, self.follower.on_heartbeat)

@@ -10,6 +10,7 @@ from typing import Final
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, check_checksums
 from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.messages.peer import (
+    Announcement,
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
@@ -202,13 +203,21 @@ class Follower:
 
     def on_sole_heartbeat(self, sender: MemberId, message: SoleHeartbeat) -> None:
         """As `on_heartbeat`. Raises `LeaderOutdated`, whatever the term, if the voters have changed since."""
+        self._check_only_voter(sender, message.voter_changes)
+        self.on_heartbeat(sender, message)
+
+    def on_announcement(self, sender: MemberId, message: Announcement) -> None:
+        """Raise as `on_sole_heartbeat`, because this can come first. The actor takes the addresses."""
+        if message.voter_changes is not None:
+            self._check_only_voter(sender, message.voter_changes)
+
+    def _check_only_voter(self, sender: MemberId, voter_changes: int) -> None:
         state = self._state
         committed = state.configurations.at(state.commit)
-        is_other = message.voter_changes == committed.voter_changes > 0 and committed.voters != (sender,)
-        if message.voter_changes < committed.voter_changes or is_other:
+        is_other = voter_changes == committed.voter_changes > 0 and committed.voters != (sender,)
+        if voter_changes < committed.voter_changes or is_other:
             state.send(sender, VotersChanged(term=state.term, voter_changes=committed.voter_changes))
             raise LeaderOutdated(f"{sender:x} leads as the only voter, and does not know that the voters have changed")
-        self.on_heartbeat(sender, message)
 
     def on_heartbeat(self, sender: MemberId, message: Heartbeat) -> None:
         """Answer a heartbeat, unless our disk is stuck: the leader then does not count this member as active.

@@ -208,7 +208,10 @@ class PeerAddresses:
             urls = own.peer_urls if is_elsewhere else tuple(dict.fromkeys((*own.peer_urls, *urls)))
         message = peer.ConfirmMembership(term=core.term, peer_urls=urls, store=members[to].store)
         if core.version >= V0_4:
-            message = peer.Announcement(**message.__dict__, last=core.log.last, is_moving=is_moving)
+            changes = core.configuration.voter_changes if core.configuration.all_voters() == (core.member,) else None
+            message = peer.Announcement(
+                **message.__dict__, last=core.log.last, is_moving=is_moving, voter_changes=changes
+            )
         self._actor.send_peer(to, message)
 
     def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:

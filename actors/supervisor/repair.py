@@ -200,10 +200,7 @@ class Repair:
         ids = [each.id for each in report.lineage]
         if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
             return  # the timeline that it gives up is a successor of the chosen one
-        places = (
-            *report.addresses,
-            *(report.expected if self._leaves is not None else ()),
-        )  # it waits for a `member add`
+        places = (*report.addresses, *(() if self._leaves is None else report.expected))  # it waits for a `member add`
         is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(places)
         if not report.has_leader or not is_listed or report.timeline in (self._timeline, BEFORE_UPGRADE.id):
             return

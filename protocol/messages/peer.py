@@ -231,6 +231,8 @@ class Announcement(ConfirmMembership):
 
     last: LogPosition
     is_moving: bool
+    voter_changes: Count | None = None
+    """As in `SoleHeartbeat`; None unless the sender is the only voter."""
 
 
 class PeerRefused(Message):

@@ -227,6 +227,20 @@ def test_old_image_of_an_only_voter_is_refused_and_reported_while_its_member_is_
     assert driver.to_peers(peer.VotersChanged)[0] == (N2, peer.VotersChanged(term=Term(1), voter_changes=1))
 
 
+@pytest.mark.parametrize(("voter_changes", "is_taken"), [(0, False), (None, True)])
+def test_address_of_an_outdated_only_voter_is_not_taken_before_its_first_heartbeat(
+    voter_changes: int | None, *, is_taken: bool
+) -> None:
+    driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, voter_changes=1)
+    driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode()),), term=Term(1), commit=Index(1))
+    last, urls = LogPosition(Term(9), Index(9)), ("http://old:2380",)
+    announcement = peer.Announcement(
+        term=last.term, peer_urls=urls, store=STORES[N1], last=last, is_moving=False, voter_changes=voter_changes
+    )
+    driver.turn(announcement, sender=N2)
+    assert any("old" in url for url in driver.actor.addresses.addresses(raft_of(driver))[N2]) == is_taken
+
+
 def with_two_entries(*voters: MemberId) -> RaftDriver:
     """Return a member whose second entry is committed, and has the time 100,000."""
     driver, records = (

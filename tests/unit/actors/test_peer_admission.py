@@ -387,6 +387,8 @@ class Sampler:
             return rng.choice(self.numbers) if rng.random() < 0.99 else rng.choice((-1, 2**63, 2**64 - 1))
         if supertype is bytes:
             return rng.choice(self.data)
+        if annotation is type(None):
+            return None
         assert supertype is str, f"{annotation} is a new type in peer messages"
         return rng.choice(("", "http://n9:2380", "../x", "123", "receiving", "staged"))
 
