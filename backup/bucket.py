@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
-from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR
+from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, parse
 from config.backup import url_problem
 from protocol.errors import ActdError, ConfigError, DiskFailed
 from storage.engine.disk import PosixDisk
@@ -249,7 +249,7 @@ class Directory:
             try:
                 status = path.stat()
             except OSError as error:
-                if is_linked_folder or not (is_link or isinstance(error, FileNotFoundError)):
+                if is_linked_folder or (parse(name) if is_link else not isinstance(error, FileNotFoundError)):
                     raise  # its volume may not be mounted
                 continue
             if stat.S_ISREG(status.st_mode):

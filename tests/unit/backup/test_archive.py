@@ -403,7 +403,7 @@ def test_a_directory_follows_a_link_for_its_format_and_ignores_what_is_beside_it
 
 @pytest.mark.parametrize("depth", [0, 1, 2, 3])
 def test_a_linked_part_of_an_archive_is_not_taken_for_absent(tmp_path: Path, depth: int) -> None:
-    root, name = tmp_path / "bucket", f"{GENERATION.folder}/log/file"
+    root, name = tmp_path / "bucket", f"{GENERATION.folder}/log/1-1-t1-r1-1-1-00000000.zst"
     bucket = open_bucket(root.as_uri())
     bucket.put(name, b"1")
     (root / GENERATION.folder / "log/circle").symlink_to(root)
@@ -412,7 +412,7 @@ def test_a_linked_part_of_an_archive_is_not_taken_for_absent(tmp_path: Path, dep
     linked.symlink_to(linked.rename(tmp_path / "larger disk"))
     assert list(bucket.list("")) == [name]
     (tmp_path / "larger disk").rename(tmp_path / "not mounted")
-    with pytest.raises(BucketFailed, match="No such file") if depth else nullcontext():
+    with pytest.raises(BucketFailed, match="No such file"):
         bucket.list("")
 
 
