@@ -256,6 +256,7 @@ def auth_update(store: MvccStore) -> Effect:
         restricted_since=restrictions.since,
         restricted_users=restrictions.users,
         timeline=store.timeline,
+        branched_ms=store.branched_ms,
     )
     return Send("gateway", changed)
 

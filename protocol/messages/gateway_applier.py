@@ -110,6 +110,8 @@ class AuthChanged(LocalMessage):
     restricted_since: int = 0
     restricted_users: tuple[str, ...] = ()
     timeline: TimelineId = NO_TIMELINE
+    branched_ms: int = 0
+    """The Unix time of the restore, recovery, fork or upgrade that has begun that timeline; 0 if none has."""
 
 
 class PasswordHashFinished(LocalMessage):

@@ -50,8 +50,13 @@ class BatchResults(NamedTuple):
     """The responses of the results that are `QUEUED`. They need the history that was not compacted before the entry."""
 
 
-def _last_timeline(packed_lineage: bytes | None) -> int:
-    return next((each.id for each in unpack_lineage(packed_lineage)[-1:]), NO_TIMELINE)
+def _last_timeline(packed_lineage: bytes | None) -> tuple[int, int]:
+    """Return its id, and the Unix time in milliseconds at which it began if that can have taken writes back."""
+    for last in unpack_lineage(packed_lineage)[-1:]:
+        # A restore at version 0.3 begins no timeline, so one can hide before an upgrade.
+        keeps_all = last.origin in (TimelineOrigin.FOUNDING, TimelineOrigin.TAKEOVER)
+        return last.id, 0 if keeps_all else last.unix_ms
+    return NO_TIMELINE, 0
 
 
 class MvccStore(CommandHandlers):
@@ -89,7 +94,7 @@ class MvccStore(CommandHandlers):
         self._to_skip = rows_to_skip(engine)
         self.last_to_skip = last_index_of(self._to_skip)
         """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
-        self.timeline = _last_timeline(engine.get(LINEAGE_KEY))
+        self.timeline, self.branched_ms = _last_timeline(engine.get(LINEAGE_KEY))
         """The id of the timeline that the applied entries are in; `NO_TIMELINE` before version 0.4."""
         writer.writes_stubs = self.version >= V0_3
 
@@ -224,7 +229,7 @@ class MvccStore(CommandHandlers):
             if is_new and unpack_lineage(lineage)[-1].origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
                 self._stamps.begin_gap(self.revision)
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
-            self.timeline = _last_timeline(lineage)
+            self.timeline, self.branched_ms = _last_timeline(lineage)
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._own_origin())
 

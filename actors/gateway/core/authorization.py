@@ -27,6 +27,8 @@ class Tokens(Protocol):
 
     timeline: int
     """That of the store; 0 if it has none."""
+    branched_ms: int
+    """As in `AuthChanged`."""
 
     def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
         """Return the user of a token, or None if it is invalid; a simple token gets the revision `auth_revision`."""
@@ -69,6 +71,7 @@ class Authorization:
         self.enabled = message.enabled
         self.must_authorize = message.enabled or not self.is_current
         self.revision, self.tokens.timeline = message.revision, message.timeline
+        self.tokens.branched_ms = message.branched_ms
         self.root_users = frozenset(message.root_users)
         # Old backups have the plain tokens. That is state and no token change, because a snapshot skips those.
         if has_missed or (message.refuses_plain_tokens and not self._refuses_plain_tokens):

@@ -124,6 +124,16 @@ def test_signed_token_is_invalid_on_another_timeline(tmp_path: Path) -> None:
     assert [tokens.identity(each, 9, at(0)) is not None for each in made] == [True, False, True]
 
 
+@pytest.mark.parametrize(("branched_s", "is_valid"), [(0, True), (NOON_S - 1, True), (NOON_S + 1, False)])
+def test_signed_token_without_a_timeline_does_not_outlive_a_restore(
+    tmp_path: Path, branched_s: float, *, is_valid: bool
+) -> None:
+    tokens = Keys(tmp_path, "ES256").tokens()
+    token = tokens.sign("alice", 9)
+    tokens.timeline, tokens.branched_ms = 5 << 32 | 1, int(branched_s * 1000)
+    assert (tokens.identity(token, 9, at(0)) is not None) == is_valid
+
+
 def test_signed_token_of_a_later_auth_revision_is_awaited_and_not_believed(tmp_path: Path) -> None:
     tokens = Keys(tmp_path, "ES256").tokens()
     token = tokens.sign("alice", 9)

@@ -59,7 +59,7 @@ class SignedTokens:
             ConfigError: a key cannot be read, or does not fit the method or the other key.
         """
         self.ttl_s = options.ttl_s
-        self.timeline = 0
+        self.timeline = self.branched_ms = 0
         self._method = options.sign_method
         self._wall_s = wall_s
         self._private, self._public = _load_keys(options)
@@ -90,6 +90,8 @@ class SignedTokens:
             self._verified[token] = known
         if not known.not_before_s <= wall_s < known.expires_at_s or not may_be_same(known.timeline, self.timeline):
             return None
+        if not known.timeline and known.expires_at_s <= self.branched_ms / 1000 + self.ttl_s:
+            return None  # etcd and version 0.3 name no timeline, so only its end shows that it is from before this one
         if known.identity.revision > auth_revision:  # after a rollback, no new password would end it
             self._ahead = token
             return None
