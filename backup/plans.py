@@ -5,7 +5,7 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
 
 - A log file is deleted if one listed file has all its entries, or if it ends before the base.
 - The base is the newest complete copy that is older than `keep_ms`. It is never one that another plan thins out.
-- A piece is deleted if no remaining copy has it, and a copy that was taken after its upload is old too. A copy in
+- A piece is deleted if no remaining copy has it, and it is from before the base or of a copy that is deleted. A copy in
   progress shares only pieces of the newest copy and later ones, so it is safe unless it takes longer than `keep_ms` or
   a day. A manifest that could not be read may have any piece that is not later than itself.
 - Another cluster can have the same id and URL. So a plan thins out only its own generation. It deletes another one
@@ -159,16 +159,17 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
             thinned.add(copy)
     thinned -= set(history.copies[-1:])
     base = max([copy.point.index for copy in lasting if age_ms[copy] >= keep_ms], default=0)
-    old = [copy.point.index for copy in history.copies if age_ms[copy] >= min(keep_ms, DAY_MS)]
     kept = {copy for copy in history.manifests if copy.point.index >= base} - thinned
     shared = {name for copy in kept for name in history.pieces_of(copy)}
+    freed = {name for copy in history.manifests.keys() - kept for name in history.pieces_of(copy)}
     unread = [file.point.index for file in history.files if isinstance(file, Copy) and file not in history.manifests]
     unread_to = max([index for index in unread if base <= index <= history.end.index], default=-1)
     redundant = {*history.redundant, *history.notes("about")[:-ABOUT_COPIES], *history.notes("cut")[:-1]}
 
     def is_needless(file: File) -> bool:
         if isinstance(file, Piece):
-            return unread_to < file.copy_index < max(old, default=0) and file.name.rpartition("/")[2] not in shared
+            name = file.name.rpartition("/")[2]  # one without a manifest can be on its way back, before that
+            return unread_to < file.copy_index and name not in shared and (name in freed or file.copy_index < base)
         if isinstance(file, Copy):
             return file.point.index < base or file in thinned
         return file in redundant or (isinstance(file, LogFile) and file.last.index <= base)

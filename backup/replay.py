@@ -122,6 +122,8 @@ class Replay:
             elif history.leads_to(copy.point, Target(index=following.point.index)):
                 self._advance(store, history, Target(index=following.point.index))
                 _compare(store, history, following, "the copy before it and the log")
+            else:  # the moments up to the gap are restorable too
+                self._advance(store, history, Target(index=history.reach(copy.point).index))
 
     def _history(self, generation: Generation) -> History:
         history = self._archive.catalog(generation.cluster).histories.get(generation)

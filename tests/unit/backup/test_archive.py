@@ -507,3 +507,27 @@ def test_a_directory_that_must_exist_is_neither_made_nor_taken_for_empty(tmp_pat
         with pytest.raises(BucketFailed, match="mount its volume"):
             request()
     assert not list(tmp_path.iterdir())
+
+
+def test_verify_reads_the_log_before_a_gap() -> None:
+    world = World()
+    world.seconds(1)
+    world.copy()
+    (before,) = world.seconds(1)
+    world.archive.delete(*world.seconds(1))
+    world.copy()
+    world.bucket[before.name] = bytes(before.size)
+    with pytest.raises(ArchiveError, match=before.name):
+        world.replay().verify(GENERATION, every_copy=True)
+
+
+def test_pieces_that_are_copied_back_before_their_manifest_stay() -> None:
+    world = World()
+    for _ in range(4):
+        world.seconds(1, plans.DAY_MS)
+        world.copy()
+    first = world.history().copies[0]
+    manifest = world.bucket.pop(first.name)
+    world.tidy(30 * plans.DAY_MS)
+    world.bucket.put(first.name, manifest)
+    assert world.restore(revision=first.point.revision).revision == first.point.revision
