@@ -227,6 +227,9 @@ def change_members(
         changed = replace(current, voters=ordered, learners=tuple(sorted(learners)), members=members, removed=removed)
         if changed.voter_urls() != current.voter_urls() and current.version >= V0_4:
             changed = replace(changed, voter_changes=current.voter_changes + 1)  # the old machine can still run
+            # A moved only voter can be a drill, and a machine without data cannot tell it from its own cluster.
+            for member, record in current.awaited().items() if len(ordered) == 1 else ():
+                changed = changed.with_awaited(member, record._replace(is_held=True, is_allowed=False))
     else:
         changed = current.enter_joint(ordered, tuple(sorted(learners)), members, auto_leave=auto_leave)
     _propose(state, changed.with_returning(current, lost))

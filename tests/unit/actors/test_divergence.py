@@ -196,6 +196,19 @@ def test_only_voter_that_starts_halts_for_a_later_change_of_voters(theirs: int, 
     assert [halt.damage for halt in driver.halts()] == halts
 
 
+def test_only_voter_at_a_new_address_lets_awaited_members_wait_for_a_person() -> None:
+    driver = only_voter()
+    core, lost = raft_of(driver), MemberRecord("n2", ("http://n2:2380",), (), STORES[N2])
+    driver.persist()
+    membership._propose(core, core.configuration.with_awaited(N2, lost))
+    driver.turn()
+    driver.persist()
+    driver.apply()
+    assert not core.configuration.held()
+    membership.propose_change(core, MemberChange(ChangeKind.UPDATE, N1, peer_urls=("http://n9:2380",)))
+    assert list(core.configuration.held()) == [N2]
+
+
 def test_new_address_of_a_voter_counts_as_a_change() -> None:
     driver = only_voter(N2)
     driver.persist()
