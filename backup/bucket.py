@@ -249,8 +249,10 @@ class Directory:
             try:
                 status = path.stat()
             except OSError as error:
-                if is_linked_folder or (parse(name) if is_link else not isinstance(error, FileNotFoundError)):
-                    raise  # its volume may not be mounted
+                if is_linked_folder or (is_link and parse(name)):
+                    raise DiskFailed(f"{path}: is a link that leads nowhere; mount its volume, or remove it") from None
+                if not is_link and not isinstance(error, FileNotFoundError):
+                    raise
                 continue
             if stat.S_ISREG(status.st_mode):
                 yield name, Stored(status.st_size, status.st_mtime_ns // 10**6)

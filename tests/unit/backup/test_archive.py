@@ -412,7 +412,7 @@ def test_a_linked_part_of_an_archive_is_not_taken_for_absent(tmp_path: Path, dep
     linked.symlink_to(linked.rename(tmp_path / "larger disk"))
     assert list(bucket.list("")) == [name]
     (tmp_path / "larger disk").rename(tmp_path / "not mounted")
-    with pytest.raises(BucketFailed, match="No such file"):
+    with pytest.raises(BucketFailed, match="leads nowhere"):
         bucket.list("")
 
 
