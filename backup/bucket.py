@@ -37,6 +37,8 @@ PAGE_FILES: Final = 1000
 PAGE_BYTES: Final = 500_000
 """About the size of one answer of a listing."""
 REASON_CHARACTERS_MAX: Final = 400
+_QUOTED_FILE: Final = re.compile(r"(?<=invalid type: string)(?!.*\$GOOGLE_SERVICE_ACCOUNT_KEY).*")
+"""Credentials that were encoded twice are quoted whole. Those from that variable are masked, which names it."""
 _SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")
 """The parts of a URL in an error that can have a password, or Azure's signature."""
 _WORD: Final = re.compile(r"[A-Za-z0-9]{7,}")
@@ -107,7 +109,7 @@ def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iter
         raise
     except Exception as error:  # noqa: BLE001 - obstore's have no common base, and a dump after their first paragraph
         reason = _masked(" ".join(str(error).partition("\n\n")[0].split()))
-        reason = _SECRETS.sub("", reason)[:REASON_CHARACTERS_MAX]
+        reason = _QUOTED_FILE.sub("", _SECRETS.sub("", reason))[:REASON_CHARACTERS_MAX]
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
         if "empty path segment" in reason:
             reason += "; no listing works until that object is deleted"
@@ -249,10 +251,12 @@ class Directory:
             try:
                 status = path.stat()
             except OSError as error:
-                if is_linked_folder or (is_link and parse(name)):
+                if is_linked_folder:
                     raise DiskFailed(f"{path}: is a link that leads nowhere; mount its volume, or remove it") from None
                 if not is_link and not isinstance(error, FileNotFoundError):
                     raise
+                if is_link and (parsed := parse(name)):  # it counts as a file that cannot be read
+                    yield name, Stored(parsed[1].size, path.lstat().st_mtime_ns // 10**6)
                 continue
             if stat.S_ISREG(status.st_mode):
                 yield name, Stored(status.st_size, status.st_mtime_ns // 10**6)

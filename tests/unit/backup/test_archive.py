@@ -1,6 +1,7 @@
 """The archive restores the moment that is asked for, or names what is wrong; merging and thinning lose no moment."""
 
 import itertools
+import json
 import os
 import random
 import shutil
@@ -22,7 +23,7 @@ from backup.names import Generation, Point
 from backup.replay import Replay, finish, store_hash_slices
 from config.cluster import StorageConfig
 from protocol.entries import EntryKind, GrantedLease, without_time
-from protocol.errors import ConfigError
+from protocol.errors import ActdError, ConfigError
 from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -412,8 +413,23 @@ def test_a_linked_part_of_an_archive_is_not_taken_for_absent(tmp_path: Path, dep
     linked.symlink_to(linked.rename(tmp_path / "larger disk"))
     assert list(bucket.list("")) == [name]
     (tmp_path / "larger disk").rename(tmp_path / "not mounted")
-    with pytest.raises(BucketFailed, match="leads nowhere"):
-        bucket.list("")
+    if depth:
+        with pytest.raises(BucketFailed, match="leads nowhere"):
+            bucket.list("")
+    else:
+        assert list(bucket.list("")) == [name]
+        with pytest.raises(FileNotFoundError):
+            bucket.get(name)
+
+
+def test_a_file_of_credentials_that_was_encoded_twice_is_not_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "key.json").write_text(json.dumps(json.dumps({"type": "authorized_user", "refresh_token": "hunter2"})))
+    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "key.json"))
+    with pytest.raises(ActdError, match="invalid type") as failure:
+        open_bucket("gs://bucket/prefix").list("")
+    assert "hunter2" not in str(failure.value)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
