@@ -51,7 +51,7 @@ class BatchResults(NamedTuple):
 
 
 def _last_timeline(packed_lineage: bytes | None) -> tuple[int, int]:
-    """Return its id, and the Unix time in milliseconds at which it began if that can have taken writes back."""
+    """Return its id and its beginning in Unix milliseconds. The latter is 0 for a founding or a takeover."""
     for last in unpack_lineage(packed_lineage)[-1:]:
         # A restore at version 0.3 begins no timeline, so one can hide before an upgrade.
         keeps_all = last.origin in (TimelineOrigin.FOUNDING, TimelineOrigin.TAKEOVER)

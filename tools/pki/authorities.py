@@ -143,18 +143,19 @@ class Authorities(BaseModel):
     def from_file(cls, data: bytes) -> Self | None:
         """Return the authorities of a file; None if it is damaged. One of release 0.3 has no checksum."""
         try:
-            parsed, checksum = cls.model_validate_json(data), json.loads(data).get("checksum")
+            parsed, written = cls.model_validate_json(data), json.loads(data)
+            checksum = written.pop("checksum", None)
             for each in [each for side in SIDES for each in parsed._trusted(side)] if checksum is None else ():
                 each.check()
                 each.pair.certificate.verify_directly_issued_by(each.pair.certificate)
         except Exception:  # noqa: BLE001 - `cryptography` has no list of its errors, and pydantic's contain keys
             return None
-        return parsed if checksum in (None, fingerprint(parsed.model_dump_json().encode())) else None
+        return parsed if checksum in (None, fingerprint(json.dumps(written).encode())) else None
 
     def to_file(self) -> bytes:
         """A flipped bit could make an ended authority the signer, or extend its trust. So there is a checksum."""
-        checksum = fingerprint(self.model_dump_json().encode())
-        return json.dumps(self.model_dump(mode="json") | {"checksum": checksum}, indent=2).encode()
+        written = self.model_dump(mode="json")
+        return json.dumps(written | {"checksum": fingerprint(json.dumps(written).encode())}, indent=2).encode()
 
     def signer(self, side: Side) -> Authority:
         return self.sides[side][-1]

@@ -390,3 +390,10 @@ def test_no_flipped_bit_in_a_file_without_a_checksum_changes_the_trusted_cas() -
     for at in range(len(data)):
         parsed = Authorities.from_file(data[:at] + bytes([data[at] ^ 1 << at % 7]) + data[at + 1 :]) or whole
         assert list(map(parsed.bundle, SIDES)) == list(map(whole.bundle, SIDES))
+
+
+def test_a_release_with_a_further_field_takes_the_file_for_whole() -> None:
+    class Later(Authorities):
+        further: int = 0
+
+    assert Later.from_file(Authorities.make(HOUR_S).to_file()) is not None
