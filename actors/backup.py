@@ -341,6 +341,8 @@ class BackupActor:
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
                 self._is_relieved = True
+                with suppress(ActdError):
+                    yield from self._show_life()  # a drill may have begun since the last listing
                 return
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
@@ -348,7 +350,7 @@ class BackupActor:
     def _write_log(self, entries: list[Entry], last: Point) -> Task[bool]:
         """Write the next file; return False if the generation has ended instead."""
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
-        has_jumped = last.is_doubtful and not self._end.is_doubtful and (self._stop_at is None or self._is_relieved)
+        has_jumped = last.is_doubtful and not self._end.is_doubtful
         is_overtaken: bool | None = False
         while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms
@@ -370,10 +372,11 @@ class BackupActor:
 
     def _beat(self) -> Task[None]:
         while True:
-            yield from self._attempt(
-                "beat", _call(partial(self._archive.write_note, self._generation, "seen", self._member))
-            )
+            yield from self._attempt("beat", self._show_life())
             yield BEAT_MS
+
+    def _show_life(self) -> Task[str]:
+        return _call(partial(self._archive.write_note, self._generation, "seen", self._member))
 
     def _list(self) -> Catalog:
         catalog, self._has_listed = self._archive.catalog(self._generation.cluster), True

@@ -93,6 +93,8 @@ class Archive:
         self._written: set[str] = set()
         self._unused: set[str] = set()
         """The pieces that were written since the last manifest."""
+        self._substitutes: set[str] = set()
+        """What was read for the last deletion of a copy. Thinning needs a day's log again for each one."""
         self._unread: set[str] = set()
         """The notes and manifests that were not delivered. The fault may pass, so each catalog tries them again."""
         self._witness: tuple[str, int] | None = None
@@ -238,6 +240,8 @@ class Archive:
         A copy that `is_fresh` takes only those of such attempts.
         """
         present: dict[str, str] = {}
+        if is_fresh:  # somebody may know of damage
+            self._substitutes.clear()
         if history := catalog.histories.get(generation):
             newest = history.copies[-1] if history.copies else None
             shared, since = (history.pieces_of(newest), newest.point.index) if newest else (set(), 0)
@@ -292,14 +296,19 @@ class Archive:
         """
         history = catalog.histories.get(own) or History(own, [])
         history.check_about("delete the files of that folder")
+        needless = plans.deletions(catalog, own, now_ms, keep_ms)
+        substitutes = plans.substitutes(history, needless)
         try:
             for log in history.logs:
-                is_substitute = any(log.first <= part.first <= log.last.index for part in history.redundant)
-                if is_substitute and log.name not in self._written:
+                if any(log.first <= part.first <= log.last.index for part in history.redundant):
                     self._checked_parts(log)
-        except FileDamaged:
+            for name in sorted(substitutes - self._substitutes):
+                self.get(name)
+                self._substitutes.add(name)
+                yield
+        except FileDamaged:  # the next catalog does without it
             return
-        needless = plans.deletions(catalog, own, now_ms, keep_ms)
+        self._substitutes = substitutes or self._substitutes
         for file in needless:
             self._bucket.delete(file.name)
             yield

@@ -24,6 +24,8 @@ NOWHERE: Final = Point(0, 0, 0, 0)
 ENTRY_PREFIX: Final = "entry:"
 UNREADABLE: Final = "is missing, or may not be read"
 STARTS_MAX: Final = 100
+UPLOAD_MS: Final = 2000
+"""Small files that are sent together can arrive this far apart."""
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
 
@@ -324,7 +326,7 @@ class History:
         run beside it: then it has a clock of its own to contradict, and a drill must not spoil its times.
         """
         later = child.timelines_after(self)
-        if not later or self.about is None or child.generation.began_ms in self.about.branches:
+        if not later or self.has_run_beside(child):
             return
         shared = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
         branch_ms = (later[0].branch_ms if later[0].origin == Origin.RESTORE else 0) or shared.unix_ms
@@ -399,8 +401,20 @@ class History:
 
     def continues(self, other: "History") -> bool:
         """Return whether its timeline descends from that of `other` with all its entries, and that one has ended."""
-        later, branches = self.timelines_after(other), other.about.branches if other.about else ()
-        return bool(later) and self.generation.began_ms not in branches and _has_all(later, other.named_end)
+        later = self.timelines_after(other)
+        return bool(later) and not other.has_run_beside(self) and _has_all(later, other.named_end)
+
+    def has_run_beside(self, child: "History") -> bool:
+        """Return whether it has noted a later generation, or a voter has shown itself since a restored one began."""
+        if self.about is None or child.generation.began_ms in self.about.branches:
+            return self.about is not None
+        if not child.stored_ms or all(each.origin != Origin.RESTORE for each in child.timelines_after(self)):
+            return False  # the voters of a recovery are its own
+        # Copying a bucket gives its files new times, in any order; but then the data is as late as the notes.
+        uploads: list[File] = [*self.copies, *(log for log in self.logs if not log.level), *self.logs[:1]]
+        written_ms = max([0, *(self.stored_ms[file.name] for file in uploads)])
+        beats = [self.stored_ms[note.name] for note in self.notes("seen") if note.number in self.about.voters]
+        return written_ms <= min(child.stored_ms.values()) < max([0, *beats]) - UPLOAD_MS
 
     def timelines_after(self, other: "History") -> Lineage:
         """Return its lineage after the timeline of `other`; nothing unless it descends from that."""

@@ -10,6 +10,7 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
   a day. A manifest that could not be read may have any piece that is not later than itself.
 - Another cluster can have the same id and URL. So a plan thins out only its own generation. It deletes another one
   only if it descends from that, after that one's own `keep_ms`, and unless that one has run beside it.
+- A name does not show a flipped bit, so the `substitutes` of a copy are read before it is deleted.
 - A file is old only if both the times of the log and those of the bucket say so.
 """
 
@@ -130,13 +131,25 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
         began_ms = max([ages.of(_begun_by_ms(each), min(each.stored_ms.values())) for each in later], default=0)
         ended_ms = ages.of(other.ended_ms(other.end, history.end.unix_ms), max(other.stored_ms.values()))
         # An idle ancestor that still runs has had that long to name a later generation as its branch.
-        has_run_beside = any(each.generation.began_ms in about.branches for each in later)
+        has_run_beside = any(map(other.has_run_beside, later))
         is_link = any(about.follows(each) and not line[history].follows(each) for each in kept)
         if min(ended_ms, began_ms) < about.keep_ms:
             kept.append(about)
         elif not has_run_beside and not is_link:
             needless += sorted(other.files, key=lambda file: isinstance(file, Note))
     return needless
+
+
+def substitutes(history: History, needless: list[File]) -> set[str]:
+    """Return the names of the files that the kept moments need only once the `needless` copies are gone."""
+    deleted = set(needless)
+    kept, names = [copy for copy in history.copies if copy not in deleted], set()
+    for copy in filter(deleted.__contains__, history.copies):
+        other = [kept[0], *(each for each in kept if each.point <= copy.point)][-1]
+        names.add(other.name)
+        names.update(history.pieces[name].name for name in history.pieces_of(other) - history.pieces_of(copy))
+        names.update(log.name for log in history.logs_after(other.point.index) if log.first <= copy.point.index)
+    return names
 
 
 def _begun_by_ms(history: History) -> int:

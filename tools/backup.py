@@ -157,14 +157,14 @@ class Source:
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
 
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
-        """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""
+        """Return the end of the log. If a copy or the log fails, ask the cluster for a new one."""
         generation, history = self._history.generation, self._history
         copies = history.copies if every_copy else history.last_copies()
         with self._replaying(directory, self._bytes_from(*copies)) as replay:
             try:
                 end = replay.verify(generation, every_copy=every_copy)
             except ArchiveError as error:
-                if every_copy or isinstance(error, KeyMissing):
+                if isinstance(error, KeyMissing):
                     raise
                 try:
                     self._archive.write_note(generation, "damaged", time.time_ns())

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -547,3 +547,29 @@ def test_pieces_that_are_copied_back_before_their_manifest_stay() -> None:
     world.tidy(30 * plans.DAY_MS)
     world.bucket.put(first.name, manifest)
     assert world.restore(revision=first.point.revision).revision == first.point.revision
+
+
+@pytest.mark.parametrize("keep_days", [2, 30])
+def test_no_copy_is_deleted_for_a_file_with_a_flipped_bit(keep_days: int) -> None:
+    """Whichever file it is, tidying takes no moment within `keep` that was restorable in spite of it."""
+
+    def restorable(world: World, revisions: list[int]) -> list[int]:
+        found = []
+        for revision in revisions:
+            with suppress(ArchiveError):
+                found.append(world.restore(revision=revision).revision)
+        return found
+
+    world, times, keep_ms = World(), {}, keep_days * plans.DAY_MS
+    for _ in range(9):
+        world.seconds(1, 9 * HOUR_MS)
+        world.copy()
+        times[world.store.revision] = world.now_ms
+    kept, files = [each for each, at in times.items() if world.now_ms - at < keep_ms], dict(world.bucket)
+    for name, data in files.items():
+        world.bucket.clear()
+        world.bucket.update(files | {name: bytes([data[0] ^ 1]) + data[1:]})
+        before, world.archive = restorable(world, kept), Archive(world.bucket)
+        world.tidy(keep_ms)
+        assert restorable(world, kept) == before, name
+        assert not files.keys() <= world.bucket.keys()
