@@ -53,6 +53,11 @@ def hash_prefix(prefix: str) -> str:
     return sha256(prefix.encode()).hexdigest()
 
 
+def password_id(hashed: bytes) -> str:
+    """Return what a signed token says about a password hash. Without the hash's salt, it helps no guess."""
+    return sha256(hashed).hexdigest()[:16]
+
+
 def hash_token(token: str) -> str:
     """Return the name under which members know a simple token. As a token, that name is invalid."""
     prefix, _, index = token.partition(".")

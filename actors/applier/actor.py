@@ -245,18 +245,19 @@ def _check_timeline(store: MvccStore, log: OpenStore) -> None:
 def auth_update(store: MvccStore) -> Effect:
     """Return the message that gives the gateway the authentication state. It precedes answers that depend on it."""
     auth = store.auth
-    restrictions = auth.take_restrictions()
+    restrictions, token_changes = auth.take_restrictions(), auth.take_token_changes()
+    is_login = bool(token_changes) and restrictions.since == auth.revision
     changed = AuthChanged(
         applied=store.applied,
         enabled=auth.enabled,
         revision=auth.revision,
         root_users=auth.root_users,
-        token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
+        token_changes=tuple([(change.user, change.token) for change in token_changes]),
         refuses_plain_tokens=store.version >= V0_4,
         restricted_since=restrictions.since,
         restricted_users=restrictions.users,
-        timeline=store.timeline,
-        branched_ms=store.branched_ms,
+        password_ids=None if is_login else auth.password_ids.copy(),
+        has_branched=store.has_branched,
     )
     return Send("gateway", changed)
 

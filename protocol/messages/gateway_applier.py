@@ -9,7 +9,6 @@ from typing import Literal
 
 from protocol.entries import MemberHash
 from protocol.message import LocalMessage
-from protocol.timeline import NO_TIMELINE, TimelineId
 from protocol.types import Incarnation, Index, MemberId, Revision
 
 Ticket = tuple[Incarnation, int, int]
@@ -109,9 +108,10 @@ class AuthChanged(LocalMessage):
     refuses_plain_tokens: bool = False
     restricted_since: int = 0
     restricted_users: tuple[str, ...] = ()
-    timeline: TimelineId = NO_TIMELINE
-    branched_ms: int = 0
-    """The Unix time of the restore, recovery, fork or upgrade that has begun that timeline; 0 if none has."""
+    password_ids: dict[str, str] | None = None
+    """By user; None if the entry was only a login."""
+    has_branched: bool = False
+    """Whether the timeline has begun otherwise than by a founding, so that auth revisions can have been repeated."""
 
 
 class PasswordHashFinished(LocalMessage):

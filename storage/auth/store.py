@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.caller import FIRST_AUTH_REVISION, ROOT, TokenAssignment
+from protocol.caller import FIRST_AUTH_REVISION, ROOT, TokenAssignment, password_id
 from protocol.errors import ClientError, Corruption, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission, Role, User, UserAddOptions
@@ -116,6 +116,7 @@ class AuthStore:
             self.users[key[1:].decode()] = User.FromString(data)
         for key, data in engine.scan(ROLE, ROLE_END):
             self.roles[key[1:].decode()] = Role.FromString(data)
+        self.password_ids = {name: password_id(user.password) for name, user in self.users.items()}
 
     # --- queries -----------------------------------------------------------------------------------
 
@@ -380,9 +381,9 @@ class AuthStore:
 
     def _put_user(self, name: str, user: User | None) -> None:
         if user is None:
-            del self.users[name]
+            del self.users[name], self.password_ids[name]
         else:
-            self.users[name] = user
+            self.users[name], self.password_ids[name] = user, password_id(user.password)
         self._unwritten.changes[USER + name.encode()] = None if user is None else user.SerializeToString()
 
     def _put_role(self, name: str, role: Role | None) -> None:

@@ -50,13 +50,11 @@ class BatchResults(NamedTuple):
     """The responses of the results that are `QUEUED`. They need the history that was not compacted before the entry."""
 
 
-def _last_timeline(packed_lineage: bytes | None) -> tuple[int, int]:
-    """Return its id and its beginning in Unix milliseconds. The latter is 0 for a founding or a takeover."""
+def _last_timeline(packed_lineage: bytes | None) -> tuple[int, bool]:
+    """Return its id, and whether it follows another history. A restore can hide before an upgrade or a takeover."""
     for last in unpack_lineage(packed_lineage)[-1:]:
-        # A restore at version 0.3 begins no timeline, so one can hide before an upgrade.
-        keeps_all = last.origin in (TimelineOrigin.FOUNDING, TimelineOrigin.TAKEOVER)
-        return last.id, 0 if keeps_all else last.unix_ms
-    return NO_TIMELINE, 0
+        return last.id, last.origin != TimelineOrigin.FOUNDING
+    return NO_TIMELINE, False
 
 
 class MvccStore(CommandHandlers):
@@ -94,7 +92,7 @@ class MvccStore(CommandHandlers):
         self._to_skip = rows_to_skip(engine)
         self.last_to_skip = last_index_of(self._to_skip)
         """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
-        self.timeline, self.branched_ms = _last_timeline(engine.get(LINEAGE_KEY))
+        self.timeline, self.has_branched = _last_timeline(engine.get(LINEAGE_KEY))
         """The id of the timeline that the applied entries are in; `NO_TIMELINE` before version 0.4."""
         writer.writes_stubs = self.version >= V0_3
 
@@ -225,11 +223,11 @@ class MvccStore(CommandHandlers):
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
         if lineage := packed_lineage_in(entry.data):
             is_new = lineage != self.engine.get(LINEAGE_KEY)
-            self.auth.changed |= is_new  # signed tokens name it
+            self.auth.changed |= is_new  # the gateway must know `has_branched`
             if is_new and unpack_lineage(lineage)[-1].origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
                 self._stamps.begin_gap(self.revision)
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
-            self.timeline, self.branched_ms = _last_timeline(lineage)
+            self.timeline, self.has_branched = _last_timeline(lineage)
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._own_origin())
 

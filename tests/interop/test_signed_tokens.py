@@ -151,12 +151,24 @@ def test_token_is_valid_on_every_member_and_on_etcd(signed: Signed, tmp_path: Pa
     public = signed.signer.public.read_bytes()
     claims, etcds = (jwt.decode(new_token(endpoint), public, ["RS256"], _NO_END) for endpoint in (first, signed.etcd))
     claims["exp"] = etcds["exp"] = 1 << 32
-    assert claims == etcds | {"timeline": claims["timeline"]}
+    assert claims == etcds | {"password_id": claims["password_id"]}
     forged = jwt.encode(claims, signer(tmp_path, "RS256").private.read_bytes(), algorithm="RS256")
     outdated = jwt.encode({**claims, "revision": 1}, signed.signer.private.read_bytes(), algorithm="RS256")
     for asked in (*signed.endpoints, signed.etcd):
         assert asked.answer_under(forged, OWN) == EXPIRED
         assert asked.answer_under(outdated, OWN) == ("INVALID_ARGUMENT", "etcdserver: revision of auth store is old")
+
+
+def test_token_of_an_administrator_ends_with_the_password_on_every_member(signed: Signed) -> None:
+    first = signed.endpoints[0]
+    claims = jwt.decode(new_token(first, "root"), signed.signer.public.read_bytes(), ["RS256"], _NO_END)
+    token = jwt.encode({**claims, "exp": 1 << 32}, signed.signer.private.read_bytes(), algorithm="RS256")
+    assert first.answer_under(token, rpc.AuthUserListRequest())[0] == "OK"
+    for each in (first, signed.etcd):  # the other tests need equal auth revisions, and this password
+        assert answer(each, each, rpc.AuthUserChangePasswordRequest(name="root", password="rootpw"), "root")[0] == "OK"
+    for asked in signed.endpoints:
+        assert answer(asked, asked, OWN)[0] == "OK"
+        assert asked.answer_under(token, rpc.AuthUserListRequest()) == EXPIRED
 
 
 def test_watch_survives_expiry_of_its_token(signed: Signed) -> None:

@@ -25,10 +25,9 @@ _NODE_IDENTITY: Final = Identity("", -1)
 class Tokens(Protocol):
     """What simple and signed tokens have in common."""
 
-    timeline: int
-    """That of the store; 0 if it has none."""
-    branched_ms: int
-    """As in `AuthChanged`."""
+    password_ids: dict[str, str]
+    has_branched: bool
+    """Both as in `AuthChanged`."""
 
     def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
         """Return the user of a token, or None if it is invalid; a simple token gets the revision `auth_revision`."""
@@ -70,8 +69,9 @@ class Authorization:
         self._applied = message.applied
         self.enabled = message.enabled
         self.must_authorize = message.enabled or not self.is_current
-        self.revision, self.tokens.timeline = message.revision, message.timeline
-        self.tokens.branched_ms = message.branched_ms
+        self.revision, self.tokens.has_branched = message.revision, message.has_branched
+        if message.password_ids is not None:
+            self.tokens.password_ids = message.password_ids
         self.root_users = frozenset(message.root_users)
         # Old backups have the plain tokens. That is state and no token change, because a snapshot skips those.
         if has_missed or (message.refuses_plain_tokens and not self._refuses_plain_tokens):

@@ -343,7 +343,7 @@ def test_authenticate_starts_again_if_users_have_changed(core: Gateway) -> None:
 def test_signed_token_is_made_without_a_log_entry() -> None:
     passwords = FastPasswords()
     signed = Authenticator(
-        SimpleTokens(1000), passwords, signs=True, signer=lambda user, revision: f"{user}@{revision}"
+        SimpleTokens(1000), passwords, signs=True, signer=lambda user, revision, _: f"{user}@{revision}"
     )
     for authenticator, code in ((signed, 0), (signed._replace(signer=None), ErrorCode.TOKENS_VERIFIED_ONLY)):
         core = make_core(authenticator=authenticator)

@@ -1,5 +1,7 @@
 """Simple and signed tokens, and the option that configures them."""
 
+from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 
 import jwt
@@ -11,11 +13,12 @@ from actors.gateway.services.auth.signed_tokens import SignedTokens
 from actors.gateway.services.auth.tokens import TOKENS_MAX, SimpleTokens
 from config.auth import TokenOptions, parse_token_options
 from config.cluster import AuthConfig
-from protocol.caller import Identity, hash_token
+from protocol.caller import Identity, hash_token, password_id
 from protocol.errors import ConfigError
 from protocol.types import Millis
 
 NOON_S = 1_800_000_000.0
+HASH = b"of her password"
 
 
 def at(now: int) -> Millis:
@@ -83,6 +86,12 @@ KEYS = {
 }
 
 
+def signed_tokens(option: str, wall_s: Callable[[], float]) -> SignedTokens:
+    tokens = SignedTokens(parse_token_options(option), wall_s)
+    tokens.password_ids = {"alice": password_id(HASH)}
+    return tokens
+
+
 class Keys:
     """Key files for a signing method."""
 
@@ -100,7 +109,7 @@ class Keys:
     def tokens(self, *, private: bool = True, public: bool = True, wall_s: float = NOON_S) -> SignedTokens:
         parts = [f"jwt,sign-method={self.method},ttl=10m"]
         parts += [f"priv-key={self.private}"] * private + [f"pub-key={self.public}"] * public
-        return SignedTokens(parse_token_options(",".join(parts)), lambda: wall_s)
+        return signed_tokens(",".join(parts), lambda: wall_s)
 
 
 @pytest.mark.parametrize("method", KEYS)
@@ -109,34 +118,38 @@ def test_signed_token_is_verified_with_the_public_key(tmp_path: Path, method: st
     keys = Keys(tmp_path, method)
     signer, verifier = keys.tokens(), keys.tokens(private=False)
     assert (signer.can_sign, verifier.can_sign) == (True, False)
-    token = signer.sign("alice", 7)
+    token = signer.sign("alice", 7, HASH)
     claims = jwt.decode(token, options={"verify_signature": False})
-    assert claims == {"username": "alice", "revision": 7, "exp": int(NOON_S) + 600}
+    assert claims == {"username": "alice", "revision": 7, "exp": int(NOON_S) + 600, "password_id": password_id(HASH)}
     for _ in range(2):
         assert verifier.identity(token, 99, at(0)) == Identity("alice", 7)
     assert keys.tokens(public=False).identity(token, 99, at(0)) == Identity("alice", 7)
 
 
-def test_signed_token_is_invalid_on_another_timeline(tmp_path: Path) -> None:
-    tokens, made = Keys(tmp_path, "ES256").tokens(), []
-    for tokens.timeline in (0, 5 << 32 | 1, 6 << 32 | 1):
-        made.append(tokens.sign("alice", 9))
-    assert [tokens.identity(each, 9, at(0)) is not None for each in made] == [True, False, True]
-
-
-@pytest.mark.parametrize(("branched_s", "is_valid"), [(0, True), (NOON_S - 1, True), (NOON_S + 1, False)])
-def test_signed_token_without_a_timeline_does_not_outlive_a_restore(
-    tmp_path: Path, branched_s: float, *, is_valid: bool
+@pytest.mark.parametrize("password_ids", [{"alice": password_id(b"another")}, {"bob": password_id(HASH)}])
+def test_signed_token_ends_with_its_password_although_the_auth_revision_is_repeated(
+    tmp_path: Path, password_ids: dict[str, str]
 ) -> None:
     tokens = Keys(tmp_path, "ES256").tokens()
-    token = tokens.sign("alice", 9)
-    tokens.timeline, tokens.branched_ms = 5 << 32 | 1, int(branched_s * 1000)
-    assert (tokens.identity(token, 9, at(0)) is not None) == is_valid
+    token = tokens.sign("alice", 9, HASH)
+    assert tokens.identity(token, 9, at(0))
+    tokens.password_ids = password_ids
+    assert tokens.identity(token, 9, at(0)) is None
+
+
+@pytest.mark.parametrize(("has_branched", "signs"), list(product([False, True], repeat=2)))
+def test_signed_token_of_etcd_outlives_no_restore_where_clients_can_log_in_again(
+    tmp_path: Path, *, has_branched: bool, signs: bool
+) -> None:
+    keys = Keys(tmp_path, "ES256")
+    tokens = keys.tokens(private=signs)
+    tokens.has_branched = has_branched
+    assert (tokens.identity(keys.forge(username="alice", revision=9), 9, at(0)) is None) == (has_branched and signs)
 
 
 def test_signed_token_of_a_later_auth_revision_is_awaited_and_not_believed(tmp_path: Path) -> None:
     tokens = Keys(tmp_path, "ES256").tokens()
-    token = tokens.sign("alice", 9)
+    token = tokens.sign("alice", 9, HASH)
     assert (tokens.identity(token, 8, at(0)), tokens.is_not_applied_yet(token, 1)) == (None, True)
     assert not tokens.is_not_applied_yet("another", 1)
 
@@ -145,8 +158,8 @@ def test_verified_token_expires(tmp_path: Path) -> None:
     """`exp` and `nbf` are checked at each use."""
     keys = Keys(tmp_path, "EdDSA")
     now = [NOON_S]
-    verifier = SignedTokens(parse_token_options(f"jwt,sign-method=EdDSA,pub-key={keys.public}"), lambda: now[0])
-    token = keys.tokens().sign("alice", 7)
+    verifier = signed_tokens(f"jwt,sign-method=EdDSA,pub-key={keys.public}", lambda: now[0])
+    token = keys.tokens().sign("alice", 7, HASH)
     assert verifier.identity(token, 7, at(0)) == Identity("alice", 7)
     now[0] += 600
     assert verifier.identity(token, 7, at(0)) is None
@@ -191,8 +204,8 @@ def test_invalid_signed_tokens_have_no_identity(tmp_path: Path) -> None:
 def test_hs256_uses_the_private_key_file_as_secret(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 32)
-    tokens = SignedTokens(parse_token_options(f"jwt,sign-method=HS256,priv-key={secret}"), lambda: NOON_S)
-    assert tokens.identity(tokens.sign("alice", 7), 7, at(0)) == Identity("alice", 7)
+    tokens = signed_tokens(f"jwt,sign-method=HS256,priv-key={secret}", lambda: NOON_S)
+    assert tokens.identity(tokens.sign("alice", 7, HASH), 7, at(0)) == Identity("alice", 7)
 
 
 def test_unusable_key_files_are_refused(tmp_path: Path) -> None:

@@ -39,8 +39,8 @@ from storage.spool import whole
 PASSWORD_WORKERS_MAX: Final = 2
 PASSWORD_JOBS_MAX: Final = 1000
 
-Signer = Callable[[str, int], str]
-"""Returns a signed token for a user and an auth revision; slow, so it runs in a thread."""
+Signer = Callable[[str, int, bytes], str]
+"""Returns a signed token for a user, an auth revision and a password hash; slow, so it runs in a thread."""
 
 
 class PasswordWorkers:
@@ -251,7 +251,7 @@ class AuthService:
             return self._passwords.token_prefix().encode()
         if self._authenticator.signer is None:
             raise ClientError(ErrorCode.TOKENS_VERIFIED_ONLY)
-        return self._authenticator.signer(name, revision).encode()
+        return self._authenticator.signer(name, revision, hashed).encode()
 
     def _add_user(self, call: Call) -> Steps:
         """Add a user with the client's hash, with a new hash of the client's password, or without a password."""

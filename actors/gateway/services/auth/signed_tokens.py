@@ -14,9 +14,8 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key, l
 from cryptography.x509 import load_pem_x509_certificate
 
 from config.auth import TokenOptions
-from protocol.caller import Identity
+from protocol.caller import Identity, password_id
 from protocol.errors import ConfigError
-from protocol.timeline import may_be_same
 from protocol.types import Millis
 
 VERIFIED_TOKENS_MAX: Final = 10_000
@@ -39,13 +38,13 @@ class _Verified(NamedTuple):
     identity: Identity
     expires_at_s: float
     not_before_s: float
-    timeline: int
+    password_id: object
 
 
 class SignedTokens:
     """JSON web tokens, as etcd makes them: claims `username`, `revision` and `exp`.
 
-    They also have `timeline`, because a recovery or restore takes the auth revision back, and a drill has the key.
+    They also have `password_id`, because a rollback or a restore repeats auth revisions, and a drill has the key.
     """
 
     def __init__(self, options: TokenOptions, wall_s: Callable[[], float]) -> None:
@@ -59,7 +58,8 @@ class SignedTokens:
             ConfigError: a key cannot be read, or does not fit the method or the other key.
         """
         self.ttl_s = options.ttl_s
-        self.timeline = self.branched_ms = 0
+        self.password_ids: dict[str, str] = {}
+        self.has_branched = False
         self._method = options.sign_method
         self._wall_s = wall_s
         self._private, self._public = _load_keys(options)
@@ -70,11 +70,10 @@ class SignedTokens:
     def can_sign(self) -> bool:
         return self._private is not None
 
-    def sign(self, user: str, auth_revision: int) -> str:
-        """Return a new token; slow, and safe to call from any thread."""
-        claims = {"username": user, "revision": auth_revision, "exp": int(self._wall_s() + self.ttl_s)}
-        if self.timeline:
-            claims["timeline"] = f"{self.timeline:x}"
+    def sign(self, user: str, auth_revision: int, hashed: bytes) -> str:
+        """Return a new token for the password with this hash; slow, and safe to call from any thread."""
+        expires_at_s = int(self._wall_s() + self.ttl_s)
+        claims = {"username": user, "revision": auth_revision, "exp": expires_at_s, "password_id": password_id(hashed)}
         return jwt.encode(claims, self._private, algorithm=self._method)
 
     def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
@@ -88,14 +87,14 @@ class SignedTokens:
             while len(self._verified) >= VERIFIED_TOKENS_MAX:
                 del self._verified[next(iter(self._verified))]
             self._verified[token] = known
-        if not known.not_before_s <= wall_s < known.expires_at_s or not may_be_same(known.timeline, self.timeline):
+        if not known.not_before_s <= wall_s < known.expires_at_s:
             return None
-        if not known.timeline and known.expires_at_s <= self.branched_ms / 1000 + self.ttl_s:
-            return None  # etcd and version 0.3 name no timeline, so only its end shows that it is from before this one
-        if known.identity.revision > auth_revision:  # after a rollback, no new password would end it
+        if known.identity.revision > auth_revision:  # the store could not tell that it is older than a new password
             self._ahead = token
             return None
-        return known.identity
+        if known.password_id is None:  # of etcd or release 0.3; or of the issuer that a member without a key needs
+            return None if self.has_branched and self.can_sign else known.identity
+        return known.identity if known.password_id == self.password_ids.get(known.identity.user) else None
 
     def on_token_changes(self, changes: Sequence[tuple[str, str]], now: Millis) -> None:
         """Do nothing: a signed token is valid until it expires; the store checks its auth revision."""
@@ -115,10 +114,10 @@ class SignedTokens:
             user.encode()
             identity = Identity(user, int(revision))
             not_before_s, expires_at_s = float(claims.get("nbf", 0)), float(claims.get("exp", "inf"))
-            timeline = int(claims.get("timeline", "0"), 16)
         except (jwt.PyJWTError, KeyError, ValueError, OverflowError, TypeError):
             return None
-        return _Verified(identity, expires_at_s, not_before_s, timeline) if 0 <= identity.revision < 1 << 63 else None
+        verified = _Verified(identity, expires_at_s, not_before_s, claims.get("password_id"))
+        return verified if 0 <= identity.revision < 1 << 63 else None
 
 
 def _load_keys(options: TokenOptions) -> tuple[Any, Any]:

@@ -27,7 +27,8 @@ class SimpleTokens:
     """The tokens of all users; each use of one restarts its time to live."""
 
     def __init__(self, ttl_ms: int) -> None:
-        self.timeline = self.branched_ms = 0
+        self.password_ids: dict[str, str] = {}
+        self.has_branched = False
         self._ttl_ms = ttl_ms
         self._tokens: dict[str, tuple[str, Millis]] = {}
         """User and expiry by `hash_token`, the earliest expiry first."""
