@@ -94,6 +94,11 @@ class Configuration:
         """Whether `member` votes in either half."""
         return member in self.voters or member in self.outgoing
 
+    def witnesses_of(self, member: MemberId) -> list[MemberId]:
+        """Return the learners that have run, if `member` is the only voter. Only they can tell it from its clone."""
+        learners = self.learners if self.all_voters() == (member,) else ()
+        return [each for each in learners if self.members[each].store]
+
     def is_joining(self, member: MemberId) -> bool:
         """Whether `member` is not in the table yet, waits for its promotion, or is in the middle of it."""
         record = self.members.get(member)

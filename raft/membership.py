@@ -390,9 +390,14 @@ def _lacks_store(state: MemberState, member: MemberId) -> bool:
 
 
 def _update(state: MemberState, change: MemberChange) -> ErrorCode:
-    if change.member not in state.configuration.members:
+    configuration = state.configuration
+    if change.member not in configuration.members:
         return ErrorCode.MEMBER_NOT_FOUND
-    return ErrorCode.PEER_URL_EXISTS if _urls_taken(state.configuration, change) else ErrorCode.OK
+    if _urls_taken(configuration, change):
+        return ErrorCode.PEER_URL_EXISTS
+    # The clone of an only voter commits too, and would draw the others to itself. But their answers go to its original.
+    witnesses = configuration.witnesses_of(change.member) if state.config.strict_reconfig_check else []
+    return ErrorCode.UNHEALTHY if witnesses and not _connected(state, witnesses) else ErrorCode.OK
 
 
 def _promote(state: MemberState, change: MemberChange) -> ErrorCode:

@@ -103,6 +103,13 @@ def make_plan(
     if is_quorum:
         urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
         moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
+        if asker in moves and configuration.all_voters() == (asker,):  # it leads wherever it is
+            led = [state.name for state in states.values() if state.leader != NO_MEMBER and state.member != asker]
+            if (witnesses := configuration.witnesses_of(asker)) and states.keys().isdisjoint(witnesses):
+                raise RecoveryRefused(
+                    "no learner answers, so this can be a clone of the only voter. For a drill, use `actd fork`; else "
+                    "start a learner, or remove them with `etcdctl member remove`"
+                )
         # With a leader the table's URLs work. Nothing shows that of the others, which can be guessed, or a drill's.
         if (led and not has_plan) or not moves:
             raise RecoveryRefused(

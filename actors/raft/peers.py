@@ -110,6 +110,8 @@ class PeerAddresses:
         """Earlier ids of silent members, with the addresses of these."""
         self.leaving: dict[MemberId, MemberRecord] = {}
         """Members whose removal is not committed yet. Their links stay open for the notice."""
+        self.untold: set[MemberId] = set()
+        """Those of them that an only voter has removed. That can be a clone, so they get the notice when they ask."""
         self._dialled = {each.member: connect_urls(each.peer_urls) for each in actor.identity.initial_members}
         self._removed_until = FAR_FUTURE
         """When the links of `dial_removed` are closed."""
@@ -123,6 +125,8 @@ class PeerAddresses:
         for member, before in (self._known.members if self._known is not None else {}).items():
             if member not in members:
                 self.leaving[member] = before
+                if self._known is not None and member in self._known.witnesses_of(core.member):
+                    self.untold.add(member)
             elif before.peer_urls != members[member].peer_urls and before.store != NO_STORE:
                 # It must get the entry with its new URLs before it can know that it has to announce the old ones.
                 self._note_announced(core, member, before.peer_urls)
@@ -444,10 +448,11 @@ class PeerAdmission:
         """Send the notice to members whose removal is committed now, and close their links."""
         leaving, removed = self._addresses.leaving, membership.committed_configuration(core).removed
         for member in list(leaving):
-            if member in removed and member != core.member:
+            if member in removed and member != core.member and member not in self._addresses.untold:
                 self._actor.send_peer(member, _removal_notice(core.configuration, member))
             if member in removed or member not in core.configuration.removed:
                 del leaving[member]
+                self._addresses.untold.discard(member)
                 self._addresses.update_peers(core)
 
     def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:

@@ -149,10 +149,11 @@ class Timelines:
         if core.configuration.generation if is_alone else core.configuration.lineage[-1].is_named:
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
         may_be_copy = self.memory.is_copy or self.memory.has_moved
-        self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and len(core.configuration.members) > 1
+        awaits_others = bool(core.configuration.awaited()) and not self.memory.is_copy  # a copy begins a timeline
+        self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and (awaits_others or not is_alone)
         if self._actor.is_mute:
             self._hurry(core, now)
-            remedy = "if it has moved: `etcdctl member update`, or without a quorum `actd recover`; else `actd fork`"
+            remedy = "if it has moved: `etcdctl member update`, or without other voters `actd recover`; or `actd fork`"
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         self.on_committed(core)
@@ -211,7 +212,7 @@ class Timelines:
         core.elections.is_barred = (is_mute and not self._leads_mutely(core)) or is_withdrawn or self.abstains
 
     def _leads_mutely(self, core: Raft) -> bool:
-        """Whether this is an only voter that has moved. Nobody else could update its address."""
+        """Whether this is an only voter that has moved. It serves, as any copy of an only member does."""
         return self._actor.is_mute and not self.memory.is_copy and core.configuration.all_voters() == (core.member,)
 
     def admits(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:

@@ -14,7 +14,7 @@ from actors.raft.timelines import NEWBORN_MS, Rival, _shows_rollback
 from actors.supervisor.repair import NO_ANSWER, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, with_time
-from protocol.errors import LogsDiverged, StartRefused
+from protocol.errors import ErrorCode, LogsDiverged, StartRefused
 from protocol.message import Message
 from protocol.messages import peer
 from protocol.messages.membership import ChangeKind, MemberChange
@@ -31,11 +31,12 @@ from protocol.timeline import (
     Times,
     branched,
 )
-from protocol.types import ClusterId, Index, MemberId, Millis, StoreId, Term
+from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, Millis, StoreId, Term
 from protocol.versions import V0_3, V0_4
 from raft import membership, snapshot
 from raft.configuration import Configuration, MemberRecord
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
+from raft.recovery import Move, RecoveryRefused, make_plan
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
@@ -144,13 +145,13 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
 
 
-def only_voter(*learners: MemberId, generation: int = 0, voter_changes: int = 0, moved_to: str = "") -> RaftDriver:
+def only_voter(*learners: MemberId, moved_to: str = "", **fields: Any) -> RaftDriver:
     driver = RaftDriver()
     if moved_to:
         driver.actor.identity = driver.actor.identity._replace(peer_urls=(moved_to,))
         driver.actor.timelines.memory = driver.actor.timelines.memory._replace(has_moved=True)
     records = {each: MemberRecord(f"n{each}", (f"http://n{each}:2380",), (), STORES[each]) for each in (N1, *learners)}
-    own = Configuration((N1,), learners=learners, members=records, generation=generation, voter_changes=voter_changes)
+    own = Configuration((N1,), learners=learners, members=records, **fields)
     own = own.branched(Origin.FOUNDING, LOG_START, Index(0), 1 << 40, 1000)
     entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
     with mock.patch.object(driver.actor.timelines, "_random_bits", return_value=100):
@@ -415,3 +416,45 @@ def test_only_voter_that_has_served_beside_other_voters_remembers_that() -> None
     restarted.actor.timelines.memory = late.actor.timelines.memory
     restarted.turn(described, sender=STRANGER)
     assert (restarted.halts(), [*restarted.actor.divergence.reasons]) == ([], [STRANGER])
+
+
+@pytest.mark.parametrize("has_answered", [False, True])
+def test_only_voter_changes_its_address_only_while_a_learner_answers(*, has_answered: bool) -> None:
+    driver = only_voter(N2)
+    core = raft_of(driver)
+    if has_answered:
+        driver.turn(peer.HeartbeatReply(term=core.term, round=0), sender=N2)
+    code = membership.refusal(core, MemberChange(ChangeKind.UPDATE, N1, ("http://n9:2380",)))
+    assert code is (ErrorCode.OK if has_answered else ErrorCode.UNHEALTHY)
+
+
+def test_only_voter_tells_a_learner_of_its_removal_only_when_that_asks() -> None:
+    driver = only_voter(N2)
+    core = raft_of(driver)
+    driver.persist()
+    core.changes.ask_without_answer(MemberChange(ChangeKind.REMOVE, N2))
+    driver.turn()
+    driver.persist()
+    assert N2 in membership.committed_configuration(core).removed
+    assert not driver.to_peers(peer.PeerRefused)
+    driver.turn(peer.ConfirmMembership(term=core.term, peer_urls=("http://n2:2380",), store=STORES[N1]), sender=N2)
+    assert driver.to_peers(peer.PeerRefused)
+
+
+@pytest.mark.parametrize(("learner_follows", "refusal"), [(NO_MEMBER, ""), (N1, "has a quorum"), (None, "no learner")])
+def test_recover_moves_an_only_voter_only_for_a_learner_without_a_leader(
+    learner_follows: MemberId | None, refusal: str
+) -> None:
+    core = raft_of(only_voter(N2))
+    shared = {"number": 1, "last": core.log.last, "commit": core.commit, "configuration": core.configuration.encode()}
+    states = {N1: peer.LogState(member=N1, name="n1", peer_urls=("http://n9:2380",), leader=N1, **shared)}
+    if learner_follows is not None:
+        states[N2] = peer.LogState(member=N2, name="n2", peer_urls=(), leader=learner_follows, **shared)
+    with pytest.raises(RecoveryRefused, match=refusal) if refusal else nullcontext():
+        assert make_plan(N1, states) == Move({N1: ("http://n9:2380",)})
+
+
+def test_clone_of_an_only_member_answers_none_that_it_awaits() -> None:
+    lost = MemberRecord("n2", ("http://n2:2380",), (), STORES[N2])
+    assert only_voter(moved_to="http://n9:2380", returning={N2: lost}).actor.is_mute
+    assert not only_voter(moved_to="http://n9:2380").actor.is_mute
