@@ -97,7 +97,8 @@ class BackupConfig(BaseModel):
     @property
     def labels(self) -> dict[str, str]:
         """The settings that must be equal on all members, for the metric `actd_backup_info`."""
-        return {"url": self.url, "keep": self.keep, "recipients": ",".join(sorted(self.recipients))}
+        times = {"keep": self.keep, "interval": self.interval, "restore_at_start": str(self.restore_at_start).lower()}
+        return {"url": self.url, "recipients": ",".join(sorted(self.recipients)), **times}
 
     @property
     def keep_ms(self) -> int:
