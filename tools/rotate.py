@@ -25,7 +25,7 @@ from protocol.urls import parse_url
 from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import OTHER_ROTATION, SIDES, Authorities, Authority, Side
-from tools.pki.directory import CLIENT_PORT, NodeDirectory
+from tools.pki.directory import CLIENT_PORT, YEAR_S, AuthoritiesDamaged, NodeDirectory
 from tools.pki.port import Hello, Merge, Reply, Request, ask, asking, is_accepted, keeper_address, tls_context
 
 CALL_S_MAX: Final = 15.0
@@ -268,7 +268,16 @@ def main(
     # Never only that for clients: a machine that is rolled back would stay a member, and accept the ended certificates.
     sides = [side for side in SIDES if only != "members" or side == only]
     node = console.open_directory(node_dir)
-    lifetime_s = node.authorities().lifetime_s
+    try:
+        lifetime_s = node.authorities().lifetime_s
+    except AuthoritiesDamaged:
+        if only or not grace or console.seconds("--grace", grace, 0) or len(members := read_members(node)) != 1:
+            raise
+        choose_recipients(members, to)
+        node.replace_authorities(Authorities.make(YEAR_S))
+        node.renew()
+        typer.echo("The authorities are new, and no older certificate is accepted. Give the users their new files.")
+        return
     grace_s = console.seconds("--grace", grace, 0) if grace else lifetime_s
     recipients = choose_recipients(read_members(node), to)
     with alone(node, recipients):

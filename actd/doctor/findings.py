@@ -613,6 +613,11 @@ def _rotation(reading: Reading) -> Iterator[Finding]:
         evidence = f"The replaced authority is still trusted at {_names(unfinished)}, and users cannot renew there."
         remedy = "With all members up, run it again on one of them; after a theft, with --grace 0s:"
         yield Finding("rotation", "bad", "A rotation has not finished", evidence, remedy, ("actd rotate",))
+    if damaged := [each for each in reading.answering if each.value("actd_tls_authorities_damaged")]:
+        evidence = "No certificate is renewed there, and no rotation or join works."
+        remedy = "Copy pki/authorities.json from another member. An only member makes new ones:"
+        title, steps = f"The authorities of {_names(damaged)} are damaged", ("actd rotate --grace 0s",)
+        yield Finding("authorities", "bad", title, evidence, remedy, steps)
 
 
 def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
@@ -652,7 +657,7 @@ def _backup(reading: Reading) -> Iterator[Finding]:
     if any(each != settings[0] for each in settings):
         shown = [f"{each.name}: {_backup_settings(each)}" for each in reading.answering if each in reading.voters]
         evidence = f"Whichever leads writes it with its own settings. {'; '.join(shown)}."
-        remedy = "Give every member the same --backup-url, -keep and -recipients, and restart them one by one."
+        remedy = "Give every member the same settings for the backup, and restart them one by one."
         severity: Literal["bad", "warn"] = "bad" if state.lag_s is None and reading.leader else "warn"
         yield Finding("backup_differs", severity, "The members differ in their backup", evidence, remedy)
     url, in_log = shlex.quote(state.url), "The leader's log has the reason, as"

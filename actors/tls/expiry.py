@@ -18,6 +18,8 @@ OVERDUE_LIFE_LEFT: Final = 1 / 6
 AUTHORITIES_FILE: Final = "authorities.json"
 ROTATING_FILE: Final = "rotating"
 """Exists beside `AUTHORITIES_FILE` between the two steps of a rotation, so that the gateway need not read the keys."""
+DAMAGED_FILE: Final = "damaged"
+"""The same while that file is damaged."""
 
 
 def renews_itself(cert_file: str) -> bool:
@@ -74,7 +76,7 @@ class CertificateExpiry:
         self._files = [each for each in dict.fromkeys(files) if each.file]
         self._cert_file = clients.cert_file
         """It decides whether the node has a keeper."""
-        self._rotating = Path(clients.cert_file).with_name(ROTATING_FILE) if renews_itself(clients.cert_file) else None
+        self._pki = Path(clients.cert_file).parent if renews_itself(clients.cert_file) else None
 
     def _ends(self) -> Iterator[tuple[_File, _End, bool]]:
         """Yield each file that can be read, its end, and whether it renews itself."""
@@ -85,9 +87,10 @@ class CertificateExpiry:
     def samples(self) -> list[Sample]:
         ends, name = list(self._ends()), "actd_tls_certificate_expiry_timestamp_seconds"
         is_overdue = any(renews and time.time() > end.overdue_s for _, end, renews in ends)
+        marks = {"actd_tls_rotation_unfinished": ROTATING_FILE, "actd_tls_authorities_damaged": DAMAGED_FILE}
         return [
             *((name, file._asdict() | {"renews": str(renews).lower()}, end.unix_s) for file, end, renews in ends),
-            *([("actd_tls_rotation_unfinished", {}, float(self._rotating.exists()))] if self._rotating else []),
+            *((gauge, {}, float((self._pki / mark).exists())) for gauge, mark in marks.items() if self._pki),
             ("actd_tls_certificate_renewal_overdue", {}, float(is_overdue)),
         ]
 
@@ -97,7 +100,7 @@ class CertificateExpiry:
         for file, end, renews in self._ends():
             days_left = (end.unix_s - time.time()) / DAY_S
             if days_left < WARNING_DAYS and not renews:
-                can_rotate = self._rotating is not None and renews_itself(file.file)
+                can_rotate = self._pki is not None and renews_itself(file.file)
                 remedy = "run `actd rotate`" if can_rotate else "replace the file; no restart is needed"
                 log = structlog.get_logger()
                 log.warning("certificate_expires", file=file.file, days_left=round(days_left, 1), remedy=remedy)

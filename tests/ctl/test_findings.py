@@ -99,6 +99,7 @@ def test_a_leader_without_the_backup_of_the_others_is_bad() -> None:
         (f"actd_peer_other_cluster_timestamp_seconds {NOW - 3600}", ""),
         ("actd_tls_rotation_unfinished 0", ""),
         ("actd_tls_rotation_unfinished 1", "rotation"),
+        ("actd_tls_authorities_damaged 1", "authorities"),
         ('actd_repair_awaited_info{member="9",name="n9"} 1', "not_returned"),
         (EXPOSED("client", "mutual") + ";actd_auth_enabled 0", ""),
         (EXPOSED("client", "encrypted") + ";actd_auth_enabled 1", ""),

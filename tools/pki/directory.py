@@ -26,7 +26,7 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from actd import ActdError, Client, Member
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
-from actors.tls.expiry import AUTHORITIES_FILE, DAY_S, ROTATING_FILE
+from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
 from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
@@ -143,6 +143,10 @@ class _Holder(NamedTuple):
         new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects)
         write_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
         return self.path
+
+
+class AuthoritiesDamaged(ConfigError):
+    """The file with the keys of the CAs does not match its checksum."""
 
 
 class NodeDirectory:
@@ -331,7 +335,10 @@ class NodeDirectory:
                 f"{self.path}: the node was removed from its cluster, or has not joined; {remedy}"
             ) from None
         if authorities is None:
-            raise ConfigError(f"{self.authorities_file}: is damaged; copy this file from another member")
+            raise AuthoritiesDamaged(
+                f"{self.authorities_file}: is damaged; copy this file from another member. An only member makes new "
+                "ones with `actd rotate --grace 0s`"
+            )
         return authorities
 
     def replace_authorities(self, authorities: Authorities) -> None:
@@ -368,7 +375,12 @@ class NodeDirectory:
         """Update the trusted CAs, and issue the certificates of node and users that are due. Return their files."""
         self.check_renewable()
         with self._locked():
-            authorities, own = self.authorities(), self.member()
+            try:
+                authorities, own = self.authorities(), self.member()
+            except AuthoritiesDamaged:
+                write_if_changed(self.pki / DAMAGED_FILE, b"")
+                raise
+            (self.pki / DAMAGED_FILE).unlink(missing_ok=True)
             write_if_changed(self.authorities_file, authorities.to_file(), 0o600)  # it may lack a checksum
             urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
             holders: list[_Holder] = []

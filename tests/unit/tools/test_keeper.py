@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 
 from actd import Member
 from actors.tls import x509
-from actors.tls.expiry import ROTATING_FILE
+from actors.tls.expiry import DAMAGED_FILE, ROTATING_FILE
 from actors.tls.x509 import make_key, signing_request
 from protocol.errors import ConfigError
 from tools import init, join, renew, rotate
@@ -234,7 +234,20 @@ def test_damaged_authorities_keep_no_node_from_starting(nodes: list[NodeDirector
     nodes[0].authorities_file.write_text("damaged")
     before = files_of(nodes)
     keeper.Keeper(nodes[0].path, nodes[0].settings())
-    assert files_of(nodes) == before
+    assert files_of(nodes) == before | {nodes[0].pki / DAMAGED_FILE: b""}
+
+
+@pytest.mark.parametrize(("size", "grace", "status"), [(1, "0s", 0), (1, "1h", 2), (2, "0s", 2)])
+def test_only_an_only_member_replaces_damaged_authorities(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch, size: int, grace: str, status: int
+) -> None:
+    node, old = nodes[0], nodes[0].ca("clients").read_bytes()
+    node.authorities_file.write_text("damaged")
+    keeper.Keeper(node.path, node.settings())
+    monkeypatch.setattr(rotate, "read_members", lambda _node: MEMBERS[:size])
+    result = CliRunner().invoke(rotate.app, ["--dir", str(node.path), "--grace", grace, "--to", "a"])
+    assert (old in node.ca("clients").read_bytes(), (node.pki / DAMAGED_FILE).exists()) == (bool(status),) * 2
+    assert bool(result.exit_code) == bool(status)
 
 
 MEMBERS = [

@@ -186,6 +186,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_tls_rotation_unfinished": Description(
         _G, "Whether `actd rotate` has begun and not finished at this member: 1 is yes.", from_start=False
     ),
+    "actd_tls_authorities_damaged": Description(
+        _G, "Whether this member's file with the keys of the CAs is damaged: 1 is yes.", from_start=False
+    ),
     "actd_tls_crl_next_update_timestamp_seconds": Description(
         _G, "Unix time at which a revocation list is past its date, by listener.", from_start=False
     ),
@@ -291,7 +294,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_election_timeout_seconds": "The election timeout of this member.",
             "actd_auth_enabled": "Whether authentication is enabled: 1 is yes.",
             "actd_auto_compaction_enabled": "Whether this member compacts the history when it leads: 1 is yes.",
-            "actd_backup_info": "This member's `url`, `keep` and `recipients`.",
+            "actd_backup_info": "This member's `url`, `keep`, `interval`, `recipients` and `restore_at_start`.",
             "actd_backup_interval_seconds": "The time between two uploads of the log, if it is not 1.",
             "actd_backup_lag_seconds": "For how long an applied entry has been missing in the backup. Alert above 10.",
             "actd_backup_restorable_revision": "The revisions `from` and `to` which every one can be restored.",
