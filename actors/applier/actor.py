@@ -242,21 +242,21 @@ def _check_timeline(store: MvccStore, log: OpenStore) -> None:
         raise StoreDamaged(f"store and log do not belong together: the store has timeline {timeline_text(own)}")
 
 
-def auth_update(store: MvccStore) -> Effect:
+def auth_update(store: MvccStore, *, is_of_entry: bool = False) -> Effect:
     """Return the message that gives the gateway the authentication state. It precedes answers that depend on it."""
     auth = store.auth
-    restrictions, token_changes = auth.take_restrictions(), auth.take_token_changes()
-    is_login = bool(token_changes) and restrictions.since == auth.revision
+    restrictions = auth.take_restrictions()
     changed = AuthChanged(
         applied=store.applied,
         enabled=auth.enabled,
         revision=auth.revision,
         root_users=auth.root_users,
-        token_changes=tuple([(change.user, change.token) for change in token_changes]),
+        token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
         refuses_plain_tokens=store.version >= V0_4,
         restricted_since=restrictions.since,
         restricted_users=restrictions.users,
-        password_ids=None if is_login else auth.password_ids.copy(),
+        password_ids=auth.take_password_ids(of_all=not is_of_entry),
+        has_all_users=not is_of_entry,
         has_branched=store.has_branched,
     )
     return Send("gateway", changed)
@@ -670,7 +670,7 @@ class ApplierActor:
             applied = store.apply(entry)
             self._on_progress()
             if store.auth.changed:
-                effects.append(auth_update(store))
+                effects.append(auth_update(store, is_of_entry=True))
             if reports.has_new_alarms(store):
                 effects.append(reports.update_gateway(store, self._now))
             if leads:

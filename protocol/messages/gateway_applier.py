@@ -7,6 +7,8 @@ a helper process writes it.
 
 from typing import Literal
 
+from pydantic import Field
+
 from protocol.entries import MemberHash
 from protocol.message import LocalMessage
 from protocol.types import Incarnation, Index, MemberId, Revision
@@ -108,8 +110,9 @@ class AuthChanged(LocalMessage):
     refuses_plain_tokens: bool = False
     restricted_since: int = 0
     restricted_users: tuple[str, ...] = ()
-    password_ids: dict[str, str] | None = None
-    """By user; None if the entry was only a login."""
+    password_ids: dict[str, str] = Field(default_factory=dict)
+    """By user: of those that this entry has changed, "" for a deleted one; or, with `has_all_users`, of all."""
+    has_all_users: bool = False
     has_branched: bool = False
     """Whether the timeline has begun otherwise than by a founding, so that auth revisions can have been repeated."""
 

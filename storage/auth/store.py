@@ -116,7 +116,7 @@ class AuthStore:
             self.users[key[1:].decode()] = User.FromString(data)
         for key, data in engine.scan(ROLE, ROLE_END):
             self.roles[key[1:].decode()] = Role.FromString(data)
-        self.password_ids = {name: password_id(user.password) for name, user in self.users.items()}
+        self._changed_users: set[str] = set()
 
     # --- queries -----------------------------------------------------------------------------------
 
@@ -161,6 +161,11 @@ class AuthStore:
         taken = Restrictions(self._restricted_since, tuple(sorted(self._restricted)))
         self._restricted_since, self._restricted = self.revision, set()
         return taken
+
+    def take_password_ids(self, *, of_all: bool) -> dict[str, str]:
+        """Return the `password_id` of all users, or of those that changed since the last call; "" for a deleted one."""
+        names, self._changed_users = list(self.users) if of_all else sorted(self._changed_users), set()
+        return {name: password_id(self.users[name].password) if name in self.users else "" for name in names}
 
     def status(self) -> bytes:
         """Return an AuthStatusResponse without its header."""
@@ -380,10 +385,11 @@ class AuthStore:
         self._restricted.update(["", *[name for name, user in self.users.items() if role in user.roles]])
 
     def _put_user(self, name: str, user: User | None) -> None:
+        self._changed_users.add(name)
         if user is None:
-            del self.users[name], self.password_ids[name]
+            del self.users[name]
         else:
-            self.users[name], self.password_ids[name] = user, password_id(user.password)
+            self.users[name] = user
         self._unwritten.changes[USER + name.encode()] = None if user is None else user.SerializeToString()
 
     def _put_role(self, name: str, role: Role | None) -> None:

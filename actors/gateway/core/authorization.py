@@ -70,8 +70,12 @@ class Authorization:
         self.enabled = message.enabled
         self.must_authorize = message.enabled or not self.is_current
         self.revision, self.tokens.has_branched = message.revision, message.has_branched
-        if message.password_ids is not None:
-            self.tokens.password_ids = message.password_ids
+        if message.has_all_users:
+            self.tokens.password_ids = {}
+        for user, password_id in message.password_ids.items():
+            self.tokens.password_ids[user] = password_id
+            if not password_id:
+                del self.tokens.password_ids[user]
         self.root_users = frozenset(message.root_users)
         # Old backups have the plain tokens. That is state and no token change, because a snapshot skips those.
         if has_missed or (message.refuses_plain_tokens and not self._refuses_plain_tokens):
