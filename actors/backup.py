@@ -341,8 +341,8 @@ class BackupActor:
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
                 self._is_relieved = True
-                with suppress(ActdError):
-                    yield from self._show_life()  # a drill may have begun since the last listing
+                if read.is_finishing:  # otherwise the next leader lists
+                    yield from self._attempt("log", self._take_leave())
                 return
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
@@ -369,6 +369,14 @@ class BackupActor:
         yield from self._look_for_clone(ends)
         later = [name for name, end in ends.items() if end.term > self._term > 0]
         return bool(later and (yield partial(self._archive.has_intact, later)))
+
+    def _take_leave(self) -> Task[None]:
+        """A drill may have begun since the last listing: a restored one, or the clone of an only voter."""
+        yield from self._show_life()
+        if self._about.voters == (self._member,):
+            ends: dict[str, Point] = yield partial(self._archive.ends, self._generation)
+            later = [name for name, end in ends.items() if end.index > self._last.index]
+            self._has_met_clone |= bool(later and (yield partial(self._archive.has_intact, later)))
 
     def _beat(self) -> Task[None]:
         while True:

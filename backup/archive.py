@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from io import BytesIO
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final, Literal
 from zipfile import ZIP_STORED, ZipFile, ZipInfo
@@ -93,10 +94,8 @@ class Archive:
         self._written: set[str] = set()
         self._unused: set[str] = set()
         """The pieces that were written since the last manifest."""
-        self._substitutes: set[str] = set()
-        """What was read for the last deletion of a copy. Thinning needs a day's log again for each one."""
         self._unread: set[str] = set()
-        """The notes and manifests that were not delivered. The fault may pass, so each catalog tries them again."""
+        """Notes and manifests that were not delivered, and dead links. Each catalog tries them again."""
         self._witness: tuple[str, int] | None = None
         """The name and size of a file that has shown that the bucket delivers. It saves a listing for each bad one."""
         self.damaged: dict[str, str] = {}
@@ -170,7 +169,10 @@ class Archive:
     def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
         wanted = {}
         for file in files:
-            if file.size != stored[file.name].size:
+            if stored[file.name].is_unreadable:
+                self.damaged[file.name] = UNREADABLE
+                self._unread.add(file.name)
+            elif file.size != stored[file.name].size:
                 self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
             elif isinstance(file, Copy | Note) and file.size > JSON_BYTES_MAX:
                 self.damaged[file.name] = "is larger than a file of its kind can be"
@@ -240,8 +242,6 @@ class Archive:
         A copy that `is_fresh` takes only those of such attempts.
         """
         present: dict[str, str] = {}
-        if is_fresh:  # somebody may know of damage
-            self._substitutes.clear()
         if history := catalog.histories.get(generation):
             newest = history.copies[-1] if history.copies else None
             shared, since = (history.pieces_of(newest), newest.point.index) if newest else (set(), 0)
@@ -297,20 +297,21 @@ class Archive:
         history = catalog.histories.get(own) or History(own, [])
         history.check_about("delete the files of that folder")
         needless = plans.deletions(catalog, own, now_ms, keep_ms)
-        substitutes = plans.substitutes(history, needless)
+        notes = set(needless).intersection(history.notes("about"))
+        for note in sorted(notes):  # first, so that nothing is read for a bucket that refuses deletions
+            self.delete(note)
+            yield
         try:
             for log in history.logs:
                 if any(log.first <= part.first <= log.last.index for part in history.redundant):
                     self._checked_parts(log)
-            for name in sorted(substitutes - self._substitutes):
+            for name in sorted(plans.substitutes(history, needless)):
                 self.get(name)
-                self._substitutes.add(name)
                 yield
         except FileDamaged:  # the next catalog does without it
             return
-        self._substitutes = substitutes or self._substitutes
-        for file in needless:
-            self._bucket.delete(file.name)
+        for file in filterfalse(notes.__contains__, needless):
+            self.delete(file)
             yield
         for group in plans.merges(history, files_per_merge):
             if set(group).isdisjoint(needless):

@@ -37,8 +37,8 @@ PAGE_FILES: Final = 1000
 PAGE_BYTES: Final = 500_000
 """About the size of one answer of a listing."""
 REASON_CHARACTERS_MAX: Final = 400
-_QUOTED_FILE: Final = re.compile(r"(?<=invalid type: string)(?!.*\$GOOGLE_SERVICE_ACCOUNT_KEY).*")
-"""Credentials that were encoded twice are quoted whole. Those from that variable are masked, which names it."""
+_QUOTED_FILE: Final = re.compile(r"(?<=invalid type: string)(?!.*\$GOOGLE_SERVICE_ACCOUNT_KEY).*|(?<=file from )\{.*")
+"""Credentials that were encoded twice, or given as a path, are quoted whole. Those from that variable are masked."""
 _SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")
 """The parts of a URL in an error that can have a password, or Azure's signature."""
 _WORD: Final = re.compile(r"[A-Za-z0-9]{7,}")
@@ -57,6 +57,8 @@ class Stored(NamedTuple):
 
     size: int
     unix_ms: int
+    is_unreadable: bool = False
+    """Even the listing shows that: it is a link that leads nowhere."""
 
 
 class Bucket(Protocol):
@@ -255,8 +257,8 @@ class Directory:
                     raise DiskFailed(f"{path}: is a link that leads nowhere; mount its volume, or remove it") from None
                 if not is_link and not isinstance(error, FileNotFoundError):
                     raise
-                if is_link and (parsed := parse(name)):  # it counts as a file that cannot be read
-                    yield name, Stored(parsed[1].size, path.lstat().st_mtime_ns // 10**6)
+                if is_link and (parsed := parse(name)):
+                    yield name, Stored(parsed[1].size, path.lstat().st_mtime_ns // 10**6, is_unreadable=True)
                 continue
             if stat.S_ISREG(status.st_mode):
                 yield name, Stored(status.st_size, status.st_mtime_ns // 10**6)

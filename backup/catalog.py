@@ -8,7 +8,7 @@ Invariants: a damaged file decides nothing; no time and no revision chooses betw
 
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
-from itertools import pairwise
+from itertools import pairwise, permutations
 from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -219,6 +219,8 @@ class History:
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(named)}
         self.hides_doubt = self._bound_hidden_doubts(named)
         """Whether only a new copy can tell how far back a doubt reaches."""
+        self.parted: set[int] = set()
+        """The timelines that have branched from it while it ran. The catalog finds them."""
         self.spans: list[Span] = []
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
@@ -405,11 +407,14 @@ class History:
         return bool(later) and not other.has_run_beside(self) and _has_all(later, other.named_end)
 
     def has_run_beside(self, child: "History") -> bool:
-        """Return whether it has noted a later generation, or a voter has shown itself since a restored one began."""
-        if self.about is None or child.generation.began_ms in self.about.branches:
-            return self.about is not None
-        if not child.stored_ms or all(each.origin != Origin.RESTORE for each in child.timelines_after(self)):
-            return False  # the voters of a recovery are its own
+        """Return whether it has noted a later generation, or still had a leader when that or its ancestor began."""
+        if self.about is None:
+            return False
+        later = child.timelines_after(self)
+        if child.generation.began_ms in self.about.branches or any(each.id in self.parted for each in later):
+            return True
+        if not later or not child.stored_ms:
+            return False
         # Copying a bucket gives its files new times, in any order; but then the data is as late as the notes.
         uploads: list[File] = [*self.copies, *(log for log in self.logs if not log.level), *self.logs[:1]]
         written_ms = max([0, *(self.stored_ms[file.name] for file in uploads)])
@@ -517,6 +522,9 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self._has_newer = has_newer
+        for history, child in permutations(self.histories.values(), 2):
+            if (later := child.timelines_after(history)) and history.has_run_beside(child):
+                history.parted.add(later[-1].id)
         for history in reversed(self.with_data()):
             if parent := self.parent(history)[0]:
                 parent.learn_times(history)

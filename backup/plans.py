@@ -24,6 +24,8 @@ from backup.names import MERGED, Copy, File, Generation, LogFile, Note, Piece
 from protocol.entries import ZONES_MS
 
 DAY_MS: Final = 86_400_000
+THINNING_MS: Final = DAY_MS // 4
+"""The copies of this time are thinned out together, because each round reads up to a day's log."""
 HELD_STEPS_MAX: Final = 12
 """So many long steps count as a day, or a member that writes once after each start would never delete."""
 FILES_PER_MERGE: Final = 60
@@ -171,6 +173,8 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
         elif age_ms[copy] >= DAY_MS and history.reach(lasting[-1].point).index >= copy.point.index:
             thinned.add(copy)
     thinned -= set(history.copies[-1:])
+    if all(age_ms[copy] < DAY_MS + THINNING_MS for copy in thinned):
+        thinned = set()
     base = max([copy.point.index for copy in lasting if age_ms[copy] >= keep_ms], default=0)
     kept = {copy for copy in history.manifests if copy.point.index >= base} - thinned
     shared = {name for copy in kept for name in history.pieces_of(copy)}

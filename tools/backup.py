@@ -21,7 +21,7 @@ from actd.units import size_text
 from backup.archive import FileDamaged, KeyMissing
 from backup.bucket import BucketFailed
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
-from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
+from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, File, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from protocol.entries import LOG_START, LogPosition
@@ -157,14 +157,14 @@ class Source:
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
 
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
-        """Return the end of the log. If a copy or the log fails, ask the cluster for a new one."""
+        """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""
         generation, history = self._history.generation, self._history
         copies = history.copies if every_copy else history.last_copies()
         with self._replaying(directory, self._bytes_from(*copies)) as replay:
             try:
                 end = replay.verify(generation, every_copy=every_copy)
             except ArchiveError as error:
-                if isinstance(error, KeyMissing):
+                if isinstance(error, KeyMissing) or (every_copy and not _is_about_last_copies(error, history)):
                     raise
                 try:
                     self._archive.write_note(generation, "damaged", time.time_ns())
@@ -183,6 +183,14 @@ class Source:
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end
+
+
+def _is_about_last_copies(error: ArchiveError, history: History) -> bool:
+    """No new copy helps an earlier moment."""
+    copies = history.last_copies()
+    pieces = [history.pieces[name] for copy in copies for name in history.pieces_of(copy)]
+    files: list[File] = [*copies, *pieces, *(log for log in history.logs if log.last.index > copies[0].point.index)]
+    return any(file.name in str(error) for file in files)
 
 
 def _as_json(catalog: Catalog, history: History) -> dict[str, object]:

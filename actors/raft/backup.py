@@ -28,7 +28,7 @@ from protocol.messages.raft_backup import (
     ReadLog,
 )
 from protocol.timeline import Origin
-from protocol.types import Index, Millis, Term
+from protocol.types import NO_MEMBER, Index, Millis, Term
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -61,6 +61,8 @@ class BackupFeed:
         """The node is to stop, and waits only for the last upload."""
         self._is_owed = False
         """This member has led at a time for which no actor has started."""
+        self._is_last = False
+        """The latest actor was started for the stop."""
         self._actor = actor
         self._name = ""
         """That of the running actor's checkpoint; empty if none runs."""
@@ -113,7 +115,8 @@ class BackupFeed:
                 self._actor.emit(Send(BACKUP, StopActor()))
             return
         if term is None:
-            if generation and (generation != self._checked or now >= self._check_at):
+            # Its note says that the cluster runs, so a member without a leader writes none.
+            if generation and core.leader != NO_MEMBER and (generation != self._checked or now >= self._check_at):
                 self._checked = generation
                 self._spawn(now, {"check": generation, "revision": self.points[-1][2]})
         elif term == self.points[-1][1] and now >= self._spawn_at:
@@ -130,7 +133,7 @@ class BackupFeed:
 
     def _spawn(self, now: Millis, arguments: dict[str, object]) -> None:
         self._spawned, self._spawned_at, self._is_check = self._spawned + 1, now, bool(arguments)
-        self._is_owed &= self._is_check
+        self._is_owed, self._is_last = self._is_owed and self._is_check, self.is_finishing
         self._name = f"{BACKUP}-{self._actor.identity.incarnation}-{self._spawned}"
         has_begun = self._actor.core is not None and _may_have_files(self._actor.core.configuration)
         if not self._is_check:
@@ -154,6 +157,8 @@ class BackupFeed:
         for directory in (name, name + VERIFIED_SUFFIX) if name else ():
             self._actor.emit(Send("applier", DropSnapshot(name=directory)))
         self._inherited = 0 if self._report.has_met_clone else self.points[-1][0]
+        # The next one parts from the clone, or a restore would take that for this cluster's end.
+        self._is_owed |= self.is_finishing and self._report.has_met_clone and not self._is_last
         is_repeated = failure and now - self._spawned_at < RESTART_MS_MAX
         self._pause_ms = min(max(2 * self._pause_ms, RESTART_MS), RESTART_MS_MAX) if is_repeated else 0
         self._spawn_at = Millis(now + max(self._pause_ms, RESTART_MS))
@@ -208,6 +213,7 @@ class BackupFeed:
             unix_ms=unix_ms,
             is_sure=is_sure,
             skipped=self.skipped,
+            is_finishing=self.is_finishing,
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
 

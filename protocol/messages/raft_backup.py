@@ -38,7 +38,7 @@ class LogRead(LocalMessage):
     `is_cut`: the log does not have them any more, and `end` is the newest point. `is_foreign`: the log contradicts the
     point. `generation`, `lineage`, `voters` and their `peer_urls` are those of the committed configuration, and
     `unix_ms` is the members' time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that
-    the store has skipped.
+    the store has skipped. `is_finishing`: the node stops.
     """
 
     entries: tuple[Entry, ...] = ()
@@ -54,6 +54,7 @@ class LogRead(LocalMessage):
     unix_ms: int | None
     is_sure: bool = True
     skipped: int = 0
+    is_finishing: bool = False
 
 
 class BeginGeneration(LocalMessage):

@@ -573,3 +573,15 @@ def test_no_copy_is_deleted_for_a_file_with_a_flipped_bit(keep_days: int) -> Non
         world.tidy(keep_ms)
         assert restorable(world, kept) == before, name
         assert not files.keys() <= world.bucket.keys()
+
+
+def test_a_piece_behind_a_dead_link_is_not_restorable_until_its_volume_is_back(tmp_path: Path) -> None:
+    world, bucket = World(), open_bucket((tmp_path / "bucket").as_uri())
+    for name, data in world.bucket.items():
+        bucket.put(name, data)
+    archive, piece = Archive(bucket), tmp_path / "bucket" / next(iter(world.history().pieces.values())).name
+    piece.rename(tmp_path / "not mounted")
+    piece.symlink_to(tmp_path / "tiered")
+    assert not archive.catalog().histories[GENERATION].spans
+    (tmp_path / "not mounted").rename(tmp_path / "tiered")
+    assert archive.catalog().histories[GENERATION].spans

@@ -817,12 +817,17 @@ def test_the_end_is_refused_if_a_later_generation_has_lost_all_its_data(loss: st
     assert catalog.choose(Target(), left.generation.began_ms).end == left.point
 
 
-@pytest.mark.parametrize("case", ["voter", "claim", "recovery", "copied bucket"])
-def test_a_voter_that_shows_itself_after_a_restore_has_begun_makes_that_a_branch(case: str) -> None:
-    production, child = production_and_child(Origin.RECOVERY if case == "recovery" else Origin.RESTORE)
+@pytest.mark.parametrize("case", ["voter", "claim", "forced", "copied bucket"])
+def test_a_voter_that_shows_itself_after_a_child_has_begun_makes_a_branch_of_that_and_its_descendants(
+    case: str,
+) -> None:
+    production, child = production_and_child(Origin.FORCE if case == "forced" else Origin.RESTORE)
     production.describe(5 * HOUR_MS, voters=(7,))
     child.seconds(3)
     production.archive.write_note(production.generation, "seen", 8 if case == "claim" else 7)
     for file in production.history().files if case == "copied bucket" else ():
         production.bucket.put(file.name, production.bucket[file.name])
-    assert len(child.archive.catalog().tips()) == 1 + (case == "voter")
+    for _ in range(2):
+        assert len(child.archive.catalog().tips()) == 1 + (case in ("voter", "forced"))
+        child.seconds(1)
+        child.branch(Origin.RECOVERY, HOUR_MS)
