@@ -20,6 +20,7 @@ from protocol.messages.membership import MemberView
 from protocol.node import InitialMember
 from protocol.timeline import EMPTY_LINEAGE, NO_TIMES, Lineage, Origin, Times, branched, lineage_of
 from protocol.types import Index, MemberId, StoreId
+from protocol.urls import parse_url
 from protocol.versions import NEWEST, V0_4, Version, cluster_version_of, require_readable, require_supported
 
 CONFIGURATION_FORMAT_VERSION = 3
@@ -95,9 +96,13 @@ class Configuration:
         return member in self.voters or member in self.outgoing
 
     def witnesses_of(self, member: MemberId) -> list[MemberId]:
-        """Return the learners that have run, if `member` is the only voter. Only they can tell it from its clone."""
+        """Return the learners, if `member` is the only voter. Only their answers tell it from its clone.
+
+        One that has not started yet cannot answer a voter that still has the default URL.
+        """
         learners = self.learners if self.all_voters() == (member,) else ()
-        return [each for each in learners if self.members[each].store]
+        is_local = bool(learners) and all(parse_url(url).is_local for url in self.members[member].peer_urls)
+        return [each for each in learners if self.members[each].store or not is_local]
 
     def is_joining(self, member: MemberId) -> bool:
         """Whether `member` is not in the table yet, waits for its promotion, or is in the middle of it."""

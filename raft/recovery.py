@@ -81,6 +81,7 @@ def make_plan(
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
 
     An asker that `is_copy` is no part of a quorum while a voter is silent: its original may be one with that voter.
+    Nor is it as the only voter, whose learners cannot show that it has all entries.
     If it `has_plan` from an interrupted command, a leader may depend on addresses that the table does not have yet.
 
     Raises:
@@ -88,10 +89,11 @@ def make_plan(
     """
     best = newest(states.values())
     configuration = configuration_of(best)
-    members = configuration.members
+    members, is_only_voter = configuration.members, configuration.all_voters() == (asker,)
+    best = states[asker] if is_only_voter and states[asker].last == best.last else best
     if not set(members) <= set(configuration_of(states[asker]).members):
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
-    is_doubted = is_copy and not states.keys() >= set(configuration.all_voters())
+    is_doubted = is_copy and (not states.keys() >= set(configuration.all_voters()) or is_only_voter)
     votes = {member: True for member in states if not (is_doubted and member == asker)}
     is_quorum = vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
@@ -103,13 +105,6 @@ def make_plan(
     if is_quorum:
         urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
         moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
-        if asker in moves and configuration.all_voters() == (asker,):  # it leads wherever it is
-            led = [state.name for state in states.values() if state.leader != NO_MEMBER and state.member != asker]
-            if (witnesses := configuration.witnesses_of(asker)) and states.keys().isdisjoint(witnesses):
-                raise RecoveryRefused(
-                    "no learner answers, so this can be a clone of the only voter. For a drill, use `actd fork`; else "
-                    "start a learner, or remove them with `etcdctl member remove`"
-                )
         # With a leader the table's URLs work. Nothing shows that of the others, which can be guessed, or a drill's.
         if (led and not has_plan) or not moves:
             raise RecoveryRefused(

@@ -57,7 +57,7 @@ _OWN_STATES: Final = {
     "copy": (
         "is not at its member's address",
         "It can be a copy whose original still runs, so it speaks to no other member.",
-        "For a drill, run `actd fork` on it. If it has moved here (without a quorum of others: `actd recover`):",
+        "For a drill, run `actd fork` on it. If the member has moved here (without a quorum: `actd recover`):",
         ("etcdctl member update ID --peer-urls URL",),
     ),
     "replaced": (

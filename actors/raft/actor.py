@@ -176,7 +176,6 @@ class RaftActor(ActorEffects):
         super().__init__(identity)
         self.config = config
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
-        self.members = MembershipRequests(self)
         self.addresses = PeerAddresses(self)
         self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
@@ -190,6 +189,7 @@ class RaftActor(ActorEffects):
         self.divergence = Divergence(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal)
         self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs, self.store_repair, self.backup)
+        self.members = MembershipRequests(self, self.recovery.move_alone)
         self._trace = RaftTrace(identity)
         self._is_traced = False
         """Whether a client watches Raft at this member."""
@@ -648,7 +648,7 @@ class RaftActor(ActorEffects):
                 self._refuse(gateway_raft.ReadsRefused, batch_number, code)
         if core.lease_requests.answered or core.lease_requests.refused:
             self._send_lease_answers(core)
-        if core.changes.answered or core.changes.refused:
+        if core.changes.answered or core.changes.refused or self.members.moved:
             self.members.send_answers(core)
         if core.transfer.ended is not None:
             self._end_transfer(ErrorCode.OK if core.transfer.take_ended() else ErrorCode.TIMEOUT)

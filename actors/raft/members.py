@@ -32,10 +32,13 @@ JOIN_ANSWER_INTERVAL_MS: Final = 20
 class MembershipRequests:
     """The state of this node's membership requests, and of its answers to joining nodes."""
 
-    def __init__(self, actor: ActorEffects) -> None:
-        self._actor = actor
+    def __init__(self, actor: ActorEffects, move_alone: Callable[[Raft, MemberChange, Millis], bool]) -> None:
+        """`move_alone` returns whether it has made a change in its own way."""
+        self._actor, self._move_alone = actor, move_alone
         self.publish_at: Millis | None = None
         """When to look whether the member table has what this node has published."""
+        self.moved: list[int] = []
+        """The requests that `move_alone` has taken. They are answered when this member leads again."""
         self._join_answered_at: dict[MemberId, Millis] = {}
         self._log_refusal_at: dict[MemberId, Millis] = {}
 
@@ -107,7 +110,10 @@ class MembershipRequests:
     # --- requests of the gateway --------------------------------------------------------------------
 
     def _on_change(self, message: gateway_raft.ChangeMembers, core: Raft, now: Millis) -> None:
-        core.request_membership_change(message.batch_number, message.change, now)
+        if self._move_alone(core, message.change, now):
+            self.moved.append(message.batch_number)
+        else:
+            core.request_membership_change(message.batch_number, message.change, now)
 
     def _on_list(self, message: gateway_raft.ListMembers, core: Raft, _now: Millis) -> None:
         self.answer(message.batch_number, ErrorCode.OK, raft_membership.committed_configuration(core).views())
@@ -117,6 +123,8 @@ class MembershipRequests:
         self._actor.emit(Send("gateway", answered))
 
     def send_answers(self, core: Raft) -> None:
+        while self.moved and raft_membership.can_change(core):
+            self.answer(self.moved.pop(), ErrorCode.OK, core.configuration.views())
         for batch_number, code in core.changes.take_refused():
             self.answer(batch_number, code, ())
         for batch_number, members in core.changes.take_answered():

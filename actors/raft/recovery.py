@@ -82,6 +82,17 @@ class Recovery:
         if is_alone and self._timelines.memory.is_copy and self._timelines.is_elsewhere(core) and core.log.last.index:
             self._continue_alone(core, core.member, now)
 
+    def move_alone(self, core: Raft, change: MemberChange, now: Millis) -> bool:
+        """Begin a timeline if `change` gives a silent only voter the address at which it runs; return whether so.
+
+        It can be a clone or an old image, which its learners cannot tell. So a person lets them follow.
+        """
+        own = self._actor.identity.peer_urls
+        is_move = (change.kind, change.member, set(change.peer_urls)) == (ChangeKind.UPDATE, core.member, set(own))
+        if is_move := is_move and self._timelines.leads_mutely(core):
+            self._continue_alone(core, core.member, now)
+        return is_move
+
     def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
         self._timelines.speak(core)
         request = peer.RequestLogState(number=0, peer_urls=message.peer_urls)

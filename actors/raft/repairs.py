@@ -115,6 +115,13 @@ class Repairs:
             return "refused", removed_member(member)
         if committed.version > request.newest_version:
             return "refused", too_old_reason(committed.version, request.newest_version)
+        own = committed.members.get(core.member)
+        if (
+            own
+            and committed.voters == (core.member,)
+            and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
+        ):
+            return "wait", "a person: the only voter is not at its address, so it may be a drill (`member update`)"
         # Its settings can be older than the table, so they count only if it gets no answers.
         if is_unreached and member in committed.returning and request.old_store == record.store != NO_STORE:
             peer_urls = moved_urls(record, parse_peer_urls(request.peer_urls) or ())

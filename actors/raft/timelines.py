@@ -149,11 +149,10 @@ class Timelines:
         if core.configuration.generation if is_alone else core.configuration.lineage[-1].is_named:
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
         may_be_copy = self.memory.is_copy or self.memory.has_moved
-        awaits_others = bool(core.configuration.awaited()) and not self.memory.is_copy  # a copy begins a timeline
-        self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and (awaits_others or not is_alone)
+        self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and not is_alone
         if self._actor.is_mute:
             self._hurry(core, now)
-            remedy = "if it has moved: `etcdctl member update`, or without other voters `actd recover`; or `actd fork`"
+            remedy = "if it has moved: `etcdctl member update`, or without a quorum `actd recover`; else `actd fork`"
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         self.on_committed(core)
@@ -181,8 +180,6 @@ class Timelines:
         if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
         memory = self.memory._replace(timeline=own, has_caught_up=self.memory.has_caught_up or has_joined)
-        if self._leads_mutely(core) and not self.is_elsewhere(core):
-            self.speak(core)
         is_in_place = self._has_had_leader and not self._actor.is_mute
         self._remember(memory._replace(is_copy=False, has_moved=False) if is_in_place else memory)
         self._update_gate(core)
@@ -209,9 +206,9 @@ class Timelines:
     def _update_gate(self, core: Raft) -> None:
         is_mute, is_withdrawn = self._actor.is_mute, self.memory.withdrawn_for != NO_TIMELINE
         self.accepted = CLOSED if is_mute or is_withdrawn else self.own
-        core.elections.is_barred = (is_mute and not self._leads_mutely(core)) or is_withdrawn or self.abstains
+        core.elections.is_barred = (is_mute and not self.leads_mutely(core)) or is_withdrawn or self.abstains
 
-    def _leads_mutely(self, core: Raft) -> bool:
+    def leads_mutely(self, core: Raft) -> bool:
         """Whether this is an only voter that has moved. It serves, as any copy of an only member does."""
         return self._actor.is_mute and not self.memory.is_copy and core.configuration.all_voters() == (core.member,)
 
@@ -419,7 +416,8 @@ class Timelines:
         return max(0, unix_ms - timeline.unix_ms)
 
     def _is_younger(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
-        age_ms = self._age_ms(core, now)
+        is_descendant = is_named(self.own) and self.own in [each.id for each in report.lineage]  # under any cluster id
+        age_ms = None if is_descendant else self._age_ms(core, now)
         return age_ms is not None and report.age_ms > age_ms + OLDER_BY_MS and report.timeline not in self.memory.kept
 
     def _claims_us(self, core: Raft, report: peer.TimelineReport) -> bool:

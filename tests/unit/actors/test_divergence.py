@@ -16,7 +16,7 @@ from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, with_time
 from protocol.errors import ErrorCode, LogsDiverged, StartRefused
 from protocol.message import Message
-from protocol.messages import peer
+from protocol.messages import gateway_raft, peer
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import (
@@ -36,7 +36,7 @@ from protocol.versions import V0_3, V0_4
 from raft import membership, snapshot
 from raft.configuration import Configuration, MemberRecord
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
-from raft.recovery import Move, RecoveryRefused, make_plan
+from raft.recovery import Restart, make_plan
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
@@ -176,18 +176,21 @@ def test_only_voter_sends_entries_only_to_a_member_that_has_accepted_it() -> Non
     assert driver.to_peers(peer.AppendEntries)
 
 
-def test_only_voter_at_another_address_serves_but_is_silent_until_its_member_is_updated() -> None:
+def test_only_voter_at_another_address_serves_in_silence_and_its_update_begins_a_timeline() -> None:
     driver = only_voter(N2, moved_to="http://n9:2380")
     core = raft_of(driver)
     driver.persist()
     driver.wait()
     assert (core.leader, driver.to_peers(Message), driver.actor.timelines.memory.has_moved) == (N1, [], True)
-    membership.update_member(core, N1, core.configuration.members[N1]._replace(peer_urls=("http://n9:2380",)))
-    driver.turn()
-    driver.persist()
-    driver.wait(Millis(driver.now + driver.config.heartbeat_interval_ms))
-    assert driver.to_peers(peer.SoleHeartbeat)
-    assert not driver.actor.timelines.memory.has_moved
+    change = MemberChange(ChangeKind.UPDATE, N1, ("http://n9:2380",))
+    driver.turn(gateway_raft.ChangeMembers(batch_number=1, change=change))
+    assert (core.configuration.lineage[-1].origin, list(core.configuration.awaited())) == (Origin.RECOVERY, [N2])
+    assert (core.configuration.members[N1].peer_urls, driver.actor.is_mute) == (change.peer_urls, False)
+    for _ in range(3):
+        driver.wait()
+        driver.persist()
+        driver.apply()
+    assert [(each.batch_number, each.code) for each in driver.sent(gateway_raft.MembersAnswered)] == [(1, 0)]
 
 
 @pytest.mark.parametrize(("theirs", "halts"), [(2, []), (3, [Damage.OUTDATED])])
@@ -441,20 +444,38 @@ def test_only_voter_tells_a_learner_of_its_removal_only_when_that_asks() -> None
     assert driver.to_peers(peer.PeerRefused)
 
 
-@pytest.mark.parametrize(("learner_follows", "refusal"), [(NO_MEMBER, ""), (N1, "has a quorum"), (None, "no learner")])
-def test_recover_moves_an_only_voter_only_for_a_learner_without_a_leader(
-    learner_follows: MemberId | None, refusal: str
+@pytest.mark.parametrize(("learner_is_ahead", "survivor"), [(0, N1), (1, N2)])
+def test_recover_on_the_copy_of_an_only_voter_begins_a_timeline_with_the_newest_log(
+    learner_is_ahead: int, survivor: MemberId
 ) -> None:
     core = raft_of(only_voter(N2))
-    shared = {"number": 1, "last": core.log.last, "commit": core.commit, "configuration": core.configuration.encode()}
-    states = {N1: peer.LogState(member=N1, name="n1", peer_urls=("http://n9:2380",), leader=N1, **shared)}
-    if learner_follows is not None:
-        states[N2] = peer.LogState(member=N2, name="n2", peer_urls=(), leader=learner_follows, **shared)
-    with pytest.raises(RecoveryRefused, match=refusal) if refusal else nullcontext():
-        assert make_plan(N1, states) == Move({N1: ("http://n9:2380",)})
+    shared = {"number": 1, "leader": NO_MEMBER, "configuration": core.configuration.encode(), "name": ""}
+    last = core.log.last._replace(index=Index(core.log.last.index + learner_is_ahead))
+    states = {
+        N1: peer.LogState(member=N1, peer_urls=("http://n9:2380",), last=core.log.last, commit=Index(0), **shared),
+        N2: peer.LogState(member=N2, peer_urls=(), last=last, commit=last.index, **shared),
+    }
+    plan = make_plan(N1, states, is_copy=True)
+    assert isinstance(plan, Restart)
+    assert plan.survivor == survivor
 
 
-def test_clone_of_an_only_member_answers_none_that_it_awaits() -> None:
+@pytest.mark.parametrize("moved_to", ["", "http://n9:2380"])
+def test_only_member_at_another_address_repairs_none_that_it_awaits(moved_to: str) -> None:
     lost = MemberRecord("n2", ("http://n2:2380",), (), STORES[N2])
-    assert only_voter(moved_to="http://n9:2380", returning={N2: lost}).actor.is_mute
-    assert not only_voter(moved_to="http://n9:2380").actor.is_mute
+    driver = only_voter(moved_to=moved_to or "http://n1:2380", returning={N2: lost})
+    request = peer.RepairRequest(
+        peer_urls=lost.peer_urls, member=NO_MEMBER, damage=Damage.EMPTY.value, store=StoreId(3), ticket=b""
+    )
+    driver.actor.repairs.on_request(request, raft_of(driver), driver.now)
+    assert ("may be a drill" in driver.actor.repairs._waiting[N2].waits_for) == bool(moved_to)
+
+
+@pytest.mark.parametrize("is_own_backup", [False, True])
+def test_new_cluster_is_not_younger_than_a_restore_of_its_own_backup(*, is_own_backup: bool) -> None:
+    driver = only_voter()
+    core, timelines = raft_of(driver), driver.actor.timelines
+    lineage = (*core.configuration.lineage * is_own_backup, child_at(2))
+    report = _blank_report(0).model_copy(update={"lineage": lineage, "timeline": lineage[-1].id, "age_ms": NEWBORN_MS})
+    with mock.patch.object(timelines, "_age_ms", return_value=0):
+        assert timelines._is_younger(core, report, driver.now) != is_own_backup
