@@ -14,13 +14,14 @@ from actors.raft.timelines import Timelines
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, SendOperator, SendToUrl
 from protocol import codec
+from protocol.errors import ErrorCode
 from protocol.messages import peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
 from raft.core import Raft
-from raft.membership import committed_configuration
+from raft.membership import committed_configuration, refusal
 from raft.recovery import moved_urls, named_urls
 
 RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
@@ -89,9 +90,11 @@ class Recovery:
         """
         own = self._actor.identity.peer_urls
         is_move = (change.kind, change.member, set(change.peer_urls)) == (ChangeKind.UPDATE, core.member, set(own))
-        if is_move := is_move and self._timelines.leads_mutely(core):
-            self._continue_alone(core, core.member, now)
-        return is_move
+        is_move = is_move and self._timelines.leads_mutely(core) and bool(core.configuration.witnesses_of(core.member))
+        if not is_move or refusal(core, change) is ErrorCode.PEER_URL_EXISTS:
+            return False
+        self._continue_alone(core, core.member, now)
+        return True
 
     def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
         self._timelines.speak(core)

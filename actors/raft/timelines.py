@@ -180,6 +180,8 @@ class Timelines:
         if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
         memory = self.memory._replace(timeline=own, has_caught_up=self.memory.has_caught_up or has_joined)
+        if self.leads_mutely(core) and not self.is_elsewhere(core):
+            self.speak(core)
         is_in_place = self._has_had_leader and not self._actor.is_mute
         self._remember(memory._replace(is_copy=False, has_moved=False) if is_in_place else memory)
         self._update_gate(core)

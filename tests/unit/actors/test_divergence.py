@@ -479,3 +479,13 @@ def test_new_cluster_is_not_younger_than_a_restore_of_its_own_backup(*, is_own_b
     report = _blank_report(0).model_copy(update={"lineage": lineage, "timeline": lineage[-1].id, "age_ms": NEWBORN_MS})
     with mock.patch.object(timelines, "_age_ms", return_value=0):
         assert timelines._is_younger(core, report, driver.now) != is_own_backup
+
+
+def test_moved_only_voter_without_its_learners_is_updated_on_its_timeline_and_speaks() -> None:
+    driver = only_voter(N2, moved_to="http://n9:2380")
+    changes = (MemberChange(ChangeKind.REMOVE, N2), MemberChange(ChangeKind.UPDATE, N1, ("http://n9:2380",)))
+    for number, change in enumerate(changes):
+        driver.persist()
+        driver.turn(gateway_raft.ChangeMembers(batch_number=number, change=change))
+    driver.persist()
+    assert (len(raft_of(driver).configuration.lineage), driver.actor.is_mute) == (2, False)

@@ -44,7 +44,7 @@ class _Verified(NamedTuple):
 class SignedTokens:
     """JSON web tokens, as etcd makes them: claims `username`, `revision` and `exp`.
 
-    They also have `password_id`, because a rollback or a restore repeats auth revisions, and a drill has the key.
+    They also have `password_id`, because a rollback or a restore repeats auth revisions.
     """
 
     def __init__(self, options: TokenOptions, wall_s: Callable[[], float]) -> None:
