@@ -262,6 +262,7 @@ def test_cache_lists_again_after_compaction(client: Client, node: SingleNode) ->
         node.kill()
         store = node.store
         other = SingleNode.start(node)
+        client.get("c/a")  # unlike a write, it is repeated if it still takes the lost connection
         client.delete("c/a")
         last = client.put("c/b", "2").revision
         client.compact(last)
