@@ -66,6 +66,8 @@ SOON_MS: Final = 50
 IDLE_ENTRIES_MAX: Final = 2000
 """Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
 HELD_BYTES_MAX: Final = 4 << 20
+LISTING_SHARE: Final = 10
+"""An idle cluster lists for at most one in so many seconds."""
 WITNESS_PATIENCE: Final = 10
 """A busy member can take so many times as long for its hash as this actor, which does nothing else."""
 _HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
@@ -160,7 +162,11 @@ class BackupActor:
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
         self._now, self._clock_offset_ms = Millis(0), 0
+        self._quiet_since, self._listing_ms = Millis(0), 0
+        """When a log file was last written or the bucket listed, and how long that listing took."""
         self._stop_at: Millis | None = None
+        self._last_read: LogRead | None = None
+        """Once the last entries are archived."""
         self._tasks: dict[str, Task[None]] = {}
         self._wake_at: dict[str, Millis] = {}
         self._outcomes: dict[str, tuple[Any, Exception | None]] = {}
@@ -336,16 +342,22 @@ class BackupActor:
             ):
                 if not (yield from self._write_log(entries, last)):
                     return
-                entries, self._end, has_writes = [], last, False
+                entries, self._end, has_writes, self._quiet_since = [], last, False, self._now
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
-                self._is_relieved = True
-                if read.is_finishing:  # otherwise the next leader lists
-                    yield from self._attempt("log", self._take_leave())
-                return
+                return (yield from self._await_leave(read))
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
+
+    def _await_leave(self, read: LogRead) -> Task[None]:
+        """Have the other task list once more. Two catalogs cannot be made at once."""
+        self._is_relieved, self._last_read = True, read
+        self._stop_at = min(filter(None, [self._stop_at, Millis(self._now + STOP_MS_MAX)]))
+        if "upkeep" in self._wake_at:
+            self._wake_at["upkeep"] = self._now
+        while "upkeep" in self._tasks:
+            yield SOON_MS
 
     def _write_log(self, entries: list[Entry], last: Point) -> Task[bool]:
         """Write the next file; return False if the generation has ended instead."""
@@ -370,21 +382,11 @@ class BackupActor:
         later = [name for name, end in ends.items() if end.term > self._term > 0]
         return bool(later and (yield partial(self._archive.has_intact, later)))
 
-    def _take_leave(self) -> Task[None]:
-        """A drill may have begun since the last listing: a restored one, or the clone of an only voter."""
-        yield from self._show_life()
-        if self._about.voters == (self._member,):
-            ends: dict[str, Point] = yield partial(self._archive.ends, self._generation)
-            later = [name for name, end in ends.items() if end.index > self._last.index]
-            self._has_met_clone |= bool(later and (yield partial(self._archive.has_intact, later)))
-
     def _beat(self) -> Task[None]:
+        beat = partial(self._archive.write_note, self._generation, "seen", self._member)
         while True:
-            yield from self._attempt("beat", self._show_life())
+            yield from self._attempt("beat", _call(beat))
             yield BEAT_MS
-
-    def _show_life(self) -> Task[str]:
-        return _call(partial(self._archive.write_note, self._generation, "seen", self._member))
 
     def _list(self) -> Catalog:
         catalog, self._has_listed = self._archive.catalog(self._generation.cluster), True
@@ -536,27 +538,50 @@ class BackupActor:
         pace, every_ms = self._pace, self._config.verify_every_ms
         verify_at = self._now + min(every_ms or 0, pace.first_verification_ms)
         retry_ms = pace.log_ms
-        while True:
+        while self._last_read is None:
             if not (yield from self._tend()):
                 began, failures = self._now, set(self._failures)
-                while self._now - began < retry_ms and self._failures >= failures:  # or the bucket is back
-                    yield pace.log_ms
+                while self._now - began < retry_ms and self._failures >= failures and self._last_read is None:
+                    yield pace.log_ms  # until the bucket is back
                 retry_ms = min(2 * retry_ms, pace.retry_ms_max)
                 continue
             retry_ms, began = pace.log_ms, self._now
-            while self._is_whole and self._now - began < pace.tidy_ms:
+            while self._is_whole and self._now - began < pace.tidy_ms and self._last_read is None:
                 if every_ms and self._now >= verify_at:
                     has_result = yield from self._attempt("verify", self._verify())
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
                 yield pace.log_ms
-                # A node that is to restore at its start must know whom to wait for.
-                if self._is_doubted or (self._about.voters, self._about.peer_urls) != self._noted_voters:
+                if self._is_look_due:
                     break
+        with suppress(ActdError):
+            yield from self._take_leave(is_finishing=self._last_read.is_finishing)
+
+    @property
+    def _is_look_due(self) -> bool:
+        """A node that is to restore at its start must know whom to wait for, and an idle cluster's drills."""
+        is_quiet = self._now - self._quiet_since >= max(BEAT_MS, LISTING_SHARE * self._listing_ms)
+        has_other_voters = (self._about.voters, self._about.peer_urls) != self._noted_voters
+        return self._is_doubted or has_other_voters or (is_quiet and self._config.restore_at_start)
+
+    def _take_leave(self, *, is_finishing: bool) -> Task[None]:
+        """Note the drills that have begun since the last listing, because no leader may follow."""
+        catalog: Catalog = yield self._list
+        history = self._history(catalog)
+        if history.is_forked or history.end.index > self._last.index:  # a successor's files, unless there is none
+            self._has_met_clone |= is_finishing and self._about.voters == (self._member,)
+            return
+        # A leader that was paused can find the recovery that has replaced it.
+        children = {key.began_ms: each.timelines_after(history) for key, each in catalog.histories.items()}
+        drills = [key for key, line in children.items() if line and (is_finishing or line[0].origin != Origin.RECOVERY)]
+        if history.about and not set(drills) <= set(history.about.branches):
+            about = history.about.model_copy(update={"branches": tuple(sorted({*history.about.branches, *drills}))})
+            yield partial(self._archive.write_about, history, about)
 
     def _look(self) -> Task[Catalog]:
         """List the archive, and believe it rather than what was written: somebody may have deleted files."""
-        written = self._end.index
+        written, began = self._end.index, self._now
         catalog: Catalog = yield self._list
+        self._quiet_since, self._listing_ms = self._now, self._now - began
         history = self._history(catalog)
         if self._spans and max((span.last.index for span in history.spans), default=0) < self._spans[-1].last.index:
             self._on_vanished()

@@ -8,7 +8,7 @@ Invariants: a damaged file decides nothing; no time and no revision chooses betw
 
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
-from itertools import pairwise, permutations
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -24,8 +24,6 @@ NOWHERE: Final = Point(0, 0, 0, 0)
 ENTRY_PREFIX: Final = "entry:"
 UNREADABLE: Final = "is missing, or may not be read"
 STARTS_MAX: Final = 100
-UPLOAD_MS: Final = 2000
-"""Small files that are sent together can arrive this far apart."""
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
 
@@ -407,19 +405,9 @@ class History:
         return bool(later) and not other.has_run_beside(self) and _has_all(later, other.named_end)
 
     def has_run_beside(self, child: "History") -> bool:
-        """Return whether it has noted a later generation, or still had a leader when that or its ancestor began."""
-        if self.about is None:
-            return False
-        later = child.timelines_after(self)
-        if child.generation.began_ms in self.about.branches or any(each.id in self.parted for each in later):
-            return True
-        if not later or not child.stored_ms:
-            return False
-        # Copying a bucket gives its files new times, in any order; but then the data is as late as the notes.
-        uploads: list[File] = [*self.copies, *(log for log in self.logs if not log.level), *self.logs[:1]]
-        written_ms = max([0, *(self.stored_ms[file.name] for file in uploads)])
-        beats = [self.stored_ms[note.name] for note in self.notes("seen") if note.number in self.about.voters]
-        return written_ms <= min(child.stored_ms.values()) < max([0, *beats]) - UPLOAD_MS
+        """Return whether it has noted a later generation as its branch, or an ancestor of that."""
+        is_noted = self.about is not None and child.generation.began_ms in self.about.branches
+        return is_noted or any(each.id in self.parted for each in child.timelines_after(self))
 
     def timelines_after(self, other: "History") -> Lineage:
         """Return its lineage after the timeline of `other`; nothing unless it descends from that."""
@@ -522,9 +510,10 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self._has_newer = has_newer
-        for history, child in permutations(self.histories.values(), 2):
-            if (later := child.timelines_after(history)) and history.has_run_beside(child):
-                history.parted.add(later[-1].id)
+        for history in self.histories.values():
+            noted = history.about.branches if history.about else ()
+            for child in [each for key, each in self.histories.items() if key.began_ms in noted]:
+                history.parted.update(each.id for each in child.timelines_after(history)[-1:])
         for history in reversed(self.with_data()):
             if parent := self.parent(history)[0]:
                 parent.learn_times(history)

@@ -21,7 +21,7 @@ from actd.units import size_text
 from backup.archive import FileDamaged, KeyMissing
 from backup.bucket import BucketFailed
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
-from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, File, LogFile, Point
+from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from protocol.entries import LOG_START, LogPosition
@@ -159,18 +159,20 @@ class Source:
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
         """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""
         generation, history = self._history.generation, self._history
-        copies = history.copies if every_copy else history.last_copies()
-        with self._replaying(directory, self._bytes_from(*copies)) as replay:
+        with self._replaying(directory, self._bytes_from(*history.last_copies())) as replay:
             try:
-                end = replay.verify(generation, every_copy=every_copy)
+                end = replay.verify(generation)
+            except KeyMissing:
+                raise
             except ArchiveError as error:
-                if isinstance(error, KeyMissing) or (every_copy and not _is_about_last_copies(error, history)):
-                    raise
                 try:
                     self._archive.write_note(generation, "damaged", time.time_ns())
                 except BucketFailed:
                     raise ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`") from None
                 raise ArchiveError(f"{error}. The cluster is asked for a new copy") from None
+        if every_copy and history.copies != history.last_copies():  # second: no new copy cures old damage
+            with self._replaying(directory, self._bytes_from(*history.copies)) as replay:
+                end = replay.verify(generation, every_copy=True)
         catalog = self._archive.catalog(generation.cluster)
         history = catalog.histories.get(generation, history)
         for earlier in catalog.ancestors(history) if every_copy else ():
@@ -183,14 +185,6 @@ class Source:
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end
-
-
-def _is_about_last_copies(error: ArchiveError, history: History) -> bool:
-    """No new copy helps an earlier moment."""
-    copies = history.last_copies()
-    pieces = [history.pieces[name] for copy in copies for name in history.pieces_of(copy)]
-    files: list[File] = [*copies, *pieces, *(log for log in history.logs if log.last.index > copies[0].point.index)]
-    return any(file.name in str(error) for file in files)
 
 
 def _as_json(catalog: Catalog, history: History) -> dict[str, object]:

@@ -28,7 +28,7 @@ from protocol.messages.raft_backup import (
     ReadLog,
 )
 from protocol.timeline import Origin
-from protocol.types import NO_MEMBER, Index, Millis, Term
+from protocol.types import Index, Millis, Term
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -115,8 +115,7 @@ class BackupFeed:
                 self._actor.emit(Send(BACKUP, StopActor()))
             return
         if term is None:
-            # Its note says that the cluster runs, so a member without a leader writes none.
-            if generation and core.leader != NO_MEMBER and (generation != self._checked or now >= self._check_at):
+            if generation and (generation != self._checked or now >= self._check_at):
                 self._checked = generation
                 self._spawn(now, {"check": generation, "revision": self.points[-1][2]})
         elif term == self.points[-1][1] and now >= self._spawn_at:

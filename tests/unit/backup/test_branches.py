@@ -817,17 +817,8 @@ def test_the_end_is_refused_if_a_later_generation_has_lost_all_its_data(loss: st
     assert catalog.choose(Target(), left.generation.began_ms).end == left.point
 
 
-@pytest.mark.parametrize("case", ["voter", "claim", "forced", "copied bucket"])
-def test_a_voter_that_shows_itself_after_a_child_has_begun_makes_a_branch_of_that_and_its_descendants(
-    case: str,
-) -> None:
-    production, child = production_and_child(Origin.FORCE if case == "forced" else Origin.RESTORE)
-    production.describe(5 * HOUR_MS, voters=(7,))
-    child.seconds(3)
-    production.archive.write_note(production.generation, "seen", 8 if case == "claim" else 7)
-    for file in production.history().files if case == "copied bucket" else ():
-        production.bucket.put(file.name, production.bucket[file.name])
-    for _ in range(2):
-        assert len(child.archive.catalog().tips()) == 1 + (case in ("voter", "forced"))
-        child.seconds(1)
-        child.branch(Origin.RECOVERY, HOUR_MS)
+def test_what_descends_from_a_branch_is_a_branch() -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    production.describe(5 * HOUR_MS, branches=(child.generation.began_ms,))
+    child.branch(Origin.FORCE, HOUR_MS)
+    assert [each.generation for each in child.archive.catalog().tips()] == [production.generation, child.generation]

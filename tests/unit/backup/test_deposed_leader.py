@@ -19,6 +19,7 @@ from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
 from protocol.messages.raft_backup import BackupReported, BeginGeneration, LogRead, ReadLog
+from protocol.timeline import Origin
 from protocol.types import Index, MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
@@ -29,7 +30,9 @@ from testing.simulator.storage.recorder import GENERATION, Recorder
 class Leader:
     """An actor whose archive has a copy and a log, and a raft that commits nothing more."""
 
-    def __init__(self, generation: int, recipients: Sequence[str] = (), **arguments: int) -> None:
+    def __init__(
+        self, generation: int, recipients: Sequence[str] = (), *, restores: bool = False, **arguments: int
+    ) -> None:
         disk, bucket = SimDisk(random.Random(1)), MemoryBucket()
         self.bucket, open_engine = bucket, partial(SimEngine, disk)
         self.store = store = Recorder(Archive(bucket), disk, open_engine)
@@ -38,7 +41,10 @@ class Leader:
         store.seconds(1)
         index = store.point.index
         self.read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
-        config, pace = BackupConfig(url="s3://scripted", verify_every="1h"), Pace(first_verification_ms=5000)
+        config, pace = (
+            BackupConfig(url="s3://scripted", verify_every="1h", restore_at_start=restores),
+            Pace(first_verification_ms=5000),
+        )
         archive = Archive(bucket, recipients)
         self._actor = BackupActor(
             GENERATION.cluster, MemberId(1), config, archive, disk, open_engine, {"name": "backup-1", **arguments}, pace
@@ -304,3 +310,23 @@ def test_deposed_leader_writes_no_file_of_a_later_term(voters: tuple[int, ...]) 
     leader.read = leader.read.model_copy(update={"entries": entries, "end": last})
     assert isinstance(leader.run(5000, StopActor())[-1], Halt)
     assert leader.store.archive.catalog().histories[GENERATION].end == leader.store.point
+
+
+@pytest.mark.parametrize(
+    ("origin", "event", "is_branch"),
+    [
+        (Origin.RESTORE, "deposed", True),
+        (Origin.RECOVERY, "deposed", False),
+        (Origin.RECOVERY, "node stops", True),
+        (Origin.FORCE, "idle with restore_at_start", True),
+    ],
+)
+def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, event: str, *, is_branch: bool) -> None:
+    leader = Leader(GENERATION.began_ms, restores="idle" in event)
+    leader.read = leader.read.model_copy(
+        update={"lineage": leader.store.lineage, "is_finishing": event == "node stops"}
+    )
+    leader.run(7000)
+    leader.store.branch(origin, 1000)
+    leader.run(7000, *[] if "idle" in event else [StopActor()])
+    assert len(leader.store.archive.catalog().tips()) == 1 + is_branch

@@ -440,7 +440,7 @@ def test_a_child_that_begins_before_its_branch_point_doubts_the_times_that_can_b
     history = world.history()
     branch = mock.Mock(branch=mock.Mock(index=history.end.index), unix_ms=story.true_ms, branch_ms=history.end.unix_ms)
     history.learn_times(
-        mock.Mock(generation=parent._replace(began_ms=story.true_ms), timelines_after=lambda _: [branch], stored_ms={})
+        mock.Mock(generation=parent._replace(began_ms=story.true_ms), timelines_after=lambda _: [branch])
     )
     with pytest.raises(ArchiveError):
         history.base(Target(unix_ms=story.made_ms[4] + 500))
