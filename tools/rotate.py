@@ -16,16 +16,18 @@ from tempfile import NamedTemporaryFile
 from typing import Annotated, Final
 
 import typer
+from cryptography.x509 import load_pem_x509_certificate
 
 from actd import Member
 from actd.units import duration_text
 from actors.tls.trust import TRUST_CHECK_S
+from actors.tls.x509 import time_with_life_left
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
 from tools.command import Command
 from tools.pki import console
 from tools.pki.authorities import OTHER_ROTATION, SIDES, Authorities, Authority, Side
-from tools.pki.directory import CLIENT_PORT, YEAR_S, AuthoritiesDamaged, NodeDirectory
+from tools.pki.directory import CLIENT_PORT, AuthoritiesDamaged, NodeDirectory
 from tools.pki.port import Hello, Merge, Reply, Request, ask, asking, is_accepted, keeper_address, tls_context
 
 CALL_S_MAX: Final = 15.0
@@ -274,7 +276,8 @@ def main(
         if only or not grace or console.seconds("--grace", grace, 0) or len(members := read_members(node)) != 1:
             raise
         choose_recipients(members, to)
-        node.replace_authorities(Authorities.make(YEAR_S))
+        old = load_pem_x509_certificate(node.root.certificate.read_bytes())
+        node.replace_authorities(Authorities.make(round(time_with_life_left(old, 0) - time_with_life_left(old, 1))))
         node.renew()
         typer.echo("The authorities are new, and no older certificate is accepted. Give the users their new files.")
         return

@@ -247,7 +247,7 @@ def test_only_an_only_member_replaces_damaged_authorities(
     monkeypatch.setattr(rotate, "read_members", lambda _node: MEMBERS[:size])
     result = CliRunner().invoke(rotate.app, ["--dir", str(node.path), "--grace", grace, "--to", "a"])
     assert (old in node.ca("clients").read_bytes(), (node.pki / DAMAGED_FILE).exists()) == (bool(status),) * 2
-    assert bool(result.exit_code) == bool(status)
+    assert result.exit_code if status else node.authorities().lifetime_s == HOUR_S
 
 
 MEMBERS = [
