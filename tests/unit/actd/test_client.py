@@ -366,6 +366,7 @@ def test_client_reconnects_to_restarted_node(client: Client, node: SingleNode) -
     client.put("k", "1")
     node.kill()
     node.start()
+    client.get("k")  # unlike a write, it is repeated if it still takes the lost connection
     assert client.put("k", "2").revision == 3
     assert client.status().raft_applied_index == 2
 

@@ -170,6 +170,7 @@ def test_watch_resumes_after_restarts_without_gap_or_repetition(client: Client, 
             events.append(fields_of(watch.next(TIMEOUT_S)))
             node.kill()
             node.start()
+            client.get("k")  # unlike a write, it is repeated if it still takes the lost connection
             client.put("k", f"{life} after")
         events += [fields_of(watch.next(TIMEOUT_S)) for _ in range(3)]
         assert watch.next(0.05) is None
