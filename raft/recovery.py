@@ -81,7 +81,7 @@ def make_plan(
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
 
     An asker that `is_copy` is no part of a quorum while a voter is silent: its original may be one with that voter.
-    Nor is it as the only voter, whose learners cannot show that it has all entries.
+    Nor is an only voter that has moved: its learners cannot show that it has all entries.
     If it `has_plan` from an interrupted command, a leader may depend on addresses that the table does not have yet.
 
     Raises:
@@ -89,14 +89,19 @@ def make_plan(
     """
     best = newest(states.values())
     configuration = configuration_of(best)
-    members, is_only_voter = configuration.members, configuration.all_voters() == (asker,)
-    best = states[asker] if is_only_voter and states[asker].last == best.last else best
+    members = configuration.members
     if not set(members) <= set(configuration_of(states[asker]).members):
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
-    is_doubted = is_copy and (not states.keys() >= set(configuration.all_voters()) or is_only_voter)
+    is_doubted = is_copy and not states.keys() >= set(configuration.all_voters())
     votes = {member: True for member in states if not (is_doubted and member == asker)}
     is_quorum = vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
+    for member, state in states.items() if not led else ():
+        if (
+            configuration.witnesses_of(member)
+            and moved_urls(members[member], state.peer_urls) != members[member].peer_urls
+        ):
+            is_quorum, best = False, state if state.last == best.last else best
     if led and not is_quorum:
         raise RecoveryRefused(
             f"{led[0]} has a leader, so the cluster has a quorum that this member does not reach; repair the "

@@ -61,6 +61,7 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         typer.echo("\nThe members that answer are a quorum. Nothing is lost.")
         return
     lost = ", ".join(sorted(names[member] for member in members if member not in states))
+    lost = lost or "the voter's earlier machine"
     typer.echo(
         f"\nWrites that only {lost} had after entry {plan.last.index} are lost, even if they were acknowledged.\n"
         "If these members can be started again, do that instead: it loses nothing. If they have new addresses, use\n"

@@ -589,8 +589,10 @@ def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report
         return False
     if unix_ms := child.commit_ms if index == child.commit else _is_one_log(ours) and core.log.time_at(index):
         return unix_ms != their_ms
-    # Nothing can tell. A member that a recovery awaits is only behind, or none would end without a mark.
-    lost = core.configuration.returning.values() if child.origin == Origin.RECOVERY else ()
+    # Nothing can tell. A voter that a recovery awaits is only behind, or none would end without a mark. But without a
+    # learner, the old image of an only voter can have gone on.
+    returning = core.configuration.returning.values() if child.origin == Origin.RECOVERY else ()
+    lost = [each for each in returning if each.auto_promote]
     return index < child.commit and all(set(each.peer_urls).isdisjoint(report.peer_urls) for each in lost)
 
 

@@ -312,13 +312,15 @@ def test_a_parent_that_ends_before_the_branch_is_only_behind_if_the_child_has_it
         assert _shows_rollback(core, Comparison(Relation.DIVERGED, (child_at(3),), theirs), report) is is_rolled_back
 
 
-@pytest.mark.parametrize("origin", [Origin.RECOVERY, Origin.RESTORE])
-def test_only_a_recovery_takes_an_awaited_member_for_behind_without_a_look(origin: Origin) -> None:
+@pytest.mark.parametrize(
+    ("origin", "votes"), [(Origin.RECOVERY, True), (Origin.RECOVERY, False), (Origin.RESTORE, True)]
+)
+def test_only_a_recovery_takes_an_awaited_voter_for_behind_without_a_look(origin: Origin, *, votes: bool) -> None:
     core, lost = raft_of(with_two_entries(N1)), MemberRecord("n2", ("http://n2:1",), (), STORES[N2])
-    core.configuration.returning[N2] = lost
+    core.configuration.returning[N2] = lost._replace(auto_promote=votes)
     report = _blank_report(0).model_copy(update={"committed": (1, 99_999), "peer_urls": lost.peer_urls})
     comparison = Comparison(Relation.CONTINUES, (child_at(3)._replace(origin=int(origin)),))
-    assert _shows_rollback(core, comparison, report) is (origin is Origin.RESTORE)
+    assert _shows_rollback(core, comparison, report) is (origin is Origin.RESTORE or not votes)
 
 
 def test_nothing_counts_as_shared_while_the_parent_serves_without_the_branch() -> None:
@@ -455,9 +457,10 @@ def test_recover_on_the_copy_of_an_only_voter_begins_a_timeline_with_the_newest_
         N1: peer.LogState(member=N1, peer_urls=("http://n9:2380",), last=core.log.last, commit=Index(0), **shared),
         N2: peer.LogState(member=N2, peer_urls=(), last=last, commit=last.index, **shared),
     }
-    plan = make_plan(N1, states, is_copy=True)
-    assert isinstance(plan, Restart)
-    assert plan.survivor == survivor
+    for asker in states:
+        plan = make_plan(asker, states, is_copy=asker == N1)
+        assert isinstance(plan, Restart)
+        assert plan.survivor == survivor
 
 
 @pytest.mark.parametrize("moved_to", ["", "http://n9:2380"])
