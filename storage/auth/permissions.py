@@ -208,6 +208,9 @@ class PermissionChecks:
 
     def check_command(self, identity: Identity, kind: int, body: bytes, reader: Reader) -> None:
         """Raise `ClientError` unless the user can make this command."""
+        # A gateway checks a token when the request arrives, and its member may lag.
+        if 0 < identity.revision < self._auth_store.password_since.get(identity.user, 0):
+            raise ClientError(ErrorCode.AUTH_OLD_REVISION)
         check = _COMMANDS.get(kind)
         if check is None:
             self.require_root(identity)

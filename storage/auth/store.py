@@ -23,7 +23,16 @@ from protocol.protobuf.auth_pb2 import Permission, Role, User, UserAddOptions
 from protocol.types import Index
 from storage.engine.engine import Engine
 from storage.key_ranges import KeyRange, merge_ranges
-from storage.mvcc.records import AUTH_KEY, ROLE, ROLE_END, USER, USER_END, request_bounds
+from storage.mvcc.records import (
+    AUTH_KEY,
+    PASSWORD_SINCE,
+    PASSWORD_SINCE_END,
+    ROLE,
+    ROLE_END,
+    USER,
+    USER_END,
+    request_bounds,
+)
 from storage.mvcc.write_batch import UnwrittenChanges
 
 _STATE: Final = Struct(">BBQ")
@@ -117,6 +126,13 @@ class AuthStore:
         for key, data in engine.scan(ROLE, ROLE_END):
             self.roles[key[1:].decode()] = Role.FromString(data)
         self._changed_users: set[str] = set()
+        self.notes_passwords = False
+        """Whether the cluster version has `password_since`."""
+        self.password_since = {
+            key.removeprefix(PASSWORD_SINCE).decode(): int.from_bytes(data, "big")
+            for key, data in engine.scan(PASSWORD_SINCE, PASSWORD_SINCE_END)
+        }
+        """By user: the auth revision of its password. A token that was checked before it can have ended."""
 
     # --- queries -----------------------------------------------------------------------------------
 
@@ -260,6 +276,7 @@ class AuthStore:
             user.password = _decode_hash(request.hashedPassword)
         self._put_user(request.name, user)
         self._increment_revision()
+        self._note_password(request.name)
 
     def delete_user(self, name: str) -> None:
         """Delete a user and its tokens."""
@@ -269,6 +286,7 @@ class AuthStore:
         self._put_user(name, None)
         self._log_out(name)
         self._increment_revision()
+        self._note_password(name)
 
     def change_password(self, request: rpc.AuthUserChangePasswordRequest) -> None:
         """Replace a user's password hash and remove its tokens. A user without password stays without."""
@@ -278,6 +296,7 @@ class AuthStore:
         self._put_user(request.name, user)
         self._log_out(request.name)
         self._increment_revision()
+        self._note_password(request.name)
 
     def grant_role(self, request: rpc.AuthUserGrantRoleRequest) -> None:
         """Grant a role to a user; no effect if the user has it. The role root need not exist."""
@@ -379,6 +398,15 @@ class AuthStore:
     def _log_out(self, name: str) -> None:
         self._token_changes.append(TokenChanges(name, ""))
         self._restricted.add(name)
+
+    def _note_password(self, name: str) -> None:
+        if not self.notes_passwords:
+            return
+        row = self.revision.to_bytes(8, "big") if name in self.users else None
+        self._unwritten.changes[PASSWORD_SINCE + name.encode()] = row
+        self.password_since[name] = self.revision
+        if row is None:
+            del self.password_since[name]
 
     def _restrict_role(self, role: str) -> None:
         """Note the users of a role. Requests without a user can have any role, by a setting."""

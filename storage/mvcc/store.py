@@ -94,7 +94,7 @@ class MvccStore(CommandHandlers):
         """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
         self.timeline, self.has_branched = _last_timeline(engine.get(LINEAGE_KEY))
         """The id of the timeline that the applied entries are in; `NO_TIMELINE` before version 0.4."""
-        writer.writes_stubs = self.version >= V0_3
+        writer.writes_stubs, self.auth.notes_passwords = self.version >= V0_3, self.version >= V0_4
 
     @property
     def keys(self) -> KeyCount:
@@ -219,7 +219,7 @@ class MvccStore(CommandHandlers):
         if self.version < V0_4 <= version.number:
             self.auth.changed = True  # the gateway must end the tokens that were logged in plain text
         self.version = version.number
-        self._writer.writes_stubs = self.version >= V0_3
+        self._writer.writes_stubs, self.auth.notes_passwords = self.version >= V0_3, self.version >= V0_4
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)
         if lineage := packed_lineage_in(entry.data):
             is_new = lineage != self.engine.get(LINEAGE_KEY)

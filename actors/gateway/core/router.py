@@ -49,7 +49,6 @@ from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, MemberId, Millis, Revision, Term
 from protocol.versions import OLDEST, Version, too_new
-from storage.auth.apply import AUTH_COMMANDS
 from storage.engine.disk import Disk
 from storage.mvcc.encoding import header_bytes
 from storage.spool import Body
@@ -57,7 +56,6 @@ from storage.spool import Body
 BARRIER: Final = linearizable(ReadKind.BARRIER)
 """A read of nothing: after its answer, this member has applied all that was committed before."""
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
-_OF_ROOT: Final = frozenset((*AUTH_COMMANDS, CommandKind.COMPACT, CommandKind.ALARM, CommandKind.DOWNGRADE))
 _AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
 
 
@@ -187,11 +185,7 @@ class Core:
         if self._is_restricted and not credentials.is_node and not self._learner_serves(method.at_learner, route):
             raise ClientError(ErrorCode.NOT_SUPPORTED_FOR_LEARNER)
         if route is not None:
-            is_stale = credentials.token and route.queue is Queue.COMMANDS and not credentials.has_caught_up
-            if is_stale and route.kind in _OF_ROOT:  # the store checks their user, but not the token's auth revision
-                self._route_after_barrier(call)
-            else:
-                self.ask(call, route, call.body)
+            self.ask(call, route, call.body)
         elif method.access is RequiredAccess.ROOT and not credentials.has_caught_up:
             # No store checks these again. A member that is cut off or has no store can miss even `auth enable`.
             self._route_after_barrier(call)
@@ -281,14 +275,6 @@ class Core:
         """`ask` as a part of `Steps`: return the answer, or raise `ClientError`."""
         self.ask(call, route, body)
         return (yield)
-
-    def confirm_token(self, call: Call) -> Steps:
-        """Catch up, and raise `ClientError` if a new password has ended the call's token."""
-        if call.credentials.token:
-            yield from self.step(call, BARRIER, b"")
-            credentials = call.credentials._replace(has_caught_up=True)
-            self.access.authorize(call.method.access, credentials, self.watermark.applied, self.scheduler.now)
-        return b""
 
     def permit(self, method: Method, body: bytes, credentials: Credentials, on_answer: OnAnswer) -> None:
         """As `request`, for a check of permissions: while authentication is disabled, the answer is OK at once."""

@@ -22,6 +22,7 @@ class AuthModel:
         self.enabled = False
         self.revision = 1
         self.users: dict[str, set[str]] = {}
+        self.password_since: dict[str, int] = {}
         self.roles: dict[str, dict[tuple[bytes, bytes], int]] = {}
         self.pairs: dict[bytes, bytes] = {}
         self.answers: dict[bytes, ErrorCode] = {}
@@ -49,6 +50,8 @@ class AuthModel:
     def _command(self, user: str, revision: int, kind: int, body: bytes) -> ErrorCode:
         if kind in (_K.ASSIGN_TOKEN, _K.ASSIGN_HASHED_TOKEN):
             return self._token(body)
+        if self.enabled and 0 < revision < self.password_since.get(user, 0):
+            return _E.AUTH_OLD_REVISION
         if kind == _K.PUT:
             request = rpc.PutRequest.FromString(body)
             code = self._may_write(user, revision, request.key) if self.enabled else _E.OK
@@ -94,6 +97,8 @@ class AuthModel:
         code = self._changed(kind, body)
         if code is not None:
             self.revision = before
+        elif kind in (_K.USER_ADD, _K.USER_CHANGE_PASSWORD):
+            self.password_since[rpc.AuthUserGetRequest.FromString(body).name] = self.revision
         return code or _E.OK
 
     def _changed(self, kind: int, body: bytes) -> ErrorCode | None:

@@ -82,14 +82,6 @@ def only_command(core: Gateway) -> tuple[int, tuple[Identity, int, bytes]]:
     return message.batch_number, decode_with_identity(command.body)
 
 
-def confirmed_command(core: Gateway) -> tuple[int, tuple[Identity, int, bytes]]:
-    """As `only_command`, for a request that first waits until the member has caught up."""
-    batch_number, (_, kind, _) = only_command(core)
-    assert kind == ReadKind.BARRIER
-    tell(core, "applier", served(batch_number, (0, b"")))
-    return only_command(core)
-
-
 def bare_command(core: Gateway) -> tuple[int, tuple[int, bytes]]:
     """End a turn with one request without a user; return its batch number, kind and body."""
     message = only_turn(core)
@@ -378,7 +370,7 @@ def test_password_is_hashed_after_the_permission_check(core: Gateway) -> None:
     body = rpc.AuthUserAddRequest(name="u", password="secret").SerializeToString()
     call(core, 1, "UserAdd", body, Credentials("root.4"), "Auth")
     hand_back(core, work(core))
-    _, (identity, kind, proposed) = confirmed_command(core)
+    _, (identity, kind, proposed) = only_command(core)
     assert (identity.user, kind) == ("root", CommandKind.USER_ADD)
     request = rpc.AuthUserAddRequest.FromString(proposed)
     assert (request.name, request.password) == ("u", "")
@@ -396,15 +388,13 @@ def test_user_without_password_or_with_given_hash_needs_no_hashing(core: Gateway
     request = rpc.AuthUserAddRequest(name="u", password="secret")
     request.options.no_password = True
     call(core, 1, "UserAdd", request.SerializeToString(), root, "Auth")
-    batch_number, (_, _, body) = confirmed_command(core)
-    proposed = rpc.AuthUserAddRequest.FromString(body)
+    proposed = rpc.AuthUserAddRequest.FromString(only_command(core)[1][2])
     assert (proposed.password, proposed.hashedPassword, proposed.options.no_password) == ("", "", True)
-    tell(core, "applier", applied(batch_number, 0))
+    tell(core, "applier", applied(1, 0))
     given = rpc.AuthUserAddRequest(name="v", hashedPassword="aGFzaA==").SerializeToString()
     call(core, 2, "UserAdd", given, root, "Auth")
-    batch_number, (_, _, body) = confirmed_command(core)
-    assert body == given
-    tell(core, "applier", applied(batch_number, 0))
+    assert only_command(core)[1][2] == given
+    tell(core, "applier", applied(2, 0))
     long = rpc.AuthUserChangePasswordRequest(name="v", password="x" * 73).SerializeToString()
     call(core, 3, "UserChangePassword", long, root, "Auth")
     hand_back(core, work(core))
@@ -510,16 +500,3 @@ def test_members_change_only_after_the_copy_has_caught_up(core: Gateway, *, was_
     call(core, 1, "MemberRemove", rpc.MemberRemoveRequest(ID=5).SerializeToString(), who, "Cluster")
     (barrier,) = decode_batch(only_turn(core).data).commands
     assert (decode_with_identity(barrier.body) if was_enabled else barrier).kind == ReadKind.BARRIER
-
-
-@pytest.mark.parametrize(
-    ("service", "name"), [("Auth", "AuthDisable"), ("Auth", "UserChangePassword"), ("KV", "Compact")]
-)
-def test_token_that_a_new_password_has_ended_administers_nothing_at_a_member_that_lags(
-    core: Gateway, service: str, name: str
-) -> None:
-    call(core, 1, name, b"", Credentials("root.4"), service)
-    batch_number, _ = only_command(core)
-    changed(core, ("root", ""), at=9)
-    tell(core, "applier", served(batch_number, (0, b""), index=9))
-    assert core.answers == [(1, ErrorCode.INVALID_AUTH_TOKEN, b"")]

@@ -10,7 +10,7 @@ from protocol.errors import ErrorCode
 from protocol.protobuf import auth_pb2 as auth
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation
-from protocol.versions import V0_3, V0_4
+from protocol.versions import V0_3, V0_4, Version
 from raft.configuration import Configuration
 from storage.auth.store import TokenChanges
 from testing.simulator.storage.store_driver import MEMBER, Request
@@ -254,3 +254,19 @@ def test_role_change_applies_to_next_command_of_same_batch(world: AuthStoreDrive
     ]
     assert world.do_as(Identity("u", root.revision), requests[0])[0].code == ErrorCode.AUTH_OLD_REVISION
     assert world.code_as("u", requests[0]) == ErrorCode.PERMISSION_DENIED
+
+
+@pytest.mark.parametrize("version", [V0_3, V0_4])
+@pytest.mark.parametrize("change", [rpc.AuthRoleAddRequest(name="r"), rpc.LeaseGrantRequest(ID=1, TTL=5)])
+def test_identity_from_before_a_new_password_changes_nothing_also_after_a_restart(
+    world: AuthStoreDriver, version: Version, change: Request
+) -> None:
+    world.apply(EntryKind.CONFIGURATION, Configuration((MEMBER,), version=version).encode())
+    world.add_user("root")
+    world.must(rpc.AuthUserGrantRoleRequest(user="root", role="root"), rpc.AuthEnableRequest())
+    world.identity = world.identity_of("root")
+    world.must(rpc.AuthUserChangePasswordRequest(name="root", hashedPassword=hashed("new")))
+    world.restart()
+    assert world.one(change).code == (ErrorCode.AUTH_OLD_REVISION if version == V0_4 else ErrorCode.OK)
+    world.identity = world.identity_of("root")
+    world.must(rpc.AuthUserAddRequest(name="u"), rpc.AuthUserDeleteRequest(name="u"))

@@ -260,14 +260,12 @@ class AuthService:
             request.password = request.hashedPassword = ""
         elif request.password or not request.hashedPassword:
             yield from self._hash_password(call, request)
-        yield from self._core.confirm_token(call)
         return (yield from self._core.step(call, command(CommandKind.USER_ADD), request.SerializeToString()))
 
     def _change_password(self, call: Call) -> Steps:
         request = rpc.AuthUserChangePasswordRequest.FromString(call.body)
         if request.password:
             yield from self._hash_password(call, request)
-        yield from self._core.confirm_token(call)
         return (
             yield from self._core.step(call, command(CommandKind.USER_CHANGE_PASSWORD), request.SerializeToString())
         )
