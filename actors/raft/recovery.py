@@ -84,14 +84,14 @@ class Recovery:
             self._continue_alone(core, core.member, now)
 
     def move_alone(self, core: Raft, change: MemberChange, now: Millis) -> bool:
-        """Begin a timeline if `change` gives a silent only voter the address at which it runs; return whether so.
+        """Begin a timeline if `change` gives an only voter the address at which no learner hears it; return whether so.
 
         It can be a clone or an old image, which its learners cannot tell. So a person lets them follow.
         """
-        own = self._actor.identity.peer_urls
+        own, timelines = self._actor.identity.peer_urls, self._timelines
         is_move = (change.kind, change.member, set(change.peer_urls)) == (ChangeKind.UPDATE, core.member, set(own))
-        is_move = is_move and self._timelines.leads_mutely(core) and bool(core.configuration.witnesses_of(core.member))
-        if not is_move or refusal(core, change) is ErrorCode.PEER_URL_EXISTS:
+        is_move = is_move and core.version >= V0_4 and core.leading is not None and timelines.is_elsewhere(core)
+        if not is_move or refusal(core, change) is not ErrorCode.UNHEALTHY:
             return False
         self._continue_alone(core, core.member, now)
         return True

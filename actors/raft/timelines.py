@@ -180,7 +180,7 @@ class Timelines:
         if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
         memory = self.memory._replace(timeline=own, has_caught_up=self.memory.has_caught_up or has_joined)
-        if self.leads_mutely(core) and not self.is_elsewhere(core):
+        if self._leads_mutely(core) and not self.is_elsewhere(core):
             self.speak(core)
         is_in_place = self._has_had_leader and not self._actor.is_mute
         self._remember(memory._replace(is_copy=False, has_moved=False) if is_in_place else memory)
@@ -208,9 +208,9 @@ class Timelines:
     def _update_gate(self, core: Raft) -> None:
         is_mute, is_withdrawn = self._actor.is_mute, self.memory.withdrawn_for != NO_TIMELINE
         self.accepted = CLOSED if is_mute or is_withdrawn else self.own
-        core.elections.is_barred = (is_mute and not self.leads_mutely(core)) or is_withdrawn or self.abstains
+        core.elections.is_barred = (is_mute and not self._leads_mutely(core)) or is_withdrawn or self.abstains
 
-    def leads_mutely(self, core: Raft) -> bool:
+    def _leads_mutely(self, core: Raft) -> bool:
         """Whether this is an only voter that has moved. It serves, as any copy of an only member does."""
         return self._actor.is_mute and not self.memory.is_copy and core.configuration.all_voters() == (core.member,)
 
