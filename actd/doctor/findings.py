@@ -654,7 +654,8 @@ def _backup(reading: Reading) -> Iterator[Finding]:
     if state is None:
         return
     settings = [each.labels("actd_backup_info") for each in reading.answering if each in reading.voters]
-    if any(each != settings[0] for each in settings):
+    pairs = {pair for each in settings for labels in each for pair in labels.items()}  # release 0.3 has fewer labels
+    if len(pairs) > len(dict(pairs)) or len(set(map(bool, settings))) > 1:
         shown = [f"{each.name}: {_backup_settings(each)}" for each in reading.answering if each in reading.voters]
         evidence = f"Whichever leads writes it with its own settings. {'; '.join(shown)}."
         remedy = "Give every member the same settings for the backup, and restart them one by one."

@@ -56,7 +56,7 @@ RESTORABLE = (
         (f"{RESTORABLE(NOW)};actd_backup_lag_seconds 11", "backup_late"),
         ("actd_backup_lag_seconds 600", ""),  # the first copy
         ("actd_backup_lag_seconds 1801", "backup_late"),
-        ('actd_backup_info{url="s3://b",keep="1d"} 1', "backup_differs"),
+        ('actd_backup_info{url="s3://b",interval="1s"} 1', ""),  # beside release 0.3
         ('actd_backup_lag_seconds 11;actd_backup_failing{task="log"} 1', "backup_late"),
         ('actd_backup_lag_seconds 0;actd_backup_failing{task="tidy"} 1', "backup_failing"),
         (f"{RESTORABLE(NOW - 60)};actd_backup_gap_timestamp_seconds 5", "backup_gap"),
