@@ -571,10 +571,10 @@ class BackupActor:
             self._has_met_clone |= is_finishing and self._about.voters == (self._member,)
             return
         # A leader that was paused can find the recovery that has replaced it.
-        children = {key.began_ms: each.timelines_after(history) for key, each in catalog.histories.items()}
-        drills = [key for key, line in children.items() if line and (is_finishing or line[0].origin != Origin.RECOVERY)]
-        if history.about and not set(drills) <= set(history.about.branches):
-            about = history.about.model_copy(update={"branches": tuple(sorted({*history.about.branches, *drills}))})
+        lines = [each.timelines_after(history) for each in catalog.histories.values()]
+        drills = {line[-1].id for line in lines if line and (is_finishing or line[0].origin != Origin.RECOVERY)}
+        if history.about and not drills.issubset(history.about.parted):
+            about = history.about.model_copy(update={"parted": tuple(sorted(drills.union(history.about.parted)))})
             yield partial(self._archive.write_about, history, about)
 
     def _look(self) -> Task[Catalog]:
@@ -596,10 +596,13 @@ class BackupActor:
             self._on_stop(StopActor())  # the next actor compares the files with its log, or begins a generation
         if is_forked:
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
-        others = [each.generation for each in catalog.beside(self._about.lineage) if each is not history]
-        branches = [each.began_ms for each in (*others, *catalog.strangers)]
+        others = [each for each in catalog.beside(self._about.lineage) if each is not history]
+        branches = tuple(each.began_ms for each in (*(other.generation for other in others), *catalog.strangers))
+        parted = tuple(last.id for each in others for last in each.timelines_after(history)[-1:])
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
-        self._about = self._about.model_copy(update={"branches": tuple(branches), "vanished_ms": vanished_ms})
+        self._about = self._about.model_copy(
+            update={"branches": branches, "parted": parted, "vanished_ms": vanished_ms}
+        )
         # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]

@@ -258,7 +258,8 @@ class Directory:
                 if not is_link and not isinstance(error, FileNotFoundError):
                     raise
                 if is_link and (parsed := parse(name)):
-                    yield name, Stored(parsed[1].size, path.lstat().st_mtime_ns // 10**6, is_unreadable=True)
+                    with suppress(FileNotFoundError):  # it was deleted meanwhile
+                        yield name, Stored(parsed[1].size, path.lstat().st_mtime_ns // 10**6, is_unreadable=True)
                 continue
             if stat.S_ISREG(status.st_mode):
                 yield name, Stored(status.st_size, status.st_mtime_ns // 10**6)

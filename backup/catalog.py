@@ -80,6 +80,8 @@ class About(BaseModel):
     """Those of each voter."""
     branches: tuple[int, ...] = Field((), fail_fast=True)
     """The generations that it has seen while it still ran, except the ancestors that it continues."""
+    parted: tuple[int, ...] = Field((), fail_fast=True)
+    """The timelines of those that descend from it. Their own descendants are branches too, and can delete them."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     is_encrypted: bool = False
@@ -189,7 +191,8 @@ class History:
         self._notes = sorted((file for file in sound if isinstance(file, Note)), key=lambda note: note.number)
         abouts = [listing.contents[note.name] for note in self.notes("about")]
         newest = max([0, *(note.number for note in self.notes("about"))])
-        unread = [f.name for f in files if isinstance(f, Note) and f.name in listing.unread and f.number > newest]
+        later = [file for file in files if isinstance(file, Note) and file.kind == "about" and file.number > newest]
+        unread = [note.name for note in later if note.name in listing.unread]
         is_unknown = len(unread) >= (ABOUT_COPIES if abouts else 1)
         self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if is_unknown else ""
         """Why its timeline and its `keep` are unknown, although they were written down."""
@@ -217,8 +220,6 @@ class History:
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(named)}
         self.hides_doubt = self._bound_hidden_doubts(named)
         """Whether only a new copy can tell how far back a doubt reaches."""
-        self.parted: set[int] = set()
-        """The timelines that have branched from it while it ran. The catalog finds them."""
         self.spans: list[Span] = []
         for copy in self.copies:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
@@ -406,8 +407,10 @@ class History:
 
     def has_run_beside(self, child: "History") -> bool:
         """Return whether it has noted a later generation as its branch, or an ancestor of that."""
-        is_noted = self.about is not None and child.generation.began_ms in self.about.branches
-        return is_noted or any(each.id in self.parted for each in child.timelines_after(self))
+        if self.about is None:
+            return False
+        is_parted = any(each.id in self.about.parted for each in child.timelines_after(self))
+        return is_parted or child.generation.began_ms in self.about.branches
 
     def timelines_after(self, other: "History") -> Lineage:
         """Return its lineage after the timeline of `other`; nothing unless it descends from that."""
@@ -510,10 +513,6 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self._has_newer = has_newer
-        for history in self.histories.values():
-            noted = history.about.branches if history.about else ()
-            for child in [each for key, each in self.histories.items() if key.began_ms in noted]:
-                history.parted.update(each.id for each in child.timelines_after(history)[-1:])
         for history in reversed(self.with_data()):
             if parent := self.parent(history)[0]:
                 parent.learn_times(history)

@@ -584,4 +584,8 @@ def test_a_piece_behind_a_dead_link_is_not_restorable_until_its_volume_is_back(t
     piece.symlink_to(tmp_path / "tiered")
     assert not archive.catalog().histories[GENERATION].spans
     (tmp_path / "not mounted").rename(tmp_path / "tiered")
-    assert archive.catalog().histories[GENERATION].spans
+    note = tmp_path / "bucket" / archive.write_note(GENERATION, "seen", 7)
+    note.unlink()
+    note.symlink_to(tmp_path / "nowhere")
+    history = archive.catalog().histories[GENERATION]
+    assert (len(history.spans), history.unread_about) == (1, "")

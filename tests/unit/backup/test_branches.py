@@ -819,6 +819,8 @@ def test_the_end_is_refused_if_a_later_generation_has_lost_all_its_data(loss: st
 
 def test_what_descends_from_a_branch_is_a_branch() -> None:
     production, child = production_and_child(Origin.RESTORE)
-    production.describe(5 * HOUR_MS, branches=(child.generation.began_ms,))
+    production.describe(5 * HOUR_MS, parted=(child.lineage[-1].id,))
     child.branch(Origin.FORCE, HOUR_MS)
+    run_for(child, 8)
+    assert list(child.archive.catalog().histories) == [production.generation, child.generation]
     assert [each.generation for each in child.archive.catalog().tips()] == [production.generation, child.generation]
