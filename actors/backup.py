@@ -165,8 +165,6 @@ class BackupActor:
         self._quiet_since, self._listing_ms = Millis(0), 0
         """When a log file was last written or the bucket listed, and how long that listing took."""
         self._stop_at: Millis | None = None
-        self._last_read: LogRead | None = None
-        """Once the last entries are archived."""
         self._tasks: dict[str, Task[None]] = {}
         self._wake_at: dict[str, Millis] = {}
         self._outcomes: dict[str, tuple[Any, Exception | None]] = {}
@@ -307,7 +305,8 @@ class BackupActor:
         yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        self._tasks["upkeep"], self._wake_at["upkeep"] = self._upkeep(), self._now
+        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch()}
+        self._wake_at["upkeep"] = self._wake_at["watch"] = self._quiet_since = self._now
         if self._config.restore_at_start:
             self._tasks["beat"], self._wake_at["beat"] = self._beat(), self._now
         entries: list[Entry] = []
@@ -346,18 +345,9 @@ class BackupActor:
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
-                return (yield from self._await_leave(read))
+                return (yield from self._take_leave(read))
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
-
-    def _await_leave(self, read: LogRead) -> Task[None]:
-        """Have the other task list once more. Two catalogs cannot be made at once."""
-        self._is_relieved, self._last_read = True, read
-        self._stop_at = min(filter(None, [self._stop_at, Millis(self._now + STOP_MS_MAX)]))
-        if "upkeep" in self._wake_at:
-            self._wake_at["upkeep"] = self._now
-        while "upkeep" in self._tasks:
-            yield SOON_MS
 
     def _write_log(self, entries: list[Entry], last: Point) -> Task[bool]:
         """Write the next file; return False if the generation has ended instead."""
@@ -538,44 +528,69 @@ class BackupActor:
         pace, every_ms = self._pace, self._config.verify_every_ms
         verify_at = self._now + min(every_ms or 0, pace.first_verification_ms)
         retry_ms = pace.log_ms
-        while self._last_read is None:
+        while True:
             if not (yield from self._tend()):
                 began, failures = self._now, set(self._failures)
-                while self._now - began < retry_ms and self._failures >= failures and self._last_read is None:
-                    yield pace.log_ms  # until the bucket is back
+                while self._now - began < retry_ms and self._failures >= failures:  # or the bucket is back
+                    yield pace.log_ms
                 retry_ms = min(2 * retry_ms, pace.retry_ms_max)
                 continue
             retry_ms, began = pace.log_ms, self._now
-            while self._is_whole and self._now - began < pace.tidy_ms and self._last_read is None:
+            while self._is_whole and self._now - began < pace.tidy_ms:
                 if every_ms and self._now >= verify_at:
                     has_result = yield from self._attempt("verify", self._verify())
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
                 yield pace.log_ms
-                if self._is_look_due:
+                # A node that is to restore at its start must know whom to wait for.
+                has_other_voters = (self._about.voters, self._about.peer_urls) != self._noted_voters
+                if self._is_doubted or has_other_voters or self._now >= self._look_at:
                     break
-        with suppress(ActdError):
-            yield from self._take_leave(is_finishing=self._last_read.is_finishing)
 
     @property
-    def _is_look_due(self) -> bool:
-        """A node that is to restore at its start must know whom to wait for, and an idle cluster's drills."""
-        is_quiet = self._now - self._quiet_since >= max(BEAT_MS, LISTING_SHARE * self._listing_ms)
-        has_other_voters = (self._about.voters, self._about.peer_urls) != self._noted_voters
-        return self._is_doubted or has_other_voters or (is_quiet and self._config.restore_at_start)
+    def _look_at(self) -> int:
+        """When an idle cluster lists next. A busy one needs no haste: a drill lacks its entries."""
+        soon_ms = max(BEAT_MS, LISTING_SHARE * self._listing_ms)
+        return self._quiet_since + (soon_ms if self._config.restore_at_start else self._pace.tidy_ms)
 
-    def _take_leave(self, *, is_finishing: bool) -> Task[None]:
-        """Note the drills that have begun since the last listing, because no leader may follow."""
-        catalog: Catalog = yield self._list
+    def _keep_watch(self) -> Task[None]:
+        """List in place of the upkeep, which can copy or verify for hours."""
+        while True:
+            yield BEAT_MS
+            if self._now >= self._look_at + BEAT_MS and self._stop_at is None:
+                self._quiet_since = self._now
+                with suppress(ActdError):
+                    if not (yield from self._note_drills(is_finishing=False)):
+                        self._on_overtaken()
+
+    def _take_leave(self, read: LogRead) -> Task[None]:
+        """List once more, because no leader may follow."""
+        self._is_relieved = True
+        with suppress(ActdError):
+            is_own = yield from self._note_drills(is_finishing=read.is_finishing)
+            self._has_met_clone |= not is_own and read.is_finishing and read.voters == (self._member,)
+
+    def _note_drills(self, *, is_finishing: bool) -> Task[bool]:
+        """Note the descendants as branches; or return False, if somebody else writes this generation."""
+        archive = self._archive.twin()
+        catalog: Catalog = yield partial(archive.catalog, self._generation.cluster)
         history = self._history(catalog)
-        if history.is_forked or history.end.index > self._last.index:  # a successor's files, unless there is none
-            self._has_met_clone |= is_finishing and self._about.voters == (self._member,)
-            return
+        if history.is_forked or self._is_behind(history):
+            return False
         # A leader that was paused can find the recovery that has replaced it.
         lines = [each.timelines_after(history) for each in catalog.histories.values()]
         drills = {line[-1].id for line in lines if line and (is_finishing or line[0].origin != Origin.RECOVERY)}
         if history.about and not drills.issubset(history.about.parted):
             about = history.about.model_copy(update={"parted": tuple(sorted(drills.union(history.about.parted)))})
-            yield partial(self._archive.write_about, history, about)
+            yield partial(archive.write_about, history, about)
+        return True
+
+    def _is_behind(self, history: History) -> bool:
+        return history.end.index > self._last.index or history.end.term > self._last.term > 0
+
+    def _on_overtaken(self) -> None:
+        """A later leader or a copy writes here. The next actor compares those files, or begins a generation."""
+        self._is_relieved = True
+        self._on_stop(StopActor())
 
     def _look(self) -> Task[Catalog]:
         """List the archive, and believe it rather than what was written: somebody may have deleted files."""
@@ -589,11 +604,9 @@ class BackupActor:
         if (yield from self._look_for_clone(history.ends)):
             self._known_index = max(self._known_index, written)
             self._sent = {end for end in self._sent if end.index > written}
-        is_ahead = history.end.index > self._last.index or history.end.term > self._last.term > 0
         is_forked = history.is_forked or self._has_met_clone
-        if is_ahead or is_forked:  # by a later leader, or by a copy
-            self._is_relieved = True
-            self._on_stop(StopActor())  # the next actor compares the files with its log, or begins a generation
+        if is_forked or self._is_behind(history):
+            self._on_overtaken()
         if is_forked:
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
         others = [each for each in catalog.beside(self._about.lineage) if each is not history]

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from copy import copy
 from io import BytesIO
 from itertools import filterfalse
 from pathlib import Path
@@ -100,6 +101,12 @@ class Archive:
         """The name and size of a file that has shown that the bucket delivers. It saves a listing for each bad one."""
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
+
+    def twin(self) -> "Archive":
+        """Return an archive that knows what this one does, for calls beside those of another thread."""
+        twin = copy(self)
+        vars(twin).update({name: each.copy() for name, each in vars(self).items() if type(each) in (dict, set)})
+        return twin
 
     def catalog(self, cluster: int | None = None, *, is_for_node: bool = False) -> Catalog:
         """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id.

@@ -319,6 +319,7 @@ def test_deposed_leader_writes_no_file_of_a_later_term(voters: tuple[int, ...]) 
         (Origin.RECOVERY, "deposed", False),
         (Origin.RECOVERY, "node stops", True),
         (Origin.FORCE, "idle with restore_at_start", True),
+        (Origin.RESTORE, "idle in a long copy", True),
     ],
 )
 def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, event: str, *, is_branch: bool) -> None:
@@ -326,7 +327,9 @@ def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, eve
     leader.read = leader.read.model_copy(
         update={"lineage": leader.store.lineage, "is_finishing": event == "node stops"}
     )
+    if "copy" in event:  # the script makes no checkpoint
+        leader.store.archive.write_note(GENERATION, "wanted", 1)
     leader.run(7000)
     leader.store.branch(origin, 1000)
-    leader.run(7000, *[] if "idle" in event else [StopActor()])
+    leader.run(12_000, *[] if "idle" in event else [StopActor()])
     assert len(leader.store.archive.catalog().tips()) == 1 + is_branch
