@@ -249,6 +249,20 @@ def check_all_have_keys(node: NodeDirectory, recipients: Sequence[Member]) -> No
         )
 
 
+def make_anew(node: NodeDirectory, own: Member) -> None:
+    """Replace the damaged authorities of an only member. Raise `ConfigError` unless that ends root's certificate."""
+    if obstacle := node.obstacle_to_rotation(node.settings()):
+        raise ConfigError(f"{address_of(own)}: {obstacle}")
+    old = load_pem_x509_certificate(node.root.certificate.read_bytes())
+    ended = tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", node.root.certificate)
+    node.replace_authorities(Authorities.make(round(time_with_life_left(old, 0) - time_with_life_left(old, 1))))
+    node.renew()
+    time.sleep(2 * TRUST_CHECK_S)
+    if fault := _fault_of(own.client_urls, tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", node.root.certificate), ended):
+        raise ConfigError(fault)
+    typer.echo("The authorities are new, and no older certificate is accepted. Give the users their new files.")
+
+
 @app.command()
 def main(
     only: Annotated[str, typer.Argument(metavar="[members]", help="only the authority for members")] = "",
@@ -276,10 +290,7 @@ def main(
         if only or not grace or console.seconds("--grace", grace, 0) or len(members := read_members(node)) != 1:
             raise
         choose_recipients(members, to)
-        old = load_pem_x509_certificate(node.root.certificate.read_bytes())
-        node.replace_authorities(Authorities.make(round(time_with_life_left(old, 0) - time_with_life_left(old, 1))))
-        node.renew()
-        typer.echo("The authorities are new, and no older certificate is accepted. Give the users their new files.")
+        make_anew(node, members[0])
         return
     grace_s = console.seconds("--grace", grace, 0) if grace else lifetime_s
     recipients = choose_recipients(read_members(node), to)

@@ -345,9 +345,9 @@ class NodeDirectory:
         """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
         self.check_renewable()
         with self._locked():
+            write_file(self.authorities_file, authorities.to_file(), 0o600)  # first: a start renews from it
             for path in (*map(self.certificate, SIDES), *(user.certificate for user in self._users())):
                 path.unlink(missing_ok=True)
-            write_file(self.authorities_file, authorities.to_file(), 0o600)
 
     def erase_authorities(self, data_dir: Path) -> bool:
         """Give up the keys if the removed member at `data_dir` is this node; return whether they were there."""

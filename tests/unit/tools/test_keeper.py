@@ -245,6 +245,7 @@ def test_only_an_only_member_replaces_damaged_authorities(
     node.authorities_file.write_text("damaged")
     keeper.Keeper(node.path, node.settings())
     monkeypatch.setattr(rotate, "read_members", lambda _node: MEMBERS[:size])
+    monkeypatch.setattr(rotate, "TRUST_CHECK_S", 0)
     result = CliRunner().invoke(rotate.app, ["--dir", str(node.path), "--grace", grace, "--to", "a"])
     assert (old in node.ca("clients").read_bytes(), (node.pki / DAMAGED_FILE).exists()) == (bool(status),) * 2
     assert result.exit_code if status else node.authorities().lifetime_s == HOUR_S
