@@ -96,6 +96,10 @@ def make_plan(
     votes = {member: True for member in states if not (is_doubted and member == asker)}
     is_quorum = vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
+    commit = max(state.commit for state in states.values())
+    behind = {member: True for member, state in states.items() if state.last.index < commit}
+    if not led and vote_result(configuration.voters, configuration.outgoing, behind) is VoteResult.WON:
+        is_quorum = False  # only old copies can lack a committed entry together, and they could elect each other
     for member, state in states.items() if not led else ():
         if (
             configuration.witnesses_of(member)

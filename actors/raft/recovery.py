@@ -87,11 +87,12 @@ class Recovery:
         """Begin a timeline if `change` gives an only voter the address at which no learner hears it; return whether so.
 
         It can be a clone or an old image, which its learners cannot tell. So a person lets them follow.
+        With a damaged store it begins none, because theirs would be given up.
         """
         own, timelines = self._actor.identity.peer_urls, self._timelines
         is_move = (change.kind, change.member, set(change.peer_urls)) == (ChangeKind.UPDATE, core.member, set(own))
         is_move = is_move and core.version >= V0_4 and core.leading is not None and timelines.is_elsewhere(core)
-        if not is_move or refusal(core, change) is not ErrorCode.UNHEALTHY:
+        if not is_move or self._store.damage is not None or refusal(core, change) is not ErrorCode.UNHEALTHY:
             return False
         self._continue_alone(core, core.member, now)
         return True

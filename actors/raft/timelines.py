@@ -208,7 +208,10 @@ class Timelines:
     def _update_gate(self, core: Raft) -> None:
         is_mute, is_withdrawn = self._actor.is_mute, self.memory.withdrawn_for != NO_TIMELINE
         self.accepted = CLOSED if is_mute or is_withdrawn else self.own
-        core.elections.is_barred = (is_mute and not self._leads_mutely(core)) or is_withdrawn or self.abstains
+        # The copy of an only voter needs no votes, so it would lead as soon as a plan lets it speak.
+        is_sole_copy = self.memory.is_copy and core.configuration.witnesses_of(core.member) and self.is_elsewhere(core)
+        is_silent_copy = is_mute and not self._leads_mutely(core)
+        core.elections.is_barred = is_silent_copy or bool(is_sole_copy) or is_withdrawn or self.abstains
 
     def _leads_mutely(self, core: Raft) -> bool:
         """Whether this is an only voter that has moved. It serves, as any copy of an only member does."""
@@ -426,7 +429,9 @@ class Timelines:
         # The first member of a grown cluster has only its own address, and the older cluster comes to it.
         # With further members, a claim without a leader can be that of a forgotten machine.
         is_listed = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
-        return (is_listed or self._is_called(report)) and (report.has_leader or len(core.configuration.members) == 1)
+        is_in_place = not set(report.peer_urls).isdisjoint([*report.addresses, *report.expected])  # or it is a drill
+        is_claimed = is_in_place and (is_listed or self._is_called(report))
+        return is_claimed and (report.has_leader or len(core.configuration.members) == 1)
 
     def _has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at

@@ -36,7 +36,7 @@ from protocol.versions import V0_3, V0_4
 from raft import membership, snapshot
 from raft.configuration import Configuration, MemberRecord
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
-from raft.recovery import Restart, make_plan
+from raft.recovery import Move, Restart, make_plan
 
 
 def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
@@ -492,3 +492,13 @@ def test_moved_only_voter_without_its_learners_is_updated_on_its_timeline_and_sp
         driver.turn(gateway_raft.ChangeMembers(batch_number=number, change=change))
     driver.persist()
     assert (len(raft_of(driver).configuration.lineage), driver.actor.is_mute) == (2, False)
+
+
+@pytest.mark.parametrize(("behind", "kind"), [((N2,), Move), ((N2, N3), Restart)])
+def test_recover_moves_no_majority_that_lacks_a_committed_entry(behind: tuple[MemberId, ...], kind: type) -> None:
+    configuration, states = raft_of(bound_driver()).configuration.encode(), {}
+    for member in (N1, N2, N3):
+        last = LogPosition(Term(1), Index(8 if member in behind else 108))
+        shared = {"number": 1, "leader": NO_MEMBER, "configuration": configuration, "name": "", "last": last}
+        states[member] = peer.LogState(member=member, peer_urls=(f"http://new{member}:1",), commit=last.index, **shared)
+    assert isinstance(make_plan(N1, states), kind)
