@@ -120,8 +120,7 @@ class BackupActor:
         self.metrics = ActorMetrics()
         self._config, self._pace = config, pace
         self._archive, self._disk, self._open_engine = archive, disk, open_engine
-        self._checkpoint = str(arguments["name"])
-        self._member = member
+        self._checkpoint, self._member = str(arguments["name"]), member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see = int(str(arguments.get("revision", 0)))
         self._term = int(str(arguments.get("term", 0)))
@@ -131,17 +130,15 @@ class BackupActor:
         self._has_met_clone = False
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
-        self._about = About(
-            keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=bool(archive.recipients)
-        )
+        is_encrypted = bool(archive.recipients)
+        self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=is_encrypted)
         self._is_relieved = bool(self._generation.began_ms)
         """It owes the archive nothing: it only checks, has written the last entries, or another actor goes on."""
         self._rivals = 0
         """Other generations for which a restore would ask."""
-        self._has_listed = self._has_compared = False
+        self._has_listed = self._has_compared = self._is_time_sure = False
         self._has_matched = False
         """The files fit the log, or say that they could not be compared with it."""
-        self._is_time_sure = False
         self._skipped = 0
         self._end = NOWHERE
         """The point after which the log is archived next."""
@@ -164,6 +161,8 @@ class BackupActor:
         self._now, self._clock_offset_ms = Millis(0), 0
         self._quiet_since, self._listing_ms = Millis(0), 0
         """When a log file was last written or the bucket listed, and how long that listing took."""
+        self._read_at, self._paused_at = Millis(0), -2 * BEAT_MS
+        """When raft has last answered, and when that last ended a long silence."""
         self._stop_at: Millis | None = None
         self._tasks: dict[str, Task[None]] = {}
         self._wake_at: dict[str, Millis] = {}
@@ -420,6 +419,8 @@ class BackupActor:
 
     def _read(self, after: Point) -> Task[LogRead]:
         read: LogRead = yield ReadLog(after=after)
+        self._paused_at = self._now if 0 < self._read_at < self._now - BEAT_MS else self._paused_at
+        self._read_at = self._now
         if read.unix_ms is not None:
             self._clock_offset_ms = read.unix_ms - self._now
         self._is_time_sure, self._skipped = read.is_sure, read.skipped
@@ -559,28 +560,31 @@ class BackupActor:
             if self._now >= self._look_at + BEAT_MS and self._stop_at is None:
                 self._quiet_since = self._now
                 with suppress(ActdError):
-                    if not (yield from self._note_drills(is_finishing=False)):
+                    if not (yield from self._note_drills()):
                         self._on_overtaken()
 
     def _take_leave(self, read: LogRead) -> Task[None]:
         """List once more, because no leader may follow."""
         self._is_relieved = True
         with suppress(ActdError):
-            is_own = yield from self._note_drills(is_finishing=read.is_finishing)
+            is_own = yield from self._note_drills()
             self._has_met_clone |= not is_own and read.is_finishing and read.voters == (self._member,)
 
-    def _note_drills(self, *, is_finishing: bool) -> Task[bool]:
+    def _note_drills(self) -> Task[bool]:
         """Note the descendants as branches; or return False, if somebody else writes this generation."""
         archive = self._archive.twin()
         catalog: Catalog = yield partial(archive.catalog, self._generation.cluster)
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return False
-        # A leader that was paused can find the recovery that has replaced it.
-        lines = [each.timelines_after(history) for each in catalog.histories.values()]
-        drills = {line[-1].id for line in lines if line and (is_finishing or line[0].origin != Origin.RECOVERY)}
-        if history.about and not drills.issubset(history.about.parted):
-            about = history.about.model_copy(update={"parted": tuple(sorted(drills.union(history.about.parted)))})
+        lines = {key.began_ms: each.timelines_after(history) for key, each in catalog.histories.items()}
+        drills = {key: line[-1].id for key, line in lines.items() if line}
+        if self._now < self._paused_at + 2 * BEAT_MS or self._now > self._read_at + BEAT_MS:
+            # A leader that was paused can find the recovery that has replaced it.
+            drills = {key: timeline for key, timeline in drills.items() if lines[key][0].origin != Origin.RECOVERY}
+        if history.about and not set(drills.values()).issubset(history.about.parted):
+            branches, parted = {*history.about.branches, *drills}, {*history.about.parted, *drills.values()}
+            about = history.about.model_copy(update={"branches": tuple(branches), "parted": tuple(parted)})
             yield partial(archive.write_about, history, about)
         return True
 

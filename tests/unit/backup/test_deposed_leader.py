@@ -316,7 +316,8 @@ def test_deposed_leader_writes_no_file_of_a_later_term(voters: tuple[int, ...]) 
     ("origin", "event", "is_branch"),
     [
         (Origin.RESTORE, "deposed", True),
-        (Origin.RECOVERY, "deposed", False),
+        (Origin.RECOVERY, "deposed", True),
+        (Origin.RECOVERY, "deposed after a pause", False),
         (Origin.RECOVERY, "node stops", True),
         (Origin.FORCE, "idle with restore_at_start", True),
         (Origin.RESTORE, "idle in a long copy", True),
@@ -331,5 +332,7 @@ def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, eve
         leader.store.archive.write_note(GENERATION, "wanted", 1)
     leader.run(7000)
     leader.store.branch(origin, 1000)
+    leader._now = Millis(leader._now + 20_000 * ("pause" in event))
     leader.run(12_000, *[] if "idle" in event else [StopActor()])
     assert len(leader.store.archive.catalog().tips()) == 1 + is_branch
+    assert bool(leader.store.archive.catalog().histories[GENERATION].about.branches) == is_branch, "for its next start"
