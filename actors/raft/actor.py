@@ -544,6 +544,7 @@ class RaftActor(ActorEffects):
         """Drop the requests of the previous gateway process; the new one gets the current leadership."""
         if message.actor == "gateway":
             core.forget_batches()
+            self.members.moved.clear()
             self._transfer_batch_number = None
             self._last_leadership = None
             self._early_reply = None
