@@ -579,14 +579,18 @@ class BackupActor:
             return False
         lines = {key.began_ms: each.timelines_after(history) for key, each in catalog.histories.items()}
         drills = {key: line[-1].id for key, line in lines.items() if line}
-        if self._now < self._paused_at + 2 * BEAT_MS or self._now > self._read_at + BEAT_MS:
-            # A leader that was paused can find the recovery that has replaced it.
+        if self._was_paused:
             drills = {key: timeline for key, timeline in drills.items() if lines[key][0].origin != Origin.RECOVERY}
         if history.about and not set(drills.values()).issubset(history.about.parted):
             branches, parted = {*history.about.branches, *drills}, {*history.about.parted, *drills.values()}
             about = history.about.model_copy(update={"branches": tuple(branches), "parted": tuple(parted)})
             yield partial(archive.write_about, history, about)
         return True
+
+    @property
+    def _was_paused(self) -> bool:
+        """Then it can find the recovery that has replaced it, before it learns that it no longer leads."""
+        return self._now < self._paused_at + 2 * BEAT_MS or self._now > self._read_at + BEAT_MS
 
     def _is_behind(self, history: History) -> bool:
         return history.end.index > self._last.index or history.end.term > self._last.term > 0
@@ -694,7 +698,8 @@ class BackupActor:
         wanted = [note for note in requests if note.number not in self._about.served]
         if any(note.kind == "damaged" for note in wanted):
             self._on_vanished()
-        yield partial(self._introduce, history)
+        if not (self._was_paused and self._about.parted):
+            yield partial(self._introduce, history)
         if is_sound and not wanted and not self._is_copy_old(history):
             return catalog
         path, check_space = snapshot_path(self._checkpoint), self._space_check()
