@@ -128,7 +128,7 @@ class Authorization:
             elif self.enabled:
                 raise ClientError(ErrorCode.INVALID_AUTH_TOKEN)
         elif credentials.common_name:
-            identity = Identity(credentials.common_name, self.revision)
+            identity = Identity(credentials.common_name, credentials.auth_revision or self.revision)
         if not self.enabled:
             return identity
         if identity.revision and credentials.holder is not NODE:

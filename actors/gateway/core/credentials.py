@@ -19,6 +19,8 @@ class Credentials(NamedTuple):
     """Whether the node makes the request itself, for example for a health check. It has no permission at all."""
     holder: Holder = NODE
     """The connection for which the request counts in shared limits and queues."""
+    auth_revision: int = 0
+    """If `common_name` is the user of a password: the auth revision at which that was checked."""
 
 
 NO_CREDENTIALS: Final = Credentials()

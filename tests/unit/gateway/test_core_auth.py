@@ -326,7 +326,7 @@ def test_password_of_v2_request_is_checked_without_a_log_entry(core: Gateway, pa
     assert command == (ReadKind.CREDENTIALS, b"alice")
     tell_credentials(core, batch_number)
     hand_back(core, work(core))
-    assert core.answers == [(1, code, b"")]
+    assert core.answers == [(1, code, b"" if code else b"7")]
     assert turn(core) == []
 
 

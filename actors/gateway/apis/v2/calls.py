@@ -68,12 +68,12 @@ class V2Calls:
         name, password = _name_and_password(field)
         request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
         try:
-            await self.call(VERIFY_PASSWORD, request, NO_CREDENTIALS)
+            revision = int(await self.call(VERIFY_PASSWORD, request, NO_CREDENTIALS))
         except CallRefused as refused:
             if refused.code == ErrorCode.AUTH_NOT_ENABLED:
                 return NO_CREDENTIALS
             raise
-        return Credentials(common_name=name)
+        return Credentials(common_name=name, auth_revision=revision)
 
     async def call(self, method: Method, message: bytes, credentials: Credentials) -> bytes:
         """Return the response of a call in memory; raises as `call_for_body`."""

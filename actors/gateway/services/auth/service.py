@@ -153,7 +153,7 @@ METHODS: Final = (
     ),
 )
 VERIFY_PASSWORD: Final = internal("v2.VerifyPassword", None, RequiredAccess.NOTHING)
-"""Takes an AuthenticateRequest, and fails unless the password is right. It makes no token, so it writes nothing."""
+"""Takes an AuthenticateRequest, and answers the auth revision in digits if the password is right. It writes nothing."""
 
 
 class Authenticator(NamedTuple):
@@ -227,10 +227,10 @@ class AuthService:
 
     def _verify_password(self, call: Call) -> Steps:
         request = rpc.AuthenticateRequest.FromString(call.body)
-        _, hashed = msgpack.unpackb(whole((yield from self._read_hash(call, request.name))))
+        revision, hashed = msgpack.unpackb(whole((yield from self._read_hash(call, request.name))))
         if not self._passwords.has_verified(request.password, hashed):
             yield from self._workers.run(call, request.name, partial(self._match, request.password, hashed))
-        return b""
+        return b"%d" % revision
 
     def _read_hash(self, call: Call, name: str) -> Steps:
         """Return the auth revision and the stored hash of a user's password, packed."""
