@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from traceback import format_exception
 from typing import Final
+from zlib import crc32
 
 from actors.applier.damage import DIFFERS_FILE, UNREADABLE_FILE, OwnDamage
 from actors.applier.events import EventPublisher, EventRequest
@@ -29,7 +30,7 @@ from actors.runtime.internal_errors import InternalErrors
 from config.cluster import ClusterConfig, RaftConfig
 from protocol.commands import decode_batch
 from protocol.damage import Damage
-from protocol.entries import Entry
+from protocol.entries import Entry, without_time
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, StoreDamaged
 from protocol.message import LocalMessage, Message
 from protocol.messages.gateway_applier import (
@@ -690,6 +691,7 @@ class ApplierActor:
                         applied=store.applied,
                         revision=Revision(store.revision),
                         took_ms=int(1000 * (clock() - began)),
+                        crc=crc32(without_time(entry.data)),
                     ),
                 )
             )

@@ -31,6 +31,8 @@ class CommandsApplied(LocalMessage):
     applied: Index
     revision: Revision
     took_ms: int = 0
+    crc: int | None = None
+    """The CRC-32 of the batch. A machine that resumes with its memory gives another batch the same number."""
 
 
 class CallAnswered(LocalMessage):

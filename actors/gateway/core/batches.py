@@ -44,6 +44,8 @@ class Batch:
         self.sent_at = now
         self.floor = Index(0)
         """For reads: `Watermark.floor` when they were sent."""
+        self.crc = 0
+        """For commands: as in `CommandsApplied`."""
         self.is_in_doubt = False
         """For commands: an earlier leader may have put it into the log, so a refusal does not tell its outcome."""
 
@@ -70,6 +72,11 @@ class BatchNumbers:
     def __init__(self, identity: NodeIdentity) -> None:
         self._member, self._incarnation = identity.member, identity.incarnation
         self._last = 0
+
+    def skip(self, incarnation: int, number: int) -> None:
+        """Go on after a number in the log, which this process can have used before its memory was set back."""
+        if incarnation == self._incarnation and number > self._last:
+            self._last = number
 
     def new_batch(self, calls: list[Call], now: Millis) -> Batch:
         self._last += 1

@@ -27,6 +27,8 @@ class EarlyReplies:
     def __init__(self, identity: NodeIdentity, watermark: Watermark, access: Authorization) -> None:
         self.has_no_alarms = False
         """Whether the applier has reported that no alarm is raised."""
+        self.is_admitted = False
+        """Whether the store has applied a batch under this leader. After a rollback it can take all for duplicates."""
         self._prefix = header_prefix(identity.cluster, identity.member)
         self._watermark = watermark
         self._access = access
@@ -39,6 +41,7 @@ class EarlyReplies:
         if (
             is_alone  # another batch in flight would come between
             and watermark.applied
+            and self.is_admitted
             and not self._access.must_authorize  # permissions can refuse a put
             and self.has_no_alarms  # and so can an alarm
             and batch.size <= EARLY_REPLY_BYTES_MAX

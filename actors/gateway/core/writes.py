@@ -5,6 +5,7 @@ applier runs only the first copy in the log (`storage.dedup`), so its answer is 
 """
 
 from collections.abc import Callable
+from zlib import crc32
 
 from actors.gateway.core.batches import Batch, Batcher, BatchNumbers
 from actors.gateway.core.calls import Call, Calls
@@ -43,6 +44,7 @@ class Writes:
             is_for_log=True,
         )
         self._scheduler = calls.scheduler
+        self._numbers = numbers
         self._watermark = watermark
         self._late = late
         self._early = early
@@ -64,8 +66,9 @@ class Writes:
         self._send(batch, self._early.offer(batch, is_alone=len(self.batcher.inflight) == 1))
 
     def _send(self, batch: Batch, after: Index | None) -> None:
-        proposal = ProposeBatch.make(batch_number=batch.number, data=batch.encode(), after=after)
-        self._scheduler.send("raft", proposal)
+        data = batch.encode()
+        batch.crc = crc32(data)
+        self._scheduler.send("raft", ProposeBatch.make(batch_number=batch.number, data=data, after=after))
 
     def on_committed(self, message: BatchCommitted) -> None:
         batch = self.batcher.inflight.get(message.batch_number)
@@ -77,10 +80,12 @@ class Writes:
         self._watermark.advance(message.applied, message.revision)
         batch = self.batcher.inflight.get(message.batch_number)
         # A restarted applier replays batches of an earlier gateway, with the same numbers.
-        if batch is not None and message.incarnation == batch.origin.incarnation:
+        if batch is not None and message.incarnation == batch.origin.incarnation and message.crc in (None, batch.crc):
+            self._early.is_admitted = True
             batch.note_work(message.took_ms)
             self._answer(batch, message.results)
         else:
+            self._numbers.skip(message.incarnation, message.batch_number)
             self._late.drop_batch(message.incarnation, message.batch_number, message.results)
 
     def _answer(self, batch: Batch, results: tuple[tuple[int, bytes], ...]) -> None:
@@ -104,6 +109,7 @@ class Writes:
 
     def on_leader_changed(self) -> None:
         """Propose all batches again as soon as there is a leader, because the previous one may have lost them."""
+        self._early.is_admitted = False
         for batch in self.batcher.inflight.values():
             if batch.number not in self._to_repeat:
                 batch.is_in_doubt = True

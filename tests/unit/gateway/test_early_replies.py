@@ -38,7 +38,8 @@ def gateway() -> Iterator[Gateway]:
     made = make_core()
     lead(made, 3)
     progress(made, 8)
-    tell(made, "applier", applied(99, index=8))
+    tell(made, "applier", applied(0, index=8))
+    made.writes._early.is_admitted = True
     yield made
     made.check_invariants()
 
@@ -224,3 +225,18 @@ def test_only_small_batches_of_plain_puts_get_early_replies(
     batch = only_turn(gateway)
     assert isinstance(batch, gateway_raft.ProposeBatch)
     assert batch.after == after
+
+
+def test_no_early_reply_until_the_store_has_applied_a_batch_under_this_leader(gateway: Gateway) -> None:
+    """After a rollback with a wrong clock, it drops all batches of this incarnation."""
+    lead(gateway, 4)
+    tell(gateway, "applier", applied(propose(gateway, after=None), 0))
+    propose(gateway, 2, after=9)
+
+
+def test_resumed_gateway_takes_no_result_of_its_earlier_batch_with_that_number(gateway: Gateway) -> None:
+    number = propose(gateway)
+    tell(gateway, "applier", applied(number, 0).model_copy(update={"crc": 1}))
+    tell(gateway, "applier", applied(number + 50, 0, index=10))
+    assert gateway.answers == []
+    assert propose(gateway, 2, after=None) == number + 51
