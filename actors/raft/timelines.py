@@ -129,7 +129,7 @@ class Timelines:
         self._tickets: dict[int, None] = {}
         self._eager_until = Millis(0)
         self._quorum_until = Millis(0)
-        self._has_had_leader = False
+        self._has_had_leader = self._is_at_member = False
         self._removed_at: Millis | None = None
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
@@ -209,9 +209,10 @@ class Timelines:
         is_mute, is_withdrawn = self._actor.is_mute, self.memory.withdrawn_for != NO_TIMELINE
         self.accepted = CLOSED if is_mute or is_withdrawn else self.own
         # The copy of an only voter needs no votes, so it would lead as soon as a plan lets it speak.
-        is_sole_copy = self.memory.is_copy and core.configuration.witnesses_of(core.member) and self.is_elsewhere(core)
+        is_stray = self.memory.is_copy and not self._is_at_member and self.is_elsewhere(core)
+        is_sole_copy = is_stray and bool(core.configuration.witnesses_of(core.member))
         is_silent_copy = is_mute and not self._leads_mutely(core)
-        core.elections.is_barred = is_silent_copy or bool(is_sole_copy) or is_withdrawn or self.abstains
+        core.elections.is_barred = is_silent_copy or is_sole_copy or is_withdrawn or self.abstains
 
     def _leads_mutely(self, core: Raft) -> bool:
         """Whether this is an only voter that has moved. It serves, as any copy of an only member does."""
@@ -324,6 +325,7 @@ class Timelines:
     def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
         if self.echo.is_at_member(report.ticket):
+            self._is_at_member = True
             self.speak(core)
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)

@@ -502,3 +502,14 @@ def test_recover_moves_no_majority_that_lacks_a_committed_entry(behind: tuple[Me
         shared = {"number": 1, "leader": NO_MEMBER, "configuration": configuration, "name": "", "last": last}
         states[member] = peer.LogState(member=member, peer_urls=(f"http://new{member}:1",), commit=last.index, **shared)
     assert isinstance(make_plan(N1, states), kind)
+
+
+@pytest.mark.parametrize("has_echo", [False, True])
+def test_copy_of_an_only_voter_that_speaks_leads_only_at_its_members_address(*, has_echo: bool) -> None:
+    driver = only_voter(N2, moved_to="http://n9:2380")
+    core, timelines = raft_of(driver), driver.actor.timelines
+    timelines.memory = timelines.memory._replace(is_copy=True)
+    with mock.patch.object(timelines.echo, "is_at_member", return_value=has_echo):
+        timelines._on_report(_blank_report(1), core, driver.now)
+    timelines.speak(core)
+    assert core.elections.is_barred != has_echo
