@@ -11,6 +11,7 @@ from typing import Final
 from protocol.commands import CommandKind, ReadKind, decode_batch, encode_batch
 from protocol.entries import EntryKind, with_time_of
 from protocol.message import Message
+from protocol.messages.gateway_applier import CommandsApplied
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.peer import HeartbeatReply
 from protocol.messages.raft_applier import ApplyEntries, ServeReads
@@ -26,6 +27,8 @@ def skip_fast_paths(message: Message, rng: random.Random, chance: float) -> Mess
         return ProposeBatch(batch_number=message.batch_number, data=message.data)
     if isinstance(message, HeartbeatReply) and rng.random() < chance:  # the leader delays nothing for a lazy follower
         return message.model_copy(update={"serving_clients": True})
+    if isinstance(message, CommandsApplied):  # the applier can have got other bytes than the gateway has sent
+        return message.model_copy(update={"crc": None})
     if isinstance(message, ServeReads):
         return message.model_copy(update={"data": _with_unknown_fields(message.data, rng, chance)})
     if isinstance(message, ApplyEntries):
