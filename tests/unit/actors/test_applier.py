@@ -7,6 +7,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 import pytest
 
@@ -197,8 +198,9 @@ def test_open_reports_index_and_revision_to_raft_and_gateway(tmp_path: Path) -> 
 
 
 def test_own_batch_is_answered_with_headers(node: Node) -> None:
-    effects = node.apply(node.puts(b"a", b"b"))
-    (answer,) = sent(effects, CommandsApplied)
+    entry = node.puts(b"a", b"b")
+    (answer,) = sent(node.apply(entry), CommandsApplied)
+    assert answer.crc == crc32(entry.data), "without it, a gateway takes any result with its number"
     assert (answer.incarnation, answer.batch_number, answer.applied, answer.revision) == (GATEWAY, 1, 1, 3)
     first, second = (PutResponse.FromString(body) for _, body in answer.results)
     assert (first.header.cluster_id, first.header.member_id, first.header.raft_term) == (7, MEMBER, 2)
