@@ -76,6 +76,11 @@ class AppliedBatches:
     def load(self, key: bytes, data: bytes) -> None:
         self._windows[key] = BatchWindow.unpack(data)
 
+    def last_of(self, member: MemberId) -> tuple[int, int]:
+        """Return the highest incarnation and number of a member's batches; zeros if it has none."""
+        window = self._windows.get(window_key(member)) or BatchWindow()
+        return window.incarnation, window.highest
+
     def admit(self, origin: Origin, changes: dict[bytes, bytes | None]) -> bool:
         """Record the batch in `changes` and return True, or return False if it must not be applied."""
         key = window_key(origin.member, origin.batch_number)

@@ -227,6 +227,7 @@ class AppliedReports:
             alarms=tuple(store.alarms.raised),
             v2_expiry_ns=next_expiry(store.engine),
             copied_at=self.opened_at if store.is_copy else None,
+            last_batch=store.last_batch,
         )
         return Send("gateway", progressed)
 

@@ -84,6 +84,7 @@ class StoreProgressed(LocalMessage):
     `alarms` are `(AlarmType, member)`; a change of them is sent immediately.
     `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.
     `copied_at`: the store is a copy that is not verified yet, and was installed or opened at this index.
+    `last_batch`: the highest incarnation and number of this member's batches that it has applied.
     """
 
     applied: Index
@@ -93,6 +94,7 @@ class StoreProgressed(LocalMessage):
     alarms: tuple[tuple[int, MemberId], ...] = ()
     v2_expiry_ns: int = 0
     copied_at: Index | None = None
+    last_batch: tuple[int, int] = (0, 0)
 
 
 class AuthChanged(LocalMessage):

@@ -105,6 +105,11 @@ class MvccStore(CommandHandlers):
         """Whether this store is a copy of another member's that is not verified yet."""
         return self.version >= V0_4 and self.origin not in (NO_MEMBER, self._member)
 
+    @property
+    def last_batch(self) -> tuple[int, int]:
+        """As `AppliedBatches.last_of` for this member."""
+        return self._windows.last_of(self._member)
+
     def verified(self) -> None:
         """Record that this copy is a witness of its own from now on."""
         self._write_between_entries(self._own_origin())

@@ -74,8 +74,10 @@ class BatchNumbers:
         self._last = 0
 
     def skip(self, incarnation: int, number: int) -> None:
-        """Go on after a number in the log, which this process can have used before its memory was set back."""
-        if incarnation == self._incarnation and number > self._last:
+        """Go on after a batch of this member in the log. Its disk or its memory can have been set back since."""
+        if incarnation > self._incarnation:
+            self._incarnation = Incarnation(incarnation + 1)
+        elif incarnation == self._incarnation and number > self._last:
             self._last = number
 
     def new_batch(self, calls: list[Call], now: Millis) -> Batch:

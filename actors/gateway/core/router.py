@@ -393,6 +393,7 @@ class Core:
         if message.applied == self.watermark.applied:
             self.watermark.advance(message.applied, message.revision)  # only checks an early reply
         self._early.has_no_alarms = not message.alarms
+        self.batch_numbers.skip(*message.last_batch)
         self._quota.on_progressed(message)
         self.spools.fit_to_disk()
         for on_progress in self.on_progress:

@@ -110,8 +110,8 @@ class LeaseService:
         request.TTL = max(request.TTL, lease_ttl_s_min(core.config.raft))
         while not request.ID:
             self._granted += 1
-            node = core.identity
-            seed = f"{node.cluster:x}/{node.member:x}/{node.store:x}/{node.incarnation:x}/{self._granted}"
+            node, now = core.identity, core.scheduler.now  # a machine that resumes with its memory repeats the rest
+            seed = f"{node.cluster:x}/{node.member:x}/{node.store:x}/{node.incarnation:x}/{self._granted}/{now}"
             request.ID = int.from_bytes(blake2b(seed.encode(), digest_size=8).digest(), "big") & _ID_MASK
         _note_lease(call.credentials.holder, rpc.LeaseKeepAliveRequest(ID=request.ID).SerializeToString())
         core.ask(call, command(CommandKind.LEASE_GRANT, grows_store=True), request.SerializeToString())
@@ -137,11 +137,10 @@ class LeaseService:
 
     def _on_answered(self, message: LeaseRequestsAnswered) -> None:
         """Pass on the lessor's answers, which have no header; requests that did not reach the leader are sent again."""
-        if message.incarnation is not None and message.incarnation != self._core.identity.incarnation:
+        batch = self._batcher.inflight.get(message.batch_number)
+        if batch is None or message.incarnation not in (None, batch.origin.incarnation):
             return
-        batch = self._batcher.answered(message.batch_number)
-        if batch is None:
-            return
+        self._batcher.answered(batch.number)
         core, again = self._core, []
         header = core.header(core.watermark.revision)
         for call, (code, body) in zip(batch.calls, message.results, strict=True):

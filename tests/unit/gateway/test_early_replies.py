@@ -12,6 +12,7 @@ from core_parts import (
     lead,
     make_core,
     mark_caught_up,
+    method,
     only_turn,
     progress,
     put,
@@ -24,6 +25,7 @@ from actors.gateway.actor import Gateway
 from actors.gateway.core.batches import RETRY_MS
 from actors.gateway.core.early_replies import EARLY_REPLY_BYTES_MAX, EARLY_REPLY_COMMANDS_MAX
 from actors.runtime.effects import Send
+from protocol.commands import decode_batch
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages import gateway_applier, gateway_raft, lifecycle, raft_applier
 from protocol.messages.gateway_applier import AuthChanged
@@ -240,3 +242,21 @@ def test_resumed_gateway_takes_no_result_of_its_earlier_batch_with_that_number(g
     tell(gateway, "applier", applied(number + 50, 0, index=10))
     assert gateway.answers == []
     assert propose(gateway, 2, after=None) == number + 51
+
+
+def test_gateway_numbers_its_batches_after_those_that_its_store_has(gateway: Gateway) -> None:
+    """After a rollback of its disk, only the clock would give it a higher incarnation."""
+    state = {"applied": 8, "revision": 8, "compacted": 0, "logical_bytes": 0}
+    tell(gateway, "applier", gateway_applier.StoreProgressed(**state, last_batch=(5000, 7)))
+    ask(gateway, 1, "Put", put())
+    assert decode_batch(only_turn(gateway).data).origin.incarnation == 5001
+
+
+def test_resumed_gateway_does_not_repeat_the_id_of_a_lease() -> None:
+    def first_grant(now: int) -> bytes:
+        lead(gateway := make_core(), 3)
+        grant = rpc.LeaseGrantRequest(TTL=60).SerializeToString()
+        gateway.submit(1, method("LeaseGrant", "Lease"), grant, Millis(now), None)
+        return bytes(only_turn(gateway, now).data)
+
+    assert first_grant(1) == first_grant(1) != first_grant(2)
