@@ -82,6 +82,7 @@ from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
+from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
@@ -150,6 +151,15 @@ class StoreOpener:
         if store.applied != index:
             raise Corruption(f"snapshot {stage} holds index {store.applied}, its offer said {index}")
         return store
+
+    def peek(self, open_for_reading: Callable[[str], Engine]) -> Index | None:
+        """Return the last entry that the store has applied; None if it is unreadable, for which `open` has the reason.
+
+        Opened for writing, RocksDB deletes the tables that its manifest does not name, also if that was cut.
+        """
+        with suppress(Exception), closing(open_for_reading(STORE_DIR)) as engine:
+            return unpack_state(engine.get(STATE_KEY)).applied
+        return None
 
     def open(self) -> MvccStore:
         engine = self.engine = self._open_engine(STORE_DIR)
@@ -514,11 +524,10 @@ class ApplierActor:
         if difference is not None:
             return self._start_without_store(Damage.DIFFERS, difference)
         try:
+            if message.mark.index and (applied := self._opener.peek(self._open_checkpoint)) is not None:
+                self._check_reaches_log(applied, message)
             store = self._opener.open()
-            if store.applied < message.mark.index:
-                self._is_store_empty = store.applied == 0
-                begin = f"the log begins at {message.mark.index + 1}, the store has applied {store.applied}"
-                raise StoreDamaged(f"store and log do not belong together: {begin}")
+            self._check_reaches_log(store.applied, message)
             _check_timeline(store, message)
             next_expiry(store.engine)  # the gateway's update reads it
         except StoreDamaged as error:
@@ -544,6 +553,12 @@ class ApplierActor:
             auth_update(store),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
         ]
+
+    def _check_reaches_log(self, applied: Index, log: OpenStore) -> None:
+        if applied < log.mark.index:
+            self._is_store_empty = applied == 0
+            begin = f"the log begins at {log.mark.index + 1}, the store has applied {applied}"
+            raise StoreDamaged(f"store and log do not belong together: {begin}")
 
     def _start_without_store(self, cause: Damage, reason: str) -> list[Effect]:
         self._is_store_lost = True

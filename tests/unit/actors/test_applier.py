@@ -1,6 +1,7 @@
 """The applier actor over RocksDB in a real directory: messages in, effects out."""
 
 import itertools
+import os
 import random
 from collections.abc import Iterator
 from contextlib import closing
@@ -66,10 +67,12 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft.configuration import Configuration
+from storage.engine.checkpoint import manifest_of
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
-from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.mvcc.records import STATE_KEY, pack_state, unpack_state
+from storage.snapshot_dirs import STORE_DIR
 from tools.snapshot import copy_store
 
 MEMBER = MemberId(0xA1)
@@ -807,3 +810,18 @@ def test_alarm_and_auth_changes_are_sent_before_the_answer(node: Node) -> None:
     changed, answer = [each.message for each in effects if isinstance(each, Send) and each.to == "gateway"]
     assert isinstance(changed, AuthChanged)
     assert answer.kind == "CommandsApplied"
+
+
+def test_store_whose_manifest_was_cut_keeps_the_tables_with_the_last_copy(tmp_path: Path) -> None:
+    store = tmp_path / STORE_DIR
+    sizes = []
+    with closing(RocksEngine(tmp_path, STORE_DIR, StorageConfig())) as engine:
+        for applied in (1, 9):
+            engine.write([(STATE_KEY, pack_state(unpack_state(None)._replace(applied=Index(applied))))])
+            engine.flush()
+            sizes.append((store / manifest_of(store)).stat().st_size)
+    os.truncate(store / manifest_of(store), sizes[0])
+    tables = set(store.glob("*.sst"))
+    effects = Node(tmp_path, scrubs=True).open(NO_MARK._replace(index=Index(9)))
+    assert "the store has applied 1" in sent(effects, StoreOpened)[0].damage.reason
+    assert set(store.glob("*.sst")) == tables
