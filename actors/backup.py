@@ -159,8 +159,8 @@ class BackupActor:
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
         self._now, self._clock_offset_ms = Millis(0), 0
-        self._quiet_since, self._listing_ms = Millis(0), 0
-        """When a log file was last written or the bucket listed, and how long that listing took."""
+        self._quiet_since, self._listed_at, self._listing_ms = Millis(0), Millis(0), 0
+        """When a log file was last written or the bucket listed; when it was listed, and how long that took."""
         self._read_at, self._paused_at = Millis(0), -2 * BEAT_MS
         """When raft has last answered, and when that last ended a long silence."""
         self._stop_at: Millis | None = None
@@ -305,7 +305,7 @@ class BackupActor:
         if self._stop_at is not None and not self._generation.began_ms:
             return
         self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch()}
-        self._wake_at["upkeep"] = self._wake_at["watch"] = self._quiet_since = self._now
+        self._wake_at["upkeep"] = self._wake_at["watch"] = self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
             self._tasks["beat"], self._wake_at["beat"] = self._beat(), self._now
         entries: list[Entry] = []
@@ -557,8 +557,9 @@ class BackupActor:
         """List in place of the upkeep, which can copy or verify for hours."""
         while True:
             yield BEAT_MS
-            if self._now >= self._look_at + BEAT_MS and self._stop_at is None:
-                self._quiet_since = self._now
+            due = min(self._look_at, self._listed_at + self._pace.tidy_ms)
+            if self._now >= due + BEAT_MS and self._stop_at is None:
+                self._quiet_since = self._listed_at = self._now
                 with suppress(ActdError):
                     if not (yield from self._note_drills()):
                         self._on_overtaken()
@@ -604,7 +605,7 @@ class BackupActor:
         """List the archive, and believe it rather than what was written: somebody may have deleted files."""
         written, began = self._end.index, self._now
         catalog: Catalog = yield self._list
-        self._quiet_since, self._listing_ms = self._now, self._now - began
+        self._quiet_since, self._listed_at, self._listing_ms = self._now, self._now, self._now - began
         history = self._history(catalog)
         if self._spans and max((span.last.index for span in history.spans), default=0) < self._spans[-1].last.index:
             self._on_vanished()

@@ -336,3 +336,15 @@ def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, eve
     leader.run(12_000, *[] if "idle" in event else [StopActor()])
     assert len(leader.store.archive.catalog().tips()) == 1 + is_branch
     assert bool(leader.store.archive.catalog().histories[GENERATION].about.branches) == is_branch, "for its next start"
+
+
+def test_busy_leader_looks_for_a_clone_during_a_long_copy() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.store.archive.write_note(GENERATION, "wanted", 1)  # the script makes no checkpoint
+    leader.run(7000)
+    leader.store.seconds(1)
+    effects = []
+    for _ in range(15):
+        leader._actor._quiet_since = leader._now  # as after an upload
+        effects += leader.run(5000)
+    assert any(isinstance(effect, Halt) for effect in effects)
