@@ -72,6 +72,7 @@ class Source:
         self._ends = [each.end for each in catalog.histories.values()]
         self._ends += [end for end in named if max(end.revision, end.term) < BEGIN_MAX // 2]  # anybody can add a name
         self._title = catalog.title(self._history)
+        self._passed_over = catalog.parent(self._history)[0] if generation is None else None
         self.lineage = self._history.about.lineage if self._history.about else ()
         """That of the generation. Its first copy can still have that of its parent."""
         self.highest_revision = max(end.revision for end in self._ends)
@@ -113,6 +114,11 @@ class Source:
             f"{point_text(start_of(self._copy))}, and the log up to "
             f"{'that end' if self._target.is_end else 'the moment of --to'}."
         )
+        if parent := self._passed_over:  # one that ends before it has listed says nothing about a drill
+            typer.echo(
+                f"That generation counts as the successor of one that ends with {point_text(parent.end)}. "
+                f"If it was a drill, use --generation {parent.generation.began_ms}."
+            )
 
     @contextmanager
     def _replaying(self, directory: Path, total_bytes: int) -> Iterator[Replay]:

@@ -20,6 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeVar
 
+import msgpack
 import structlog
 import typer
 
@@ -254,10 +255,12 @@ def restore_from_backup(
         directory, work = DataDirectory(target, node.config, node.name, node.founding), target / RESTORING_DIR
         directory.check_log_unused()
         restored = source.restore(work, bump, revision_min=revision_by_clock(source))
-        with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
+        with closing(RocksEngine(work, STORE_DIR, node.config.storage)) as engine:
+            if source.lineage:  # or restores that never served would leave it a timeline that no lineage remembers
+                engine.write([(LINEAGE_KEY, msgpack.packb(source.lineage))])
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
             times = Times(state.unix_ms, highest_ms(engine, state), source.last_whole_ms)
-            parent = source.lineage or unpack_lineage(engine.get(LINEAGE_KEY))
+            parent = unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
         lost = {member: record._replace(store=LOST_STORE) for member, record in first.members.items()}
         del lost[directory.member]

@@ -32,11 +32,12 @@ from backup.reading import read_range
 from config.cluster import StorageConfig
 from protocol.entries import EntryKind, LogPosition
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.timeline import covers
+from protocol.timeline import Origin, covers, unpack_lineage
 from protocol.v2 import V2Action, V2Command
 from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import LINEAGE_KEY
 from testing.launcher.process import Process
 from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
 from tools import backup, init, restore
@@ -123,6 +124,24 @@ def test_a_restore_claims_no_entry_after_the_backups_end(saved: Backup, tmp_path
     child = Configuration.decode(whole_log(tmp_path / "n1").mark.configuration).lineage[-1]
     assert covers(child, LogPosition(end.term, end.index))
     assert not any(covers(child, LogPosition(end.term + later, end.index + 1)) for later in (0, 1))
+
+
+def test_restore_of_a_successor_names_its_parent_and_gives_the_store_its_lineage(tmp_path: Path) -> None:
+    """The copy of a restore that has never served has an older lineage than its generation."""
+    url = f"file://{tmp_path}/bucket"
+    store = Recorder(
+        Archive(open_bucket(url)), PosixDisk(tmp_path), lambda at: RocksEngine(tmp_path, at, StorageConfig())
+    )
+    with contextlib.closing(store.store.engine):
+        store.put(b"/k")
+        store.branch(Origin.FOUNDING, BILLION)
+        parent = store.generation.began_ms
+        store.branch(Origin.RESTORE, BILLION)
+    flags = ("--name=n1", f"--data-dir={tmp_path / 'n1'}", "--initial-cluster=n1=http://127.0.0.1:1")
+    assert "drill" not in run(restore.app, url, *flags, "--dry-run", f"--generation={store.generation.began_ms}")
+    assert f"If it was a drill, use --generation {parent}." in run(restore.app, url, *flags)
+    with contextlib.closing(RocksEngine(tmp_path / "n1", "store", StorageConfig())) as engine:
+        assert unpack_lineage(engine.get(LINEAGE_KEY)) == store.lineage
 
 
 def test_one_member_is_restored_to_a_time_and_the_others_join_it(saved: Backup, tmp_path: Path) -> None:
