@@ -3,6 +3,7 @@
 The response to a plain put is only a header with the next revision, so the gateway can make it if it knows the revision
 before the entry, and that nothing refuses a put (decision 0025). `EarlyReplies.offer` has all conditions but one: the
 batch must become the entry directly after `Watermark.applied`, which only raft can see (`ProposeBatch.after`).
+It is no duplicate there, because the applier has named all earlier batches of this member (`BatchNumbers.skip`).
 Invariant: an early reply equals the applier's response, byte for byte.
 """
 
@@ -27,8 +28,6 @@ class EarlyReplies:
     def __init__(self, identity: NodeIdentity, watermark: Watermark, access: Authorization) -> None:
         self.has_no_alarms = False
         """Whether the applier has reported that no alarm is raised."""
-        self.is_admitted = False
-        """Whether the store has applied a batch under this leader. After a rollback it can take all for duplicates."""
         self._prefix = header_prefix(identity.cluster, identity.member)
         self._watermark = watermark
         self._access = access
@@ -41,7 +40,6 @@ class EarlyReplies:
         if (
             is_alone  # another batch in flight would come between
             and watermark.applied
-            and self.is_admitted
             and not self._access.must_authorize  # permissions can refuse a put
             and self.has_no_alarms  # and so can an alarm
             and batch.size <= EARLY_REPLY_BYTES_MAX

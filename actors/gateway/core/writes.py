@@ -81,7 +81,6 @@ class Writes:
         batch = self.batcher.inflight.get(message.batch_number)
         # A restarted applier replays batches of an earlier gateway, with the same numbers.
         if batch is not None and message.incarnation == batch.origin.incarnation and message.crc in (None, batch.crc):
-            self._early.is_admitted = True
             batch.note_work(message.took_ms)
             self._answer(batch, message.results)
         else:
@@ -109,7 +108,6 @@ class Writes:
 
     def on_leader_changed(self) -> None:
         """Propose all batches again as soon as there is a leader, because the previous one may have lost them."""
-        self._early.is_admitted = False
         for batch in self.batcher.inflight.values():
             if batch.number not in self._to_repeat:
                 batch.is_in_doubt = True

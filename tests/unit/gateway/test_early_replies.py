@@ -41,7 +41,6 @@ def gateway() -> Iterator[Gateway]:
     lead(made, 3)
     progress(made, 8)
     tell(made, "applier", applied(0, index=8))
-    made.writes._early.is_admitted = True
     yield made
     made.check_invariants()
 
@@ -229,13 +228,6 @@ def test_only_small_batches_of_plain_puts_get_early_replies(
     assert batch.after == after
 
 
-def test_no_early_reply_until_the_store_has_applied_a_batch_under_this_leader(gateway: Gateway) -> None:
-    """After a rollback with a wrong clock, it drops all batches of this incarnation."""
-    lead(gateway, 4)
-    tell(gateway, "applier", applied(propose(gateway, after=None), 0))
-    propose(gateway, 2, after=9)
-
-
 def test_resumed_gateway_takes_no_result_of_its_earlier_batch_with_that_number(gateway: Gateway) -> None:
     number = propose(gateway)
     tell(gateway, "applier", applied(number, 0).model_copy(update={"crc": 1}))
@@ -244,12 +236,14 @@ def test_resumed_gateway_takes_no_result_of_its_earlier_batch_with_that_number(g
     assert propose(gateway, 2, after=None) == number + 51
 
 
-def test_gateway_numbers_its_batches_after_those_that_its_store_has(gateway: Gateway) -> None:
-    """After a rollback of its disk, only the clock would give it a higher incarnation."""
+@pytest.mark.parametrize("later_starts", [0, 5000])
+def test_gateway_numbers_its_batches_after_those_that_its_store_has(gateway: Gateway, later_starts: int) -> None:
+    """After a rollback the store would drop them as duplicates, also those that have had an early reply."""
+    last = (gateway.identity.incarnation + later_starts, 70)
     state = {"applied": 8, "revision": 8, "compacted": 0, "logical_bytes": 0}
-    tell(gateway, "applier", gateway_applier.StoreProgressed(**state, last_batch=(5000, 7)))
+    tell(gateway, "applier", gateway_applier.StoreProgressed(**state, last_batch=last))
     ask(gateway, 1, "Put", put())
-    assert decode_batch(only_turn(gateway).data).origin.incarnation == 5001
+    assert decode_batch(only_turn(gateway).data).origin[1:] > last
 
 
 def test_resumed_gateway_does_not_repeat_the_id_of_a_lease() -> None:
