@@ -287,6 +287,8 @@ class StreamTable:
         self._openers: dict[StreamMethod, Opener] = {}
         self._streams: dict[int, Stream] = {}
         self._deadlines: list[tuple[Millis, int]] = []
+        self.permit_changes = 0
+        """Calls of `end_permits`, for a request that is checked before it has a stream."""
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -440,6 +442,7 @@ class StreamTable:
 
         A stream whose user was unknown at its start can belong to anybody.
         """
+        self.permit_changes += 1
         for stream in list(self._streams.values()):
             if stream.method.is_permitted_once and (users is None or not stream.user or stream.user in users):
                 self.abort(stream, ErrorCode.PERMISSIONS_CHANGED)

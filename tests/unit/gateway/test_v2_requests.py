@@ -1,9 +1,12 @@
-"""Requests to the v2 API are parsed in a time that others do not notice."""
+"""Requests to the v2 API: the time for parsing them, and the rights of a wait."""
 
 import pytest
 
+from actors.gateway.apis.v2.calls import V2Calls
 from actors.gateway.apis.v2.parameters import PARAMETERS_MAX, parse_v2_request
+from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from protocol.v2 import V2Command, V2Error, V2ErrorCode
+from testing.fuzz.client_port.v2_api import _V2Gateway
 
 
 def test_number_of_parameters_is_limited() -> None:
@@ -15,3 +18,15 @@ def test_number_of_parameters_is_limited() -> None:
     with pytest.raises(V2Error) as refused:
         parse_v2_request("PUT", b"/a", b"", form + b"&", 0)
     assert refused.value.code == V2ErrorCode.INVALID_FORM
+
+
+def test_wait_is_refused_if_rights_are_taken_between_its_check_and_its_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    api = _V2Gateway()
+
+    async def authenticate(_calls: V2Calls, _scope: object) -> Credentials:
+        api.gateway.core.streams.end_permits({"thief"})
+        return NO_CREDENTIALS
+
+    assert api.send("GET", b"/v2/keys/a", b"wait=true", b"") is None, "it waits"
+    monkeypatch.setattr(V2Calls, "authenticate", authenticate)
+    assert api.send("GET", b"/v2/keys/a", b"wait=true", b"")["errorCode"] == V2ErrorCode.RAFT_INTERNAL_ERROR

@@ -118,14 +118,18 @@ class V2KeysApi:
     async def _serve(self, scope: Any, path: bytes, receive: Receive) -> V2Response | V2Wait:
         """Return the response, also for a request that is refused. A permitted wait is returned as it is."""
         method: str = scope["method"]
-        headers = dict(scope["headers"])
+        headers, streams = dict(scope["headers"]), self._calls.shared.dispatcher.core.streams
         try:
             async with read_body(receive, self._calls.shared.message_bytes_max) as body:
                 form = form_of(headers.get(b"content-type", b""), body)
                 request = parse_v2_request(
                     method, path, scope["query_string"], form, self._unix_ns(), self._calls.key_space
                 )
-            return await self._call(request, await self._calls.authenticate(scope))
+            permit_changes = streams.permit_changes
+            response = await self._call(request, await self._calls.authenticate(scope))
+            if isinstance(response, V2Wait) and streams.permit_changes != permit_changes:  # it had no stream to end yet
+                raise CallRefused(ErrorCode.PERMISSIONS_CHANGED)
+            return response
         except V2Error as error:
             self._note_refusal(method, error.code.name)
             return error_response(error)
