@@ -23,7 +23,7 @@ from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, Hi
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay, finish, store_hash_slices
-from backup.succession import BEAT_MS
+from backup.succession import BEAT_MS, is_successor_in
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
@@ -63,6 +63,8 @@ STOP_MS_MAX: Final = 1500
 STOP_WITHOUT_DISK_MS_MAX: Final = 8000
 """The same with `restore_at_start`, where they may be lost otherwise. It is less than the supervisor waits."""
 SOON_MS: Final = 50
+PAUSE_MS: Final = 2 * BEAT_MS
+"""A leader's actor has a turn at each beat."""
 IDLE_ENTRIES_MAX: Final = 2000
 """Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
 HELD_BYTES_MAX: Final = 4 << 20
@@ -161,8 +163,8 @@ class BackupActor:
         self._now, self._clock_offset_ms = Millis(0), 0
         self._quiet_since, self._listed_at, self._listing_ms = Millis(0), Millis(0), 0
         """When a log file was last written or the bucket listed; when it was listed, and how long that took."""
-        self._read_at, self._paused_at = Millis(0), -2 * BEAT_MS
-        """When raft has last answered, and when that last ended a long silence."""
+        self._paused_at = -PAUSE_MS
+        """When one of its two clocks has last jumped, as after a pause of the machine."""
         self._stop_at: Millis | None = None
         self._tasks: dict[str, Task[None]] = {}
         self._wake_at: dict[str, Millis] = {}
@@ -190,12 +192,12 @@ class BackupActor:
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        self._now = now
+        self._set_time(now)
         self._handlers.of(message)(message)
         return []
 
     def wake(self, now: Millis) -> list[Effect]:
-        self._now = now
+        self._set_time(now)
         for task in [task for task, at in self._wake_at.items() if at <= now]:
             del self._wake_at[task]
             self._resume(task)
@@ -217,6 +219,10 @@ class BackupActor:
 
     def check_invariants(self) -> None:
         assert self._resumed <= self._end.index, "the log is archived from where it was resumed"
+
+    def _set_time(self, now: Millis) -> None:
+        self._paused_at = now if 0 < self._now < now - PAUSE_MS else self._paused_at
+        self._now = now
 
     def _on_stop(self, _message: StopActor) -> None:
         wait_ms = STOP_WITHOUT_DISK_MS_MAX if self._config.restore_at_start else STOP_MS_MAX
@@ -419,9 +425,9 @@ class BackupActor:
 
     def _read(self, after: Point) -> Task[LogRead]:
         read: LogRead = yield ReadLog(after=after)
-        self._paused_at = self._now if 0 < self._read_at < self._now - BEAT_MS else self._paused_at
-        self._read_at = self._now
         if read.unix_ms is not None:
+            has_jumped = self._clock_offset_ms and read.unix_ms > self._unix_ms + PAUSE_MS
+            self._paused_at = self._now if has_jumped else self._paused_at
             self._clock_offset_ms = read.unix_ms - self._now
         self._is_time_sure, self._skipped = read.is_sure, read.skipped
         if self._is_old_version:
@@ -591,7 +597,7 @@ class BackupActor:
     @property
     def _was_paused(self) -> bool:
         """Then it can find the recovery that has replaced it, before it learns that it no longer leads."""
-        return self._now < self._paused_at + 2 * BEAT_MS or self._now > self._read_at + BEAT_MS
+        return self._now < self._paused_at + PAUSE_MS
 
     def _is_behind(self, history: History) -> bool:
         return history.end.index > self._last.index or history.end.term > self._last.term > 0
@@ -622,8 +628,9 @@ class BackupActor:
         branches = tuple(each.began_ms for each in (*(other.generation for other in others), *catalog.strangers))
         parted = tuple(last.id for each in others for last in each.timelines_after(history)[-1:])
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
+        is_successor = self._about.is_successor or is_successor_in(catalog, history)
         self._about = self._about.model_copy(
-            update={"branches": branches, "parted": parted, "vanished_ms": vanished_ms}
+            update={"branches": branches, "parted": parted, "vanished_ms": vanished_ms, "is_successor": is_successor}
         )
         # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
         tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]

@@ -84,6 +84,8 @@ class About(BaseModel):
     """The timelines of those that descend from it. Their own descendants are branches too, and can delete them."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
+    is_successor: bool = False
+    """It began when the earlier generations had fallen silent, so it is no drill to one of them that wakes up."""
     is_encrypted: bool = False
     """Whether it has recipients. Merged log files do not show that."""
     vanished_ms: Count = 0

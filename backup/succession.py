@@ -144,8 +144,17 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
     return next((each for each in reversed(lineage) if each.origin == Origin.RESTORE), None)
 
 
+def is_successor_in(catalog: Catalog, history: History) -> bool:
+    """Return `About.is_successor` as it is noted, or as the bucket's times show it now."""
+    earlier = catalog.ancestors(history)
+    if history.about is None or not any(each.about and each.about.beats for each in earlier):
+        return bool(history.about and history.about.is_successor)
+    last_ms, own = max(at for each in earlier for at in each.stored_ms.values()), history.stored_ms.values()
+    return history.about.is_successor or (last_ms < min(own) and last_ms + SILENT_BEATS * BEAT_MS < max(own))
+
+
 def successor_of(archive: Archive, directory: Directory) -> Generation | None:
-    """Return a generation that can have later writes: any but its own, those it continues, and those it has seen.
+    """Return a generation that can have later writes: any but its own, those it continues, and drills that it has seen.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
@@ -168,6 +177,11 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     # An earlier cluster can wake up and see a successor, so its notes excuse none.
     own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
     seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
+    seen -= {
+        key.began_ms
+        for key, each in catalog.histories.items()
+        if each.about and each.about.is_successor and timeline in each.about.lineage[:-1]
+    }
     unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
     for history in reversed(unseen):
         if history not in own and not history.unread_about:

@@ -301,6 +301,7 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         peer_urls=configuration.voter_urls(),
         branches=tuple(each.began_ms for each in catalog.strangers),
         beats=True,
+        is_successor=True,
     )
     archive.write_note(generation, "seen", configuration.voters[0])
     archive.write_about(History(generation, []), about)

@@ -824,3 +824,26 @@ def test_what_descends_from_a_branch_is_a_branch() -> None:
     run_for(child, 8)
     assert list(child.archive.catalog().histories) == [production.generation, child.generation]
     assert [each.generation for each in child.archive.catalog().tips()] == [production.generation, child.generation]
+
+
+def test_a_predecessor_that_wakes_up_does_not_take_its_successor_for_a_drill() -> None:
+    first, world = production_and_child(Origin.RESTORE)
+    first.describe(HOUR_MS, branches=(world.generation.began_ms,))
+    assert succession.successor_of(world.archive, directory_of(first)) is None
+    world.describe(HOUR_MS, is_successor=True)
+    assert succession.successor_of(world.archive, directory_of(first)) == world.generation
+
+
+@pytest.mark.parametrize(
+    ("beats", "last_beat_s", "is_successor"),
+    [(True, 80, True), (True, 99, False), (True, 101, False), (False, 1, False)],
+)
+def test_a_successor_has_begun_after_three_beats_of_silence(
+    last_beat_s: int, *, beats: bool, is_successor: bool
+) -> None:
+    first, world = production_and_child(Origin.RESTORE)
+    first.describe(HOUR_MS, beats=beats)
+    catalog = world.archive.catalog()
+    parent, child = catalog.histories[first.generation], catalog.histories[world.generation]
+    parent.stored_ms, child.stored_ms = {"beat": 1000 * last_beat_s}, {"first": 100_000, "last": 105_000}
+    assert succession.is_successor_in(catalog, child) == is_successor

@@ -318,6 +318,7 @@ def test_deposed_leader_writes_no_file_of_a_later_term(voters: tuple[int, ...]) 
         (Origin.RESTORE, "deposed", True),
         (Origin.RECOVERY, "deposed", True),
         (Origin.RECOVERY, "deposed after a pause", False),
+        (Origin.RECOVERY, "deposed after a suspension", False),
         (Origin.RECOVERY, "node stops", True),
         (Origin.FORCE, "idle with restore_at_start", True),
         (Origin.RESTORE, "idle in a long copy", True),
@@ -333,6 +334,8 @@ def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, eve
     leader.run(7000)
     leader.store.branch(origin, 1000)
     leader._now = Millis(leader._now + 20_000 * ("pause" in event))
+    if "suspension" in event:  # only the time of day shows it
+        leader.read = leader.read.model_copy(update={"unix_ms": leader.store.now_ms + 60_000})
     leader.run(12_000, *[] if "idle" in event else [StopActor()])
     assert len(leader.store.archive.catalog().tips()) == 1 + is_branch
     assert bool(leader.store.archive.catalog().histories[GENERATION].about.branches) == is_branch, "for its next start"
