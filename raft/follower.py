@@ -132,6 +132,10 @@ class Follower:
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
         """The term of a leader that claims that this log has lost entries, and since when no other has spoken."""
+        self._matched = Index(0)
+        """Up to here a leader has had the entries of this log."""
+        self._last_commit = (Term(0), Index(0))
+        """The term and commit index of the last heartbeat that was answered."""
 
     def _accept_leader(self, sender: MemberId, message: PeerMessage) -> bool:
         """Follow the sender if its term is current; otherwise reply with our term and return False."""
@@ -158,7 +162,7 @@ class Follower:
             # Entries before the mark are committed, so they match. Later ones are sent again, and are then compared.
             acknowledge(state, log.mark.index)
             return
-        if not log.holds(previous):
+        if not log.holds(previous) or self._must_compare(message):
             hint = log.find_conflict_by_term(previous)
             reply = AppendEntriesReply(term=state.term, matched=previous.index, rejected=True, conflict=hint)
             state.send(sender, reply)
@@ -167,9 +171,20 @@ class Follower:
             return
         self._append_new_entries(message)
         matched = Index(previous.index + len(message.entries))
+        self._matched = max(self._matched, matched)
         state.commit_to(Index(min(message.commit, matched)))
         if not message.commit_only:
             acknowledge(state, matched)
+
+    def _must_compare(self, message: AppendEntries) -> bool:
+        """Whether an append follows an entry of this member's own term, and repeats none by which to compare the logs.
+
+        A leader that resumes with its memory fills the same positions again. After a rejection, the entry is sent too.
+        """
+        state, previous = self._state, message.previous
+        if previous.term != state.led_term or previous.index <= max(state.commit, self._matched):
+            return False
+        return not (message.entries and state.log.holds(message.entries[0].position))
 
     def _apply_lags(self) -> bool:
         """Whether the applier is too far behind for new entries; they are dropped and the leader sends them again.
@@ -228,6 +243,9 @@ class Follower:
             PeerFault: the same, but the sender can be the leader of a copy of the cluster.
         """
         state = self._state
+        is_voter = state.member in state.configuration.voters
+        if message.term == state.term and (message.term, message.commit) < self._last_commit and is_voter:
+            return  # a late one; or its leader was set back with its memory, and must have no read confirmed
         loss = _loss(state, message)
         if loss and message.term >= state.term:
             self._check_claim(sender, message.term, loss)
@@ -235,7 +253,7 @@ class Follower:
             return
         if loss:
             raise EntriesLost(loss)
-        self._claim = None
+        self._claim, self._last_commit = None, (message.term, message.commit)
         self._is_confirmed |= message.commit > 0
         state.commit_to(message.commit)
         if not state.disk_stuck:

@@ -1,0 +1,56 @@
+"""A leader whose machine is set back with its memory leads its term a second time."""
+
+from contextlib import suppress
+from copy import deepcopy
+from unittest import mock
+
+import pytest
+
+from protocol.errors import LogsDiverged
+from testing.simulator.raft_core.cluster import CoreCluster
+
+
+def set_back(size: int, writes: int) -> CoreCluster:
+    """Return a cluster whose leader, member 1, has forgotten its last writes and is cut off."""
+    cluster = CoreCluster(size)
+    cluster.elect(1)
+    cluster.advance(100)
+    image = deepcopy(cluster[1], {id(cluster): cluster})
+    for number in range(writes):
+        cluster.propose(1, b"acknowledged", number + 1)
+        cluster.advance(100)
+    cluster.safety, cluster.members[image.member] = mock.Mock(**{"committed.last": 0}), image
+    cluster.isolate(1)
+    return cluster
+
+
+@pytest.mark.parametrize("again", [1, 2, 3])
+@pytest.mark.parametrize("writes", [1, 2, 3])
+@pytest.mark.parametrize("is_probe_lost", [False, True])
+def test_it_applies_no_entry_in_the_place_of_an_acknowledged_one(
+    writes: int, again: int, *, is_probe_lost: bool
+) -> None:
+    cluster = set_back(3, writes)
+    for number in range(again):
+        cluster.propose(1, b"other", number + 1)
+    cluster.settle()
+    if not is_probe_lost:
+        cluster.heal()
+    with suppress(LogsDiverged):
+        cluster.elect_among(2, 3)
+        cluster.heal()
+        cluster.advance(2000)
+    assert b"other" not in cluster.commands(1)
+
+
+@pytest.mark.parametrize("writes", [0, 2])
+def test_no_follower_confirms_its_reads_if_it_has_forgotten_a_commit(writes: int) -> None:
+    cluster = set_back(2, writes)
+    cluster.heal()
+    for progress in cluster.core(1).leading.progress.values():
+        progress.last_reply_at = cluster.now  # its clock has stood still
+    cluster.read(1, 7)
+    cluster.advance(500)
+    assert bool(cluster[1].reads) == (not writes)
+    cluster.advance(10_000)
+    assert cluster.commands(1) == [b"acknowledged"] * writes
