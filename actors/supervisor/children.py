@@ -5,6 +5,7 @@ Invariant: an actor is gone before its next incarnation starts.
 
 import os
 import signal
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -28,14 +29,15 @@ from protocol.node import NodeIdentity
 from protocol.types import Incarnation
 
 HELPERS: Final = (*HELPER_KINDS, "snapshot_exporter", "backup")
+"""All helpers: actors that run for one task."""
 STOP_ORDER: Final = (("gateway", *HELPER_KINDS, "snapshot_exporter"), ("raft",), ("backup", "wal", "applier"))
 """raft itself stops the backup, when it commits nothing more."""
-"""All helpers: actors that run for one task."""
 HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
 """The actor that starts a helper and receives `HelperEnded`, if it is not raft."""
 
 RESTART_GROUP: tuple[str, ...] = ("wal", "applier", "raft")
 """Actors that are restarted together."""
+KILL_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -123,6 +125,8 @@ class ActorProcesses:
             child.supervisor_link.close()
         if self._launcher is not None:
             self._launcher.close()
+        if role == "backup":  # a mount that hangs can keep it from dying
+            self._directory.close_locks()
         os.chdir(self._directory.path)
         setproctitle(f"actd: {self._node.name} {role}")
         structlog.contextvars.bind_contextvars(node=self._node.name)
@@ -164,11 +168,13 @@ class ActorProcesses:
     # --- end ---------------------------------------------------------------------------------------
 
     def kill(self, child: ActorProcess) -> None:
-        """Kill and reap an actor."""
+        """Kill and reap an actor. A backup that hangs in the kernel is left, because it runs no further code."""
         if self.running.pop(child.pid, None) is None:
             return
         os.kill(child.pid, signal.SIGKILL)
-        os.waitpid(child.pid, 0)
+        options, until = os.WNOHANG if child.role == "backup" else 0, time.monotonic() + KILL_S
+        while not os.waitpid(child.pid, options)[0] and time.monotonic() < until:
+            time.sleep(KILL_S / 100)
         self._read_last_messages(child)
 
     def reap(self, pid: int, *, wait: bool = False) -> tuple[ActorProcess, str] | None:

@@ -833,11 +833,16 @@ class DataDirectory:
         self._unlock()
 
     def _unlock(self) -> None:
+        if self._lock is not None:
+            os.umask(self.umask)
+        self.close_locks()
+
+    def close_locks(self) -> None:
+        """Close the descriptors of this process. The locks end when no other process has them."""
         self._log_lock.close()
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
-            os.umask(self.umask)
 
     def _restrict_permissions(self) -> None:
         """Remove the access of other users to the node's files, and log the change or the reason why it fails."""

@@ -474,3 +474,13 @@ def test_a_stop_right_after_the_first_start_waits_for_the_first_copy(backed: Bac
     assert backed.node.stop() == 0
     (history,) = Archive(open_bucket(backed.bucket.as_uri())).catalog().with_data()
     assert ([span.last.revision for span in history.spans], "left_behind" in backed.node.log) == ([revision], False)
+
+
+def test_backup_process_has_no_lock_that_a_hanging_mount_could_make_it_keep(backed: Backed) -> None:
+    backed.start()
+    backed.put_and_await()
+    holders = {
+        child.cmdline()[0].rpartition(" ")[2]: any(file.path.endswith("/lock") for file in child.open_files())
+        for child in psutil.Process(backed.node.pid).children(recursive=True)
+    }
+    assert (holders["raft"], holders["backup"]) == (True, False)
