@@ -183,8 +183,10 @@ class Archive:
                 self.damaged[file.name] = f"has {stored[file.name].size} bytes instead of {file.size}"
             elif isinstance(file, Copy | Note) and file.size > JSON_BYTES_MAX:
                 self.damaged[file.name] = "is larger than a file of its kind can be"
-            elif isinstance(file, Note) and file.kind == "cut" and not names.is_intact(file.name, NOTE):
+            elif isinstance(file, Note) and file.kind != "about" and not names.is_intact(file.name, NOTE):
                 self.damaged[file.name] = "does not have the checksum of such a note"
+            elif isinstance(file, Note) and not file.size:
+                self.damaged[file.name] = "has no valid content"
             elif isinstance(file, Copy) or (isinstance(file, Note) and file.kind == "about"):
                 wanted[file.name] = file
         new = wanted.keys() - self._contents.keys() - self.damaged.keys()
@@ -499,3 +501,17 @@ def _log_file(name: str) -> LogFile:
     assert parsed is not None, f"{name} is no name of the archive"
     assert isinstance(parsed[1], LogFile), f"{name} is no log file"
     return parsed[1]
+
+
+def clusters_of(bucket: Bucket) -> set[int]:
+    """Return the ids of the clusters that have data in a bucket; if none has, of those that may have had some.
+
+    Raises:
+        BucketFailed: it cannot be read.
+    """
+    files = list(filter(None, map(names.parse, bucket.list(names.FORMAT_DIR))))
+    found = {generation.cluster for generation, file in files if not isinstance(file, Note)}
+    if found or not files:
+        return found
+    noted = [each for each in Archive(bucket).catalog().histories.values() if each.stored_ms]
+    return {each.generation.cluster for each in noted if each.about is None or each.about.copied}

@@ -5,7 +5,6 @@ recognised without a key, and two members that write at once either write equal 
 """
 
 import re
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -160,8 +159,3 @@ def _file(name: str, size: int, stem: str, suffix: str) -> File | None:
     if suffix == MANIFEST and (found := _NOTE.fullmatch(stem)):
         return Note(name, size, found[1], int(found[2]))
     return None
-
-
-def clusters_in(names: Iterable[str]) -> set[int]:
-    """Return the ids of the clusters that have, or have had, data among these files."""
-    return {generation.cluster for generation, file in filter(None, map(parse, names)) if not isinstance(file, Note)}

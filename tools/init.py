@@ -17,8 +17,8 @@ from pydantic import ValidationError
 
 from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
+from backup.archive import clusters_of
 from backup.bucket import BucketFailed, open_bucket
-from backup.names import clusters_in
 from config.backup import BackupConfig
 from config.flags.translation import plan
 from config.flags.values import split
@@ -84,10 +84,10 @@ def backup_flags(url: str, recipients: str) -> dict[str, str]:
 def check_unused(backup_url: str) -> None:
     """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
     try:
-        names = open_bucket(backup_url, probes=True, must_exist=True).list("")
+        clusters = clusters_of(open_bucket(backup_url, probes=True, must_exist=True))
     except BucketFailed as error:
         raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
-    if clusters_in(names):
+    if clusters:
         raise ConfigError(f"{backup_url} has the backup of a cluster; --restore that URL, or give another one")
 
 

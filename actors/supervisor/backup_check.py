@@ -41,18 +41,17 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId, *, can_be_repe
     Raises:
         StartRefused: it is to restore at its start, and the backup has only other clusters.
     """
-    from backup.names import FORMAT_DIR, clusters_in  # only here, because the buckets start threads
+    from backup.archive import clusters_of  # only here, because the buckets start threads
 
     limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None if config.restore_at_start else READ_TIMEOUT_S
     try:
-        names = _read(config, lambda bucket: bucket.list(FORMAT_DIR), limit_s)  # a new token changes the id
+        clusters = _read(config, clusters_of, limit_s)  # a new token changes the id
     except (ActdError, OSError) as error:
         if can_be_repeated and isinstance(error, TimeoutError):
             return NOT_CHECKED
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
         structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
         return NOT_CHECKED if config.restore_at_start else ""
-    clusters = clusters_in(names)
     if config.restore_at_start and clusters and cluster not in clusters:
         raise StartRefused(
             f"this node has no data, and its backup has only cluster {min(clusters):x}, not {cluster:x}. The id comes "

@@ -23,7 +23,7 @@ from test_archive import KEY, World, hash_of
 from actors.supervisor import backup_check
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
-from backup.archive import JSON_BYTES_MAX, Archive, zstd
+from backup.archive import JSON_BYTES_MAX, Archive, clusters_of, zstd
 from backup.catalog import ArchiveError, Target, point_text
 from config.backup import BackupConfig
 from protocol.types import ClusterId
@@ -70,6 +70,8 @@ ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
     "a manifest of another moment": lambda world: last_copy(world, bytes),
     "a piece that unpacks too far": lambda world: last_copy(world, bytes, BOMB),
     "a huge manifest": lambda world: last_copy(world, lambda data: data + b" " * JSON_BYTES_MAX),
+    "empty notes": lambda _: {f"{FOLDER}/about/{number}-0-00000000.json": b"" for number in (98, 99)},
+    "an empty alarm": lambda _: {f"{FOLDER}/damaged/1-0-00000000.json": b""},
     "a note that is no JSON": lambda _: {names.sealed(f"{FOLDER}/about/9", b"[", names.MANIFEST): b"["},
 }
 
@@ -86,6 +88,7 @@ def test_an_invalid_file_is_named_and_decides_nothing(add: Callable[[World], dic
     assert hash_of(replay.restore("restored", generation, Target())) == world.hash
     replay._archive.catalog()
     assert added.keys() & replay._archive.damaged.keys()
+    assert not replay._archive.catalog().histories[GENERATION].unread_about
 
 
 def test_a_file_that_age_cannot_read_is_damaged_and_not_of_another_key() -> None:
@@ -238,3 +241,15 @@ def test_the_end_is_refused_if_the_copy_after_a_gap_is_damaged() -> None:
     world.bucket[name] = world.bucket[name][::-1]
     with pytest.raises(ArchiveError, match="does not match the checksum"):
         world.restore()
+
+
+@pytest.mark.parametrize(
+    ("left", "copied", "has_had_data"), [("about", 5, True), ("about", 0, False), ("seen", 5, True)]
+)
+def test_notes_alone_show_that_a_backup_has_had_data(left: str, copied: int, *, has_had_data: bool) -> None:
+    world = World()
+    world.describe(1, copied=copied)
+    world.archive.write_note(GENERATION, "seen", 1)
+    for name in [name for name in world.bucket if f"/{left}/" not in name]:
+        del world.bucket[name]
+    assert bool(clusters_of(world.bucket)) == has_had_data
