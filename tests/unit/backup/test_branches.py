@@ -107,6 +107,13 @@ def test_a_descendant_whose_clock_has_been_ahead_from_its_start_deletes_nothing_
     assert production.history().files == files
 
 
+def test_a_descendant_with_a_longer_keep_holds_on_to_its_parent() -> None:
+    """A node without a lasting disk begins a generation with the restart that changes the setting."""
+    _, child = production_and_child(Origin.RESTORE, keep_ms=DAY_MS)
+    run_for(child, 8, DAY_MS)
+    assert len(child.archive.catalog().histories) == 2
+
+
 def test_a_descendant_with_a_shorter_keep_still_deletes_its_parent_in_the_end() -> None:
     _, child = production_and_child(Origin.RESTORE)
     run_for(child, 4)
