@@ -86,6 +86,7 @@ class Raft(MemberState):
         self._on(peer.Announcement, self.follower.on_announcement)
         self._on(peer.TimeoutNow, self.elections.on_timeout_now)
         self._on(peer.AppendEntries, self.follower.on_append_entries)
+        self._on(peer.ChainedAppend, self.follower.on_append_entries)
         self._on(peer.Heartbeat, self.follower.on_heartbeat)
         self._on(peer.SoleHeartbeat, self.follower.on_sole_heartbeat)
         self._on(peer.VotersChanged, self.replication.on_voters_changed)

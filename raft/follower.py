@@ -13,6 +13,7 @@ from protocol.messages.peer import (
     Announcement,
     AppendEntries,
     AppendEntriesReply,
+    ChainedAppend,
     Heartbeat,
     HeartbeatReply,
     PeerMessage,
@@ -74,7 +75,11 @@ def check_against_committed(state: MemberState, message: AppendEntries) -> None:
     """
     term, index = message.previous
     log = state.log
-    if (index > state.commit and index >= log.last.index) or message.term < state.term:
+    if message.term < state.term:
+        return
+    if isinstance(message, ChainedAppend) and log.checksum_at(message.previous) not in (b"", message.checksum):
+        raise LogsDiverged(f"entry {index} of term {term} has other data")
+    if index > state.commit and index >= log.last.index:
         return
     _check_same(state, index, term)
     for entry in message.entries:
@@ -127,13 +132,11 @@ class Follower:
         self._state = state
         self._elections = elections
         self._proposals = proposals
-        self._commit_at_start = state.commit
+        self._term_at_start, self._commit_at_start = state.term, state.commit
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
         """The term of a leader that claims that this log has lost entries, and since when no other has spoken."""
-        self._matched = Index(0)
-        """Up to here a leader has had the entries of this log."""
         self._last_commit = (Term(0), Index(0))
         """The term and commit index of the last heartbeat that was answered."""
 
@@ -162,7 +165,7 @@ class Follower:
             # Entries before the mark are committed, so they match. Later ones are sent again, and are then compared.
             acknowledge(state, log.mark.index)
             return
-        if not log.holds(previous) or self._must_compare(message):
+        if not log.holds(previous):
             hint = log.find_conflict_by_term(previous)
             reply = AppendEntriesReply(term=state.term, matched=previous.index, rejected=True, conflict=hint)
             state.send(sender, reply)
@@ -171,20 +174,9 @@ class Follower:
             return
         self._append_new_entries(message)
         matched = Index(previous.index + len(message.entries))
-        self._matched = max(self._matched, matched)
         state.commit_to(Index(min(message.commit, matched)))
         if not message.commit_only:
             acknowledge(state, matched)
-
-    def _must_compare(self, message: AppendEntries) -> bool:
-        """Whether an append follows an entry of this member's own term, and repeats none by which to compare the logs.
-
-        A leader that resumes with its memory fills the same positions again. After a rejection, the entry is sent too.
-        """
-        state, previous = self._state, message.previous
-        if previous.term != state.led_term or previous.index <= max(state.commit, self._matched):
-            return False
-        return not (message.entries and state.log.holds(message.entries[0].position))
 
     def _apply_lags(self) -> bool:
         """Whether the applier is too far behind for new entries; they are dropped and the leader sends them again.
@@ -258,9 +250,11 @@ class Follower:
         state.commit_to(message.commit)
         if not state.disk_stuck:
             is_unverified = state.is_unverified and state.version >= V0_4
+            # Since the start it is unknown whether the commit index has fallen, or this leader only lacks our reply.
+            may_lack = message.term == self._term_at_start and message.commit < self._commit_at_start
             reply = (UnverifiedHeartbeatReply if is_unverified else HeartbeatReply).make(
                 term=state.term,
-                round=message.round,
+                round=0 if may_lack else message.round,
                 serving_clients=state.serving_clients,
                 newest_version=state.newest_version,
                 lacks_store=state.wants_store,

@@ -12,6 +12,7 @@ from protocol.errors import InvariantViolation, LogsDiverged, PeerFault
 from protocol.messages.peer import (
     AppendEntries,
     AppendEntriesReply,
+    ChainedAppend,
     Heartbeat,
     HeartbeatReply,
     PeerMessage,
@@ -268,9 +269,19 @@ class Replication:
         wanted = entries_max and index < log.last.index
         entries = log.slice(Index(index + 1), entries_max, state.config.max_append_bytes) if wanted else ()
         # `make` skips validation: all values are our own, and this is the most frequent message.
+        previous = LogPosition(term, index)
+        if state.version >= V0_4 and (checksum := log.checksum_at(previous)):
+            return ChainedAppend.make(
+                term=state.term,
+                previous=previous,
+                entries=entries,
+                commit=state.commit,
+                commit_only=commit_only,
+                checksum=checksum,
+            )
         return AppendEntries.make(
             term=state.term,
-            previous=LogPosition(term, index),
+            previous=previous,
             entries=entries,
             commit=state.commit,
             commit_only=commit_only,

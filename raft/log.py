@@ -6,6 +6,7 @@ Invariants: the entries are contiguous after `mark.index`; terms never decrease;
 from bisect import bisect_right
 from collections.abc import Sequence
 
+from protocol.checksum import CHECKSUM_BYTES
 from protocol.entries import LOG_START, Entry, LogPosition, check_checksums, time_of
 from protocol.errors import InvariantViolation
 from protocol.types import Index, Term
@@ -63,6 +64,11 @@ class Log:
     def holds(self, position: LogPosition) -> bool:
         """Whether the log has an entry, or its mark, at `position`."""
         return self.term_at(position.index) == position.term
+
+    def checksum_at(self, position: LogPosition) -> bytes:
+        """Return the last bytes of the entry at `position`, where its author's checksum is; none if it lacks that."""
+        offset = position.index - self.mark.index
+        return self._entries[offset - 1].data[-CHECKSUM_BYTES:] if offset > 0 and self.holds(position) else b""
 
     def slice(self, first: Index, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return the entries from `first` on within both limits, but at least one if there is one.

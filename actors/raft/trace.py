@@ -68,8 +68,9 @@ def describe_state(core: Raft) -> Record:
 
 
 def describe_message(to: MemberId, message: PeerMessage) -> Record:
-    """Return the record of a message, without its data."""
-    record: Record = {"type": "message", "to": id_text(to), "kind": message.kind}
+    """Return the record of a message, without its data. The variant of a later version has the kind of its base."""
+    base = next(each for each in type(message).__mro__ if PeerMessage in each.__bases__)
+    record: Record = {"type": "message", "to": id_text(to), "kind": base.__name__}
     for name, value in message.__dict__.items():
         if name == "entries":
             record[name] = len(value)

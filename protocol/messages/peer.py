@@ -63,6 +63,15 @@ class AppendEntries(PeerMessage):
     commit_only: bool
 
 
+class ChainedAppend(AppendEntries):
+    """An `AppendEntries` with the checksum of the entry at `previous`.
+
+    Term and index do not identify that: a leader that resumes with its memory fills the same positions again.
+    """
+
+    checksum: bytes
+
+
 class AppendEntriesReply(PeerMessage):
     """With `rejected` False, the log matches the leader's and is durable up to `matched`.
 
@@ -472,7 +481,7 @@ PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
     | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
-    | {"Announcement", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
+    | {"Announcement", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

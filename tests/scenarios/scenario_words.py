@@ -72,7 +72,7 @@ def message_word(message: Message) -> str:
     if isinstance(message, peer.AppendEntries):
         entries = ", ".join(entry_word(entry) for entry in message.entries) or "nothing"
         commit = f"commit {message.commit}" + (" commit-only" * message.commit_only)
-        return f"{kind} t{message.term} after {position_word(message.previous)}: {entries}; {commit}"
+        return f"AppendEntries t{message.term} after {position_word(message.previous)}: {entries}; {commit}"
     if isinstance(message, peer.AppendEntriesReply):
         if message.rejected:
             conflict = position_word(message.conflict)

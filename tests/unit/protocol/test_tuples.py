@@ -7,7 +7,9 @@ import pytest
 from protocol import codec
 from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.errors import PeerFault
+from protocol.message import REGISTRY
 from protocol.messages import peer
+from protocol.messages.peer import PEER_KINDS, PeerMessage
 from protocol.packer import pack
 from protocol.types import Index, Term
 
@@ -31,3 +33,7 @@ def test_tuples_are_decoded_as_named_tuples() -> None:
 def test_tuple_with_wrong_items_is_refused(entry: Any) -> None:
     with pytest.raises(PeerFault, match="invalid AppendEntries"):
         codec.decode(append([entry]))
+
+
+def test_raft_accepts_every_variant_of_a_message() -> None:
+    assert {kind for kind, each in REGISTRY.items() if issubclass(each, PeerMessage)} - {"PeerMessage"} <= PEER_KINDS

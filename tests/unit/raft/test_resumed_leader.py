@@ -21,6 +21,8 @@ def set_back(size: int, writes: int) -> CoreCluster:
         cluster.advance(100)
     cluster.safety, cluster.members[image.member] = mock.Mock(**{"committed.last": 0}), image
     cluster.isolate(1)
+    for progress in image.core.leading.progress.values():
+        progress.last_reply_at = cluster.now  # its clock has stood still
     return cluster
 
 
@@ -43,14 +45,30 @@ def test_it_applies_no_entry_in_the_place_of_an_acknowledged_one(
     assert b"other" not in cluster.commands(1)
 
 
-@pytest.mark.parametrize("writes", [0, 2])
-def test_no_follower_confirms_its_reads_if_it_has_forgotten_a_commit(writes: int) -> None:
-    cluster = set_back(2, writes)
+@pytest.mark.parametrize("again", [1, 2, 3])
+@pytest.mark.parametrize("away_ms", [0, 5000])
+def test_it_commits_no_such_entry_if_its_append_was_lost_or_it_is_elected_again(again: int, away_ms: int) -> None:
+    cluster = set_back(2, 1)
+    for number in range(again):
+        cluster.propose(1, b"other", number + 1)
+    cluster.advance(away_ms)
     cluster.heal()
-    for progress in cluster.core(1).leading.progress.values():
-        progress.last_reply_at = cluster.now  # its clock has stood still
+    with suppress(LogsDiverged):
+        if away_ms:
+            cluster.elect(1)
+        cluster.advance(900)
+    assert b"other" not in cluster.commands(1)
+
+
+@pytest.mark.parametrize("writes", [0, 2])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_no_follower_confirms_its_reads_if_it_has_forgotten_a_commit(writes: int, *, restarts: bool) -> None:
+    cluster = set_back(2, writes)
+    if restarts:
+        cluster.restart(2)
+    cluster.heal()
     cluster.read(1, 7)
     cluster.advance(500)
     assert bool(cluster[1].reads) == (not writes)
     cluster.advance(10_000)
-    assert cluster.commands(1) == [b"acknowledged"] * writes
+    assert restarts or cluster.commands(1) == [b"acknowledged"] * writes
