@@ -12,6 +12,7 @@ Invariant: a store that is exported and built again has the same revision, lease
 every revision above the compacted one.
 """
 
+import zlib
 from collections.abc import Iterator
 from struct import Struct
 from typing import Final, NamedTuple
@@ -241,6 +242,15 @@ def history_in(file: BoltFile) -> History:
     term, index = (int.from_bytes(file.value(b"meta", key) or b"", "big") for key in (b"term", b"consistent_index"))
     last = LogPosition(Term(min(term, COUNT_MAX)), Index(min(index, COUNT_MAX)))
     return History(unpack_lineage(file.value(b"cluster", _ACTD_LINEAGE)), last)
+
+
+def content_crc(file: BoltFile) -> int:
+    """Return a checksum of keys, revisions, leases and the state of authentication. It reads all of them."""
+    crc = zlib.crc32(file.value(b"meta", b"scheduledCompactRev") or b"")
+    for bucket in (b"key", b"lease", b"auth"):
+        for key, value in file.pairs(bucket):
+            crc = zlib.crc32(value, zlib.crc32(key, crc))
+    return crc
 
 
 def commit_in(file: BoltFile) -> Commit:

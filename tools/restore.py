@@ -66,6 +66,7 @@ from storage.snapshot_file import (
     StoreBuilder,
     cluster_version_in,
     commit_in,
+    content_crc,
     etcd_file,
     highest_time_in,
     history_in,
@@ -256,9 +257,10 @@ def restore_from_backup(
         directory.check_log_unused()
         restored = source.restore(work, bump, revision_min=revision_by_clock(source))
         with closing(RocksEngine(work, STORE_DIR, node.config.storage)) as engine:
-            if source.lineage:  # or restores that never served would leave it a timeline that no lineage remembers
-                engine.write([(LINEAGE_KEY, msgpack.packb(source.lineage))])
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
+            # Or restores that never served would leave it a timeline that no lineage remembers.
+            if source.lineage and version.number >= V0_4:
+                engine.write([(LINEAGE_KEY, msgpack.packb(source.lineage))])
             times = Times(state.unix_ms, highest_ms(engine, state), source.last_whole_ms)
             parent = unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
@@ -371,10 +373,10 @@ def write_restored(
     configuration = founding_configuration(directory.founding.initial_members, version.number)
     if version.number >= V0_4:
         parent, last = history_in(file)
-        source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump}".encode()
+        source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump} {mark_compacted} {content_crc(file)}"
         commit, commit_ms = commit_in(file)
         times = Times(last_time_in(file), highest_time_in(file), commit_ms)
-        timeline = Timeline(unnamed_id(source), int(Origin.RESTORE), 0, last, commit, index, *times)
+        timeline = Timeline(unnamed_id(source.encode()), int(Origin.RESTORE), 0, last, commit, index, *times)
         configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
     mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
 

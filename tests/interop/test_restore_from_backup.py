@@ -34,6 +34,7 @@ from protocol.entries import EntryKind, LogPosition
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.timeline import Origin, covers, unpack_lineage
 from protocol.v2 import V2Action, V2Command
+from protocol.versions import V0_3, V0_4, Version
 from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -126,14 +127,31 @@ def test_a_restore_claims_no_entry_after_the_backups_end(saved: Backup, tmp_path
     assert not any(covers(child, LogPosition(end.term + later, end.index + 1)) for later in (0, 1))
 
 
-def test_restore_of_a_successor_names_its_parent_and_gives_the_store_its_lineage(tmp_path: Path) -> None:
+def test_files_of_one_moment_with_other_revisions_begin_different_timelines(saved: Backup, tmp_path: Path) -> None:
+    """As when each machine makes its own file while the old cluster still writes."""
+
+    def timeline(name: str, bump: int) -> int:
+        file, flags = tmp_path / f"{name}.db", ("--name=n1", "--initial-cluster=n1=http://127.0.0.1:1")
+        run(restore.app, *saved.arguments, "--snapshot", file, f"--bump-revision={bump}")
+        run(restore.app, file, *flags, f"--data-dir={tmp_path / name}")
+        return Configuration.decode(whole_log(tmp_path / name).mark.configuration).lineage[-1].id
+
+    assert timeline("a", 1000) == timeline("b", 1000) != timeline("c", 1001)
+
+
+@pytest.mark.parametrize("version", [V0_3, V0_4])
+def test_restore_of_a_successor_names_its_parent_and_gives_the_store_its_lineage(
+    tmp_path: Path, version: Version
+) -> None:
     """The copy of a restore that has never served has an older lineage than its generation."""
     url = f"file://{tmp_path}/bucket"
     store = Recorder(
         Archive(open_bucket(url)), PosixDisk(tmp_path), lambda at: RocksEngine(tmp_path, at, StorageConfig())
     )
     with contextlib.closing(store.store.engine):
-        store.put(b"/k")
+        store.unix_ms = None
+        store.apply(EntryKind.CONFIGURATION, Configuration((1,), version=version).encode())
+        store.unix_ms = START_MS
         store.branch(Origin.FOUNDING, BILLION)
         parent = store.generation.began_ms
         store.branch(Origin.RESTORE, BILLION)
@@ -141,7 +159,7 @@ def test_restore_of_a_successor_names_its_parent_and_gives_the_store_its_lineage
     assert "drill" not in run(restore.app, url, *flags, "--dry-run", f"--generation={store.generation.began_ms}")
     assert f"If it was a drill, use --generation {parent}." in run(restore.app, url, *flags)
     with contextlib.closing(RocksEngine(tmp_path / "n1", "store", StorageConfig())) as engine:
-        assert unpack_lineage(engine.get(LINEAGE_KEY)) == store.lineage
+        assert unpack_lineage(engine.get(LINEAGE_KEY)) == (store.lineage if version == V0_4 else ())
 
 
 def test_one_member_is_restored_to_a_time_and_the_others_join_it(saved: Backup, tmp_path: Path) -> None:

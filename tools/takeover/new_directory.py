@@ -10,7 +10,6 @@ import json
 import os
 import shutil
 import time
-import zlib
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -34,6 +33,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.takeover import AppliedRules, V2Takeover, build_store
 from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_file import content_crc
 from storage.wal.reader import WAL_DIR
 from tools.restore import check_digest, has_digest, write_directory, write_restored
 from tools.takeover.etcd_directory import (
@@ -271,10 +271,7 @@ def _write(
 
 def _timeline_id(source: EtcdMember) -> TimelineId:
     """Return an id that members share only if they take over the same data. Every restore makes the same log."""
-    crc = 0
-    for bucket in (b"key", b"lease", b"auth") if source.is_restored else ():
-        for key, value in source.database.pairs(bucket):
-            crc = zlib.crc32(value, zlib.crc32(key, crc))
+    crc = content_crc(source.database) if source.is_restored else 0
     return unnamed_id(f"etcd {source.log.cluster} {tuple(source.log.last)} {crc}".encode())
 
 
