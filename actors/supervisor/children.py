@@ -5,7 +5,6 @@ Invariant: an actor is gone before its next incarnation starts.
 
 import os
 import signal
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -17,7 +16,7 @@ from actors.runtime.loop import REASON_CHARS_MAX
 from actors.runtime.main import ProcessContext, Role
 from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.link import SupervisorGone, SupervisorLink
-from actors.supervisor.process import EXIT_FAILED, die_with_parent
+from actors.supervisor.process import EXIT_FAILED, die_with_parent, kill
 from actors.supervisor.watchdog import Watchdog
 from config.cluster import ClusterConfig, SupervisionConfig
 from config.node import NodeConfig
@@ -37,7 +36,6 @@ HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
 
 RESTART_GROUP: tuple[str, ...] = ("wal", "applier", "raft")
 """Actors that are restarted together."""
-KILL_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -168,13 +166,10 @@ class ActorProcesses:
     # --- end ---------------------------------------------------------------------------------------
 
     def kill(self, child: ActorProcess) -> None:
-        """Kill and reap an actor. A backup that hangs in the kernel is left, because it runs no further code."""
+        """Kill and reap an actor."""
         if self.running.pop(child.pid, None) is None:
             return
-        os.kill(child.pid, signal.SIGKILL)
-        options, until = os.WNOHANG if child.role == "backup" else 0, time.monotonic() + KILL_S
-        while not os.waitpid(child.pid, options)[0] and time.monotonic() < until:
-            time.sleep(KILL_S / 100)
+        kill(child.pid, can_hang=child.role == "backup")
         self._read_last_messages(child)
 
     def reap(self, pid: int, *, wait: bool = False) -> tuple[ActorProcess, str] | None:

@@ -7,6 +7,7 @@ import ctypes
 import os
 import select
 import signal
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -15,6 +16,7 @@ from protocol.errors import StartRefused
 
 EXIT_FAILED: Final = 1
 STOP_CHECK_MS: Final = 200
+KILL_S: Final = 1.0
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -29,8 +31,16 @@ def die_with_parent(parent: int, number: int) -> None:
         os._exit(EXIT_FAILED)
 
 
-def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]) -> bytes:
-    """Run `work` in a child process and return its result.
+def kill(pid: int, *, can_hang: bool) -> None:
+    """Kill and reap a child. One that `can_hang` in a mount is left after a while: it runs no further code."""
+    os.kill(pid, signal.SIGKILL)
+    until = time.monotonic() + KILL_S
+    while not os.waitpid(pid, os.WNOHANG if can_hang else 0)[0] and time.monotonic() < until:
+        time.sleep(KILL_S / 100)
+
+
+def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool], *, can_hang: bool = False) -> bytes:
+    """Run `work` in a child process and return its result. `can_hang` is as for `kill`.
 
     Raises:
         Stopped: `stopping` returned True.
@@ -51,6 +61,7 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
             except Exception as error:  # noqa: BLE001 - the parent process reports it
                 result = b"0" + f"{type(error).__name__}: {error}".encode()
             os.write(write_end, result)
+            os.close(write_end)  # its end would wait for a thread that hangs
         finally:
             os._exit(0)
     os.close(write_end)
@@ -58,8 +69,7 @@ def run_in_child_process(work: Callable[[], bytes], stopping: Callable[[], bool]
         result = _read_result(read_end, stopping)
     finally:
         os.close(read_end)
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
+        kill(pid, can_hang=can_hang)
     if result[:1] == b"1":
         return result[1:]
     if result[:1] == b"2":

@@ -210,7 +210,12 @@ class Supervisor:
         backup, directory = self._config.backup, self._directory
         if backup is None or not backup.restore_at_start:
             return
-        if reason := self._in_child(lambda: reason_not_to_serve(backup, directory, self._config.storage).encode()):
+
+        def check() -> bytes:
+            directory.close_locks()
+            return reason_not_to_serve(backup, directory, self._config.storage).encode()
+
+        if reason := self._in_child(check, can_hang=True):
             raise StartRefused(reason.decode())
 
     @property
@@ -263,14 +268,14 @@ class Supervisor:
         replaced = f"{story.replaced:x}" if story.replaced else ""
         self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)
 
-    def _in_child(self, work: Callable[[], bytes]) -> bytes:
+    def _in_child(self, work: Callable[[], bytes], *, can_hang: bool = False) -> bytes:
         """Run a step of the start. End the node if a volume comes meanwhile: it would go on saying that it has none."""
 
         def stops() -> bool:
             self._directory.check_mounts()
             return self._stopping
 
-        return run_in_child_process(work, stops)
+        return run_in_child_process(work, stops, can_hang=can_hang)
 
     def _join(self) -> JoinedCluster:
         """Ask the members of the cluster for this node's member id."""
