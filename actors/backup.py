@@ -23,7 +23,7 @@ from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, Hi
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay, finish, store_hash_slices
-from backup.succession import BEAT_MS, is_successor_in
+from backup.succession import BEAT_MS, SILENT_BEATS, signs_of_life
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
@@ -480,6 +480,9 @@ class BackupActor:
                 yield self._pace.log_ms
         else:
             yield from self._begin_generation(catalog, read.generation)
+            if signs := signs_of_life(catalog, self._about):
+                self._tasks["succession"] = self._look_for_silence(signs)
+                self._wake_at["succession"] = Millis(self._now + SILENT_BEATS * BEAT_MS)
         if self._end == NOWHERE:
             self._end = Point(*read.end or NOWHERE)
             self._resumed = self._end.index
@@ -499,6 +502,12 @@ class BackupActor:
             yield SOON_MS
             if (yield from self._read(NOWHERE)).generation == generation.began_ms:
                 self._generation, self._has_met_clone = generation, False
+
+    def _look_for_silence(self, signs: set[tuple[str, int]]) -> Task[None]:
+        with suppress(ActdError):
+            catalog = yield partial(self._archive.twin().catalog, self._generation.cluster)
+            is_silent = set() < signs_of_life(catalog, self._about) <= signs
+            self._about = self._about.model_copy(update={"is_successor": is_silent})
 
     @property
     def _may_lead(self) -> bool:
@@ -584,7 +593,8 @@ class BackupActor:
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return False
-        lines = {key.began_ms: each.timelines_after(history) for key, each in catalog.histories.items()}
+        others = [each for each in catalog.histories.values() if not each.succeeds(history)]
+        lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}
         if self._was_paused:
             drills = {key: timeline for key, timeline in drills.items() if lines[key][0].origin != Origin.RECOVERY}
@@ -624,11 +634,13 @@ class BackupActor:
             self._on_overtaken()
         if is_forked:
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
-        others = [each for each in catalog.beside(self._about.lineage) if each is not history]
+        others = [
+            each for each in catalog.beside(self._about.lineage) if each is not history and not each.succeeds(history)
+        ]
         branches = tuple(each.began_ms for each in (*(other.generation for other in others), *catalog.strangers))
         parted = tuple(last.id for each in others for last in each.timelines_after(history)[-1:])
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
-        is_successor = self._about.is_successor or is_successor_in(catalog, history)
+        is_successor = self._about.is_successor or bool(history.about and history.about.is_successor)
         self._about = self._about.model_copy(
             update={"branches": branches, "parted": parted, "vanished_ms": vanished_ms, "is_successor": is_successor}
         )
@@ -655,7 +667,11 @@ class BackupActor:
                 about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1])
             )
 
-        earlier = {each: each.about for each in catalog.ancestors(history) if each.about}
+        earlier = {
+            each: each.about.model_copy(update={"keep_ms": max(each.about.keep_ms, own.keep_ms)})
+            for each in catalog.ancestors(history)
+            if each.about
+        }
         lossy = tuple(
             each.generation.began_ms
             for each, about in earlier.items()

@@ -9,7 +9,7 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
   progress shares only pieces of the newest copy and later ones, so it is safe unless it takes longer than `keep_ms` or
   a day. A manifest that could not be read may have any piece that is not later than itself.
 - Another cluster can have the same id and URL. So a plan thins out only its own generation. It deletes another one
-  only if it descends from that, after the `keep_ms` of both, and unless that one has run beside it.
+  only if it descends from that, after `Catalog.keep_ms`, and unless that one has run beside it.
 - A name does not show a flipped bit, so the `substitutes` of a copy are read before it is deleted.
 - A file is old only if both the times of the log and those of the bucket say so.
 """
@@ -135,7 +135,7 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
         # An idle ancestor that still runs has had that long to name a later generation as its branch.
         has_run_beside = any(map(other.has_run_beside, later))
         is_link = any(about.follows(each) and not line[history].follows(each) for each in kept)
-        if min(ended_ms, began_ms) < max(about.keep_ms, keep_ms):
+        if min(ended_ms, began_ms) < max(keep_ms, catalog.keep_ms(about)):
             kept.append(about)
         elif not has_run_beside and not is_link:
             needless += sorted(other.files, key=lambda file: isinstance(file, Note))

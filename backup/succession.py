@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import ArchiveError, Catalog, History, Target
+from backup.catalog import About, ArchiveError, Catalog, History, Target
 from backup.names import Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
 from protocol.types import Index
@@ -144,13 +144,12 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
     return next((each for each in reversed(lineage) if each.origin == Origin.RESTORE), None)
 
 
-def is_successor_in(catalog: Catalog, history: History) -> bool:
-    """Return `About.is_successor` as it is noted, or as the bucket's times show it now."""
-    earlier = catalog.ancestors(history)
-    if history.about is None or not any(each.about and each.about.beats for each in earlier):
-        return bool(history.about and history.about.is_successor)
-    last_ms, own = max(at for each in earlier for at in each.stored_ms.values()), history.stored_ms.values()
-    return history.about.is_successor or (last_ms < min(own) and last_ms + SILENT_BEATS * BEAT_MS < max(own))
+def signs_of_life(catalog: Catalog, about: About) -> set[tuple[str, int]]:
+    """Return the files of the generations that `about` follows, with their times; none unless one of them beats."""
+    earlier = {each: each.about for each in catalog.histories.values() if each.about and about.follows(each.about)}
+    earlier = {each: its for each, its in earlier.items() if not its.follows(about)}
+    has_beats = any(its.beats for its in earlier.values())
+    return {file for each in earlier for file in each.stored_ms.items() if has_beats}
 
 
 def successor_of(archive: Archive, directory: Directory) -> Generation | None:

@@ -111,7 +111,9 @@ def test_a_descendant_with_a_longer_keep_holds_on_to_its_parent() -> None:
     """A node without a lasting disk begins a generation with the restart that changes the setting."""
     _, child = production_and_child(Origin.RESTORE, keep_ms=DAY_MS)
     run_for(child, 8, DAY_MS)
-    assert len(child.archive.catalog().histories) == 2
+    child.branch(Origin.RESTORE, HOUR_MS)  # a drill with an old setting
+    run_for(child, 1)
+    assert len(child.archive.catalog().histories) == 3
 
 
 def test_a_descendant_with_a_shorter_keep_still_deletes_its_parent_in_the_end() -> None:
@@ -839,18 +841,3 @@ def test_a_predecessor_that_wakes_up_does_not_take_its_successor_for_a_drill() -
     assert succession.successor_of(world.archive, directory_of(first)) is None
     world.describe(HOUR_MS, is_successor=True)
     assert succession.successor_of(world.archive, directory_of(first)) == world.generation
-
-
-@pytest.mark.parametrize(
-    ("beats", "last_beat_s", "is_successor"),
-    [(True, 80, True), (True, 99, False), (True, 101, False), (False, 1, False)],
-)
-def test_a_successor_has_begun_after_three_beats_of_silence(
-    last_beat_s: int, *, beats: bool, is_successor: bool
-) -> None:
-    first, world = production_and_child(Origin.RESTORE)
-    first.describe(HOUR_MS, beats=beats)
-    catalog = world.archive.catalog()
-    parent, child = catalog.histories[first.generation], catalog.histories[world.generation]
-    parent.stored_ms, child.stored_ms = {"beat": 1000 * last_beat_s}, {"first": 100_000, "last": 105_000}
-    assert succession.is_successor_in(catalog, child) == is_successor

@@ -14,12 +14,12 @@ from backup.archive import Archive
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from config.backup import BackupConfig
-from protocol.entries import Entry, EntryKind
+from protocol.entries import LOG_START, Entry, EntryKind
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
 from protocol.messages.raft_backup import BackupReported, BeginGeneration, LogRead, ReadLog
-from protocol.timeline import Origin
+from protocol.timeline import Origin, branched
 from protocol.types import Index, MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
@@ -316,6 +316,8 @@ def test_deposed_leader_writes_no_file_of_a_later_term(voters: tuple[int, ...]) 
     ("origin", "event", "is_branch"),
     [
         (Origin.RESTORE, "deposed", True),
+        (Origin.RESTORE, "woken beside its successor", False),
+        (Origin.RESTORE, "woken beside its successor, idle", False),
         (Origin.RECOVERY, "deposed", True),
         (Origin.RECOVERY, "deposed after a pause", False),
         (Origin.RECOVERY, "deposed after a suspension", False),
@@ -332,7 +334,7 @@ def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, eve
     if "copy" in event:  # the script makes no checkpoint
         leader.store.archive.write_note(GENERATION, "wanted", 1)
     leader.run(7000)
-    leader.store.branch(origin, 1000)
+    leader.store.branch(origin, 1000, is_successor="successor" in event)
     leader._now = Millis(leader._now + 20_000 * ("pause" in event))
     if "suspension" in event:  # only the time of day shows it
         leader.read = leader.read.model_copy(update={"unix_ms": leader.store.now_ms + 60_000})
@@ -351,3 +353,18 @@ def test_busy_leader_looks_for_a_clone_during_a_long_copy() -> None:
         leader._actor._quiet_since = leader._now  # as after an upload
         effects += leader.run(5000)
     assert any(isinstance(effect, Halt) for effect in effects)
+
+
+@pytest.mark.parametrize(("parent", "is_successor"), [("silent", True), ("beats", False), ("never beats", False)])
+def test_new_generation_is_a_successor_after_three_beats_of_silence(parent: str, *, is_successor: bool) -> None:
+    leader = Leader(0)
+    store = leader.store
+    store.describe(1000, beats=parent != "never beats")
+    lineage = branched(store.lineage, Origin.RESTORE, LOG_START, Index(0), 5, store.now_ms)
+    leader.read = leader.read.model_copy(update={"lineage": lineage})
+    (begun, *_) = [each.message for each in leader.run(1000) if begins_generation([each])]
+    leader.read = leader.read.model_copy(update={"generation": begun.generation})
+    if parent == "beats":
+        store.archive.write_note(GENERATION, "seen", 7)
+    leader.run(17_000)
+    assert leader._actor._about.is_successor == is_successor
