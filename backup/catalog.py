@@ -676,9 +676,7 @@ class Catalog:
         if not found:
             missing = f"there is no generation {began_ms}; see `actd backup list`"
             damage = [f"{name}: {why}" for each in self.histories.values() for name, why in each.damaged.items()]
-            damage += [
-                f"{each.generation.folder}: has only notes left" for each in self.histories.values() if each.is_lost
-            ]
+            damage += [f"{each.generation.folder}: has only notes left" for each in self.histories.values()]
             nothing = f"no file of the backup is usable; {damage[0]}" if damage else "there is no backup"
             raise ArchiveError(missing if began_ms else nothing)
         tips = self.tips() if began_ms is None else found

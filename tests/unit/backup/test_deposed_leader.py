@@ -368,3 +368,14 @@ def test_new_generation_is_a_successor_after_three_beats_of_silence(parent: str,
         store.archive.write_note(GENERATION, "seen", 7)
     leader.run(17_000)
     assert leader._actor._about.is_successor == is_successor
+
+
+@pytest.mark.parametrize("pause_ms", [0, 20_000])
+def test_what_a_leader_first_finds_after_a_pause_never_excuses_its_disk(pause_ms: int) -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage})
+    leader.run(7000)
+    leader.store.branch(Origin.FOUNDING, 1000)  # as a restore through etcd's tool
+    leader._now = Millis(leader._now + pause_ms)
+    leader.run(100_000)
+    assert bool(leader.store.archive.catalog().histories[GENERATION].about.branches) == (not pause_ms)
