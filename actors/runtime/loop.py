@@ -125,6 +125,9 @@ class BaseActorLoop:
                 getattr(self._log, effect.level)(effect.event, **effect.fields)
             elif isinstance(effect, Halt):
                 self._end(effect)
+            elif isinstance(effect, SendOperator):
+                if self._supervisor_link is not None:
+                    self._supervisor_link.send(effect.message)
             else:
                 self._perform_other(effect)
 
@@ -399,8 +402,6 @@ class ActorLoop(BaseActorLoop):
             peers.send_to_url(effect.url, effect.to, effect.body)
         elif isinstance(effect, DialPeer):
             peers.dial_now(effect.member)
-        elif isinstance(effect, SendOperator) and self._supervisor_link is not None:
-            self._supervisor_link.send(effect.message)
 
     def _spawn(self, effect: SpawnHelper) -> None:
         request = lifecycle.SpawnRequested(helper=effect.helper, arguments=effect.arguments)

@@ -714,6 +714,12 @@ class DataDirectory:
         self._write()
         return Incarnation(self._incarnation)
 
+    def remember_incarnation(self, used: Incarnation) -> None:
+        """Let later incarnations be higher than `used`. If the disk is full, the next one stores that."""
+        self._incarnation = max(self._incarnation, used)
+        with suppress(StartRefused):
+            self._write()
+
     def remember_peers(self, peer_urls: tuple[str, ...], voters: tuple[int, ...]) -> None:
         """Store `peers` and `voters`. If the disk is full, the next incarnation stores them."""
         if (peer_urls, voters) != (self.peers, self.voters):

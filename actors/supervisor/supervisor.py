@@ -481,6 +481,8 @@ class Supervisor:
                 self._directory.remember_peers(message.peer_urls, message.voters)
             elif isinstance(message, lifecycle.Remember):
                 self._directory.remember(message.memory)
+            elif isinstance(message, lifecycle.IncarnationRaised):
+                self._directory.remember_incarnation(message.incarnation)
             elif isinstance(message, peer.LogState | recovery.Circumstances):
                 self._control.send(message)
 

@@ -92,6 +92,12 @@ class Remember(LocalMessage):
     memory: Memory
 
 
+class IncarnationRaised(LocalMessage):
+    """The gateway tells its supervisor that its batches now have this incarnation, so that no later start takes it."""
+
+    incarnation: Incarnation
+
+
 class NodeStopped(LocalMessage):
     """A supervisor's last message to its launcher; `failure` is empty if it was told to stop."""
 

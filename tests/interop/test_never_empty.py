@@ -1,5 +1,6 @@
 """Mistakes with data directories on real nodes: none gives an empty store that looks healthy."""
 
+import json
 import shutil
 import subprocess
 import tomllib
@@ -14,6 +15,7 @@ from flag_nodes import ACTD, READY, FlagNode, etcdctl
 from programs import program
 
 from actd import Client
+from actors.supervisor.data_dir import IDENTITY_FILE, INCARNATION_BY_CLOCK_MAX
 from protocol.entries import last_time
 from storage.bbolt import BoltFile
 from storage.snapshot_file import commit_in
@@ -240,3 +242,17 @@ def test_store_of_a_member_whose_log_is_damaged_can_be_saved(running: Running, t
     command = [ACTD, "snapshot", member.data, tmp_path / "saved.db"]
     assert "--without-log" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
     assert "revision 2," in subprocess.check_output([*command, "--without-log"], text=True)
+
+
+def test_member_whose_incarnation_was_set_back_takes_writes_and_stores_a_higher_one(running: Running) -> None:
+    """As after a start with a clock that was ahead, and a rollback to the time before it."""
+    (member,) = running(1)
+    identity, ahead = member.data / IDENTITY_FILE, 2 * INCARNATION_BY_CLOCK_MAX
+    for incarnation in (ahead, 1):
+        member.stop()
+        identity.write_text(json.dumps(json.loads(identity.read_text()) | {"incarnation": incarnation}))
+        start(member)
+        etcdctl(member.endpoint, "put", "precious", str(incarnation))
+        assert member.value() == str(incarnation)
+    member.stop()
+    assert json.loads(identity.read_text())["incarnation"] > ahead

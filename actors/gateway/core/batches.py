@@ -11,12 +11,14 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.gateway.core.calls import Call, Calls
-from actors.gateway.core.scheduler import Timer, TurnHook
+from actors.gateway.core.scheduler import Scheduler, Timer, TurnHook
 from actors.gateway.core.sharing import FairQueue
+from actors.runtime.effects import SendOperator
 from protocol.caller import encode_with_identity
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, Origin, encode_batch
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import BatchRefused
+from protocol.messages.lifecycle import IncarnationRaised
 from protocol.node import NodeIdentity
 from protocol.types import Incarnation, Index, Millis
 
@@ -69,7 +71,8 @@ class Batch:
 class BatchNumbers:
     """Numbers the batches of all batchers, so that the number in an answer is unambiguous."""
 
-    def __init__(self, identity: NodeIdentity) -> None:
+    def __init__(self, identity: NodeIdentity, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self._member, self._incarnation = identity.member, identity.incarnation
         self._last = 0
 
@@ -77,6 +80,7 @@ class BatchNumbers:
         """Go on after a batch of this member in the log. Its disk or its memory can have been set back since."""
         if incarnation > self._incarnation:
             self._incarnation = Incarnation(incarnation + 1)
+            self._scheduler.effects.append(SendOperator(IncarnationRaised(incarnation=self._incarnation)))
         elif incarnation == self._incarnation and number > self._last:
             self._last = number
 

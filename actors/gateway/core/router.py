@@ -103,7 +103,7 @@ class Core:
         self.streams.identify = self.access.identify
         self.access.on_restricted = self.streams.end_permits
         self.meter = self.streams.meter = calls.meter
-        self.batch_numbers = numbers = BatchNumbers(identity)
+        self.batch_numbers = numbers = BatchNumbers(identity, self.scheduler)
         late = LateAnswers(calls, watermark, self.spools)
         self._early = EarlyReplies(identity, watermark, self.access)
         self._quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)

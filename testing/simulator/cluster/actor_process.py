@@ -33,7 +33,7 @@ from actors.runtime.effects import (
 from protocol.codec import MESSAGE_BYTES_MAX, decode, encode
 from protocol.errors import DiskFailed, PeerFault
 from protocol.message import Message
-from protocol.messages.lifecycle import ActorStarted, Remember
+from protocol.messages.lifecycle import ActorStarted, IncarnationRaised, Remember
 from protocol.messages.peer import PEER_KINDS
 from protocol.node import InitialMember
 from protocol.types import NO_MEMBER, Incarnation, MemberId, Millis
@@ -100,6 +100,8 @@ class Host(Machine, ABC):
     def __init__(self, world: Environment, initial_member: InitialMember, contacts: tuple[str, ...] | None) -> None:
         super().__init__(world, initial_member, contacts)
         self.processes: dict[str, Process] = {}
+        self.incarnation = 0
+        """The last one that was used."""
         self.joining_node: Bootstrap | None = None
         """It has the peer port while no actors run."""
         self.clock.on_set = self._schedule_wakes
@@ -456,6 +458,8 @@ class Process:
                 self.node.send_to_url(self, effect, leave_us)
             elif isinstance(effect, SendOperator) and isinstance(effect.message, Remember):
                 self.node.memory = effect.message.memory
+            elif isinstance(effect, SendOperator) and isinstance(effect.message, IncarnationRaised):
+                self.node.incarnation = max(self.node.incarnation, effect.message.incarnation)
             elif isinstance(effect, SendOperator):
                 self.node.send_operator(effect.message)
             elif isinstance(effect, Log):

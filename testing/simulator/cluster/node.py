@@ -83,8 +83,6 @@ class SimNode(Host):
         self._peers = peers
         self._actor_factory = actor_factory
         self._stopping: list[tuple[str, ...]] = []
-        self.incarnation = 0
-        """The last one that was used."""
         self.operator: Callable[[Message], None] = lambda _message: None
         """Gets what the actors send to the supervisor's control socket."""
 

@@ -24,7 +24,7 @@ from core_parts import (
 from actors.gateway.actor import Gateway
 from actors.gateway.core.batches import RETRY_MS
 from actors.gateway.core.early_replies import EARLY_REPLY_BYTES_MAX, EARLY_REPLY_COMMANDS_MAX
-from actors.runtime.effects import Send
+from actors.runtime.effects import Send, SendOperator
 from protocol.commands import decode_batch
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages import gateway_applier, gateway_raft, lifecycle, raft_applier
@@ -242,6 +242,8 @@ def test_gateway_numbers_its_batches_after_those_that_its_store_has(gateway: Gat
     last = (gateway.identity.incarnation + later_starts, 70)
     state = {"applied": 8, "revision": 8, "compacted": 0, "logical_bytes": 0}
     tell(gateway, "applier", gateway_applier.StoreProgressed(**state, last_batch=last))
+    stored = [each.message.incarnation for each in gateway.end_turn(Millis(0)) if isinstance(each, SendOperator)]
+    assert stored == [last[0] + 1] * bool(later_starts)
     ask(gateway, 1, "Put", put())
     assert decode_batch(only_turn(gateway).data).origin[1:] > last
 
