@@ -675,20 +675,17 @@ class BackupActor:
                 about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1])
             )
 
-        earlier = {
-            each: each.about.model_copy(update={"keep_ms": max(each.about.keep_ms, own.keep_ms)})
-            for each in catalog.ancestors(history)
-            if each.about
-        }
+        earlier = {each: each.about for each in catalog.ancestors(history) if each.about}
+        kept_ms = {each: max(about.keep_ms, own.keep_ms) for each, about in earlier.items()}
         lossy = tuple(
             each.generation.began_ms
             for each, about in earlier.items()
             if each.generation.began_ms in noted.reported
-            or (not is_aged(each.end, about.keep_ms) and has_lost(each, about, about.keep_ms))
+            or (not is_aged(each.end, kept_ms[each]) and has_lost(each, about, about.keep_ms))
         )
         ends = tuple(
-            (each.generation.began_ms, span.last.index, each.ended_ms(span.last, self._unix_ms) + about.keep_ms)
-            for each, about in earlier.items()
+            (each.generation.began_ms, span.last.index, each.ended_ms(span.last, self._unix_ms) + kept_ms[each])
+            for each in earlier
             for span in each.spans[-1:]
         )[-STARTS_MAX:]
         reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
