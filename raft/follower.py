@@ -132,7 +132,7 @@ class Follower:
         self._state = state
         self._elections = elections
         self._proposals = proposals
-        self._term_at_start, self._commit_at_start = state.term, state.commit
+        self._last_at_start, self._commit_at_start = state.log.last, state.commit
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
@@ -250,8 +250,8 @@ class Follower:
         state.commit_to(message.commit)
         if not state.disk_stuck:
             is_unverified = state.is_unverified and state.version >= V0_4
-            # Since the start it is unknown whether the commit index has fallen, or this leader only lacks our reply.
-            may_lack = message.term == self._term_at_start and message.commit < self._commit_at_start
+            # It can have forgotten what it had committed before our start, or only lack our acknowledgement.
+            may_lack = message.term == self._last_at_start.term and message.commit < self._last_at_start.index
             reply = (UnverifiedHeartbeatReply if is_unverified else HeartbeatReply).make(
                 term=state.term,
                 round=0 if may_lack else message.round,

@@ -64,7 +64,9 @@ def test_it_commits_no_such_entry_if_its_append_was_lost_or_it_is_elected_again(
 @pytest.mark.parametrize("restarts", [False, True])
 def test_no_follower_confirms_its_reads_if_it_has_forgotten_a_commit(writes: int, *, restarts: bool) -> None:
     cluster = set_back(2, writes)
-    if restarts:
+    if restarts:  # after a kill, before it has stored the commit index
+        cluster[2].disk.hard_state = cluster[2].disk.hard_state._replace(commit=0)
+        del cluster[2].applied[1:]
         cluster.restart(2)
     cluster.heal()
     cluster.read(1, 7)
