@@ -339,7 +339,8 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
 
 def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> RestoredStore:
     with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as work:
-        restored = source.restore(Path(work), bump)
+        # Rounded, so that each machine gets the same file while the old cluster still writes.
+        restored = source.restore(Path(work), bump, (source.highest_revision // REVISION_MARGIN + 2) * REVISION_MARGIN)
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
             term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
             state = unpack_state(engine.get(STATE_KEY))._replace(term=term, applied=index)
