@@ -9,7 +9,7 @@ actor does no harm; no file ends in a later term than its writer has led; it hol
 in memory; it takes at most half of the free disk.
 """
 
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -23,7 +23,7 @@ from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, Hi
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay, finish, store_hash_slices
-from backup.succession import BEAT_MS, SILENT_BEATS, signs_of_life
+from backup.succession import BEAT_MS
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
@@ -163,8 +163,8 @@ class BackupActor:
         self._now, self._clock_offset_ms = Millis(0), 0
         self._quiet_since, self._listed_at, self._listing_ms = Millis(0), Millis(0), 0
         """When a log file was last written or the bucket listed; when it was listed, and how long that took."""
-        self._paused_at, self._found_after_pause = -PAUSE_MS, set[int]()
-        """When one of its two clocks last jumped, as after a pause; the generations that it then first found."""
+        self._paused_at = -PAUSE_MS
+        """When one of its two clocks has last jumped, as after a pause of the machine."""
         self._stop_at: Millis | None = None
         self._tasks: dict[str, Task[None]] = {}
         self._wake_at: dict[str, Millis] = {}
@@ -480,9 +480,6 @@ class BackupActor:
                 yield self._pace.log_ms
         else:
             yield from self._begin_generation(catalog, read.generation)
-            if signs := signs_of_life(catalog, self._about):
-                self._tasks["succession"] = self._look_for_silence(signs)
-                self._wake_at["succession"] = Millis(self._now + SILENT_BEATS * BEAT_MS)
         if self._end == NOWHERE:
             self._end = Point(*read.end or NOWHERE)
             self._resumed = self._end.index
@@ -502,12 +499,6 @@ class BackupActor:
             yield SOON_MS
             if (yield from self._read(NOWHERE)).generation == generation.began_ms:
                 self._generation, self._has_met_clone = generation, False
-
-    def _look_for_silence(self, signs: set[tuple[str, int]]) -> Task[None]:
-        with suppress(ActdError):
-            catalog = yield partial(self._archive.twin().catalog, self._generation.cluster)
-            is_silent = set() < signs_of_life(catalog, self._about) <= signs
-            self._about = self._about.model_copy(update={"is_successor": is_silent})
 
     @property
     def _may_lead(self) -> bool:
@@ -599,17 +590,10 @@ class BackupActor:
         if self._was_paused:
             drills = {key: timeline for key, timeline in drills.items() if lines[key][0].origin != Origin.RECOVERY}
         if history.about and not set(drills.values()).issubset(history.about.parted):
-            branches = self._without_successors(history, {*history.about.branches, *drills})
-            parted = tuple({*history.about.parted, *drills.values()})
-            about = history.about.model_copy(update={"branches": branches, "parted": parted})
+            branches, parted = {*history.about.branches, *drills}, {*history.about.parted, *drills.values()}
+            about = history.about.model_copy(update={"branches": tuple(branches), "parted": tuple(parted)})
             yield partial(archive.write_about, history, about)
         return True
-
-    def _without_successors(self, history: History, generations: Collection[int]) -> tuple[int, ...]:
-        """Return the generations, except those first found after a pause, in which they can have taken its place."""
-        if self._now < self._paused_at + PAUSE_MS + self._pace.tidy_ms and self._paused_at > 0:
-            self._found_after_pause |= set(generations) - set(history.about.branches if history.about else ())
-        return tuple(each for each in generations if each not in self._found_after_pause)
 
     @property
     def _was_paused(self) -> bool:
@@ -644,8 +628,7 @@ class BackupActor:
         others = [
             each for each in catalog.beside(self._about.lineage) if each is not history and not each.succeeds(history)
         ]
-        found = [each.began_ms for each in (*(other.generation for other in others), *catalog.strangers)]
-        branches = self._without_successors(history, found)
+        branches = tuple(each.began_ms for each in (*(other.generation for other in others), *catalog.strangers))
         parted = tuple(last.id for each in others for last in each.timelines_after(history)[-1:])
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
         is_successor = self._about.is_successor or bool(history.about and history.about.is_successor)

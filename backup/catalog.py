@@ -85,7 +85,7 @@ class About(BaseModel):
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     is_successor: bool = False
-    """It began when the earlier generations had fallen silent, so it is no drill to one of them that wakes up."""
+    """A restore at the start has begun it, after its parent's silence. So it is no drill if that wakes up."""
     is_encrypted: bool = False
     """Whether it has recipients. Merged log files do not show that."""
     vanished_ms: Count = 0

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import About, ArchiveError, Catalog, History, Target
+from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
 from protocol.types import Index
@@ -144,16 +144,10 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
     return next((each for each in reversed(lineage) if each.origin == Origin.RESTORE), None)
 
 
-def signs_of_life(catalog: Catalog, about: About) -> set[tuple[str, int]]:
-    """Return the files of the generations that `about` follows, with their times; none unless one of them beats."""
-    earlier = {each: each.about for each in catalog.histories.values() if each.about and about.follows(each.about)}
-    earlier = {each: its for each, its in earlier.items() if not its.follows(about)}
-    has_beats = any(its.beats for its in earlier.values())
-    return {file for each in earlier for file in each.stored_ms.items() if has_beats}
-
-
 def successor_of(archive: Archive, directory: Directory) -> Generation | None:
-    """Return a generation that can have later writes: any but its own, those it continues, and drills that it has seen.
+    """Return a generation that can have later writes: any but its own, those it continues, and some it has seen.
+
+    To an only voter that has hung, its successor looks like a drill. So for it, only earlier ones count as seen.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
@@ -175,7 +169,12 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
 def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     # An earlier cluster can wake up and see a successor, so its notes excuse none.
     own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
-    seen = {began_ms for each in own if each.about for began_ms in each.about.branches}
+    seen = {
+        began_ms
+        for each in own
+        for began_ms in (each.about.branches if each.about else ())
+        if began_ms < each.generation.began_ms or not directory.is_only_voter
+    }
     seen -= {
         key.began_ms
         for key, each in catalog.histories.items()

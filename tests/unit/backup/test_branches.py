@@ -262,7 +262,7 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
 def test_only_a_note_that_names_a_drill_shows_that_the_cluster_has_run_beside_it() -> None:
     """A later file can be a claim, the note of a member that returns, or one of a bucket that was copied."""
     production, drill = production_and_child(Origin.RESTORE)
-    find = partial(succession.successor_of, production.archive, directory_of(production))
+    find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=False))
     production.archive.write_note(GENERATION, "seen", 1)
     assert find() == drill.generation
     production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
@@ -540,7 +540,7 @@ def test_a_generation_stops_a_disk_whatever_it_has_lost_of_their_relation(other:
     find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=is_only_voter))
     assert find() == child.generation
     production.describe(HOUR_MS, branches=(child.generation.began_ms,))
-    assert find() is None
+    assert find() == (child.generation if is_only_voter else None)
 
 
 def test_a_successor_that_has_lost_its_data_still_stops_a_disk() -> None:
@@ -597,6 +597,7 @@ def test_no_restore_at_the_start_beside_a_cluster_that_the_restored_one_has_not_
     production.describe(HOUR_MS, beats=True)
     other.generation = other.generation._replace(cluster=GENERATION.cluster + 1)
     other.branch(Origin.FOUNDING, HOUR_MS)
+    production.branch(Origin.RESTORE, HOUR_MS, beats=True)  # only an earlier one can be excused
     claim = partial(
         succession.await_claim, production.archive, GENERATION.cluster, ["http://n1"], lambda _seconds: None
     )
@@ -838,6 +839,7 @@ def test_what_descends_from_a_branch_is_a_branch() -> None:
 def test_a_predecessor_that_wakes_up_does_not_take_its_successor_for_a_drill() -> None:
     first, world = production_and_child(Origin.RESTORE)
     first.describe(HOUR_MS, branches=(world.generation.began_ms,))
-    assert succession.successor_of(world.archive, directory_of(first)) is None
+    find, of_several = partial(succession.successor_of, world.archive), directory_of(first, is_only_voter=False)
+    assert (find(directory_of(first)), find(of_several)) == (world.generation, None)
     world.describe(HOUR_MS, is_successor=True)
-    assert succession.successor_of(world.archive, directory_of(first)) == world.generation
+    assert find(of_several) == world.generation

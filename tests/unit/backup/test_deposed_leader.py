@@ -14,12 +14,12 @@ from backup.archive import Archive
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from config.backup import BackupConfig
-from protocol.entries import LOG_START, Entry, EntryKind
+from protocol.entries import Entry, EntryKind
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
 from protocol.messages.raft_backup import BackupReported, BeginGeneration, LogRead, ReadLog
-from protocol.timeline import Origin, branched
+from protocol.timeline import Origin
 from protocol.types import Index, MemberId, Millis, Term
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
@@ -353,29 +353,3 @@ def test_busy_leader_looks_for_a_clone_during_a_long_copy() -> None:
         leader._actor._quiet_since = leader._now  # as after an upload
         effects += leader.run(5000)
     assert any(isinstance(effect, Halt) for effect in effects)
-
-
-@pytest.mark.parametrize(("parent", "is_successor"), [("silent", True), ("beats", False), ("never beats", False)])
-def test_new_generation_is_a_successor_after_three_beats_of_silence(parent: str, *, is_successor: bool) -> None:
-    leader = Leader(0)
-    store = leader.store
-    store.describe(1000, beats=parent != "never beats")
-    lineage = branched(store.lineage, Origin.RESTORE, LOG_START, Index(0), 5, store.now_ms)
-    leader.read = leader.read.model_copy(update={"lineage": lineage})
-    (begun, *_) = [each.message for each in leader.run(1000) if begins_generation([each])]
-    leader.read = leader.read.model_copy(update={"generation": begun.generation})
-    if parent == "beats":
-        store.archive.write_note(GENERATION, "seen", 7)
-    leader.run(17_000)
-    assert leader._actor._about.is_successor == is_successor
-
-
-@pytest.mark.parametrize("pause_ms", [0, 20_000])
-def test_what_a_leader_first_finds_after_a_pause_never_excuses_its_disk(pause_ms: int) -> None:
-    leader = Leader(GENERATION.began_ms, restores=True)
-    leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage})
-    leader.run(7000)
-    leader.store.branch(Origin.FOUNDING, 1000)  # as a restore through etcd's tool
-    leader._now = Millis(leader._now + pause_ms)
-    leader.run(100_000)
-    assert bool(leader.store.archive.catalog().histories[GENERATION].about.branches) == (not pause_ms)
