@@ -132,7 +132,9 @@ class Follower:
         self._state = state
         self._elections = elections
         self._proposals = proposals
-        self._last_at_start, self._commit_at_start = state.log.last, state.commit
+        self._commit_at_start = state.commit
+        self._last_at_contact = state.log.last
+        """The end of the log when the leader was first heard, after a start or an election timeout without it."""
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
@@ -150,6 +152,7 @@ class Follower:
             return False
         if sender != state.leader or message.term > state.term:
             _check_election(state, sender, message.term)
+            self._last_at_contact = state.log.last
         self._elections.follow(sender, message.term)
         return True
 
@@ -250,8 +253,8 @@ class Follower:
         state.commit_to(message.commit)
         if not state.disk_stuck:
             is_unverified = state.is_unverified and state.version >= V0_4
-            # It can have forgotten what it had committed before our start, or only lack our acknowledgement.
-            may_lack = message.term == self._last_at_start.term and message.commit < self._last_at_start.index
+            # It can have forgotten what it had committed before the silence, or only lack our acknowledgement.
+            may_lack = message.term == self._last_at_contact.term and message.commit < self._last_at_contact.index
             reply = (UnverifiedHeartbeatReply if is_unverified else HeartbeatReply).make(
                 term=state.term,
                 round=0 if may_lack else message.round,

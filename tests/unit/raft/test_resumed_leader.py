@@ -74,3 +74,20 @@ def test_no_follower_confirms_its_reads_if_it_has_forgotten_a_commit(writes: int
     assert bool(cluster[1].reads) == (not writes)
     cluster.advance(10_000)
     assert restarts or cluster.commands(1) == [b"acknowledged"] * writes
+
+
+def test_no_read_is_confirmed_if_only_an_append_has_had_the_forgotten_commit() -> None:
+    cluster = CoreCluster(2)
+    cluster.elect(1)
+    cluster.advance(100)
+    image, cluster.safety = deepcopy(cluster[1], {id(cluster): cluster}), mock.Mock(**{"committed.last": 0})
+    cluster.propose(1, b"acknowledged")
+    cluster.settle()
+    cluster.crash(1)
+    cluster.advance(5000)
+    cluster.members[image.member] = image
+    for progress in image.core.leading.progress.values():
+        progress.last_reply_at = cluster.now
+    cluster.read(1, 7)
+    cluster.advance(500)
+    assert not image.reads
