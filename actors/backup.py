@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import cycle
 from typing import Any, Final, NamedTuple, TypeVar
 
 from actors.runtime.actor import ActorMetrics, Source
@@ -63,6 +64,7 @@ STOP_MS_MAX: Final = 1500
 STOP_WITHOUT_DISK_MS_MAX: Final = 8000
 """The same with `restore_at_start`, where they may be lost otherwise. It is less than the supervisor waits."""
 SOON_MS: Final = 50
+BEAT_NAMES: Final = 16
 PAUSE_MS: Final = 2 * BEAT_MS
 """A leader's actor has a turn at each beat."""
 IDLE_ENTRIES_MAX: Final = 2000
@@ -379,8 +381,11 @@ class BackupActor:
 
     def _beat(self) -> Task[None]:
         beat = partial(self._archive.write_note, self._generation, "seen", self._member)
-        while True:
+        for number in cycle(range(1, BEAT_NAMES + 1)):
             yield from self._attempt("beat", _call(beat))
+            if self._config.url.startswith("file:"):  # a mount can cache the times of files, so a name changes too
+                with suppress(ActdError):
+                    yield partial(self._archive.move_note, self._generation, number - 1 or BEAT_NAMES, number)
             yield BEAT_MS
 
     def _list(self) -> Catalog:
@@ -584,7 +589,7 @@ class BackupActor:
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return False
-        others = [each for each in catalog.histories.values() if not each.succeeds(history)]
+        others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
         lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}
         if self._was_paused:
@@ -594,6 +599,10 @@ class BackupActor:
             about = history.about.model_copy(update={"branches": tuple(branches), "parted": tuple(parted)})
             yield partial(archive.write_about, history, about)
         return True
+
+    def _has_replaced(self, other: History, own: History) -> bool:
+        """Whether this leader has only woken up beside its successor. If it goes on, that becomes a branch."""
+        return self._was_paused and other.about is not None and other.about.is_successor and other.continues(own)
 
     @property
     def _was_paused(self) -> bool:
@@ -626,7 +635,9 @@ class BackupActor:
         if is_forked:
             raise ArchiveError("a copy of this cluster writes to the same URL; give it another one")
         others = [
-            each for each in catalog.beside(self._about.lineage) if each is not history and not each.succeeds(history)
+            each
+            for each in catalog.beside(self._about.lineage)
+            if each is not history and not self._has_replaced(each, history)
         ]
         branches = tuple(each.began_ms for each in (*(other.generation for other in others), *catalog.strangers))
         parted = tuple(last.id for each in others for last in each.timelines_after(history)[-1:])

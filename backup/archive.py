@@ -227,6 +227,11 @@ class Archive:
         """Write a note without content, and return its name."""
         return self._put(f"{generation.folder}/{kind}/{number}", NOTE, names.MANIFEST)
 
+    def move_note(self, generation: Generation, old: int, new: int) -> None:
+        """Write a note `seen` with the number `new`, and delete the one with `old`, if there is one."""
+        self.write_note(generation, "seen", new)
+        self._bucket.delete(names.sealed(f"{generation.folder}/seen/{old}", NOTE, names.MANIFEST))
+
     def delete(self, file: File) -> None:
         self._bucket.delete(file.name)
 

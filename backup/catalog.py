@@ -414,10 +414,6 @@ class History:
         is_parted = any(each.id in self.about.parted for each in child.timelines_after(self))
         return is_parted or child.generation.began_ms in self.about.branches
 
-    def succeeds(self, other: "History") -> bool:
-        """Return whether it is no branch to `other`, which has at most woken up since, and written no entry."""
-        return self.about is not None and self.about.is_successor and self.continues(other)
-
     def timelines_after(self, other: "History") -> Lineage:
         """Return its lineage after the timeline of `other`; nothing unless it descends from that."""
         if self.about is None or other.about is None or not self.about.follows(other.about):
@@ -547,11 +543,6 @@ class Catalog:
         line = self._line(history.about.lineage if history.about else ())
         others = [each for each in self.histories.values() if each is not history]
         return [each for each in others if each.about and any(last.id in line for last in each.about.lineage[-1:])]
-
-    def keep_ms(self, about: About) -> int:
-        """Return how long a generation is kept: the longest `keep` of itself and its descendants."""
-        abouts = [each.about for each in self.histories.values() if each.about]
-        return max([about.keep_ms, *(each.keep_ms for each in abouts if each.follows(about))])
 
     def beside(self, lineage: Lineage) -> list[History]:
         """Return the generations that have had data, except ancestors of which `lineage` surely has all entries."""

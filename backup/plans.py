@@ -9,7 +9,7 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
   progress shares only pieces of the newest copy and later ones, so it is safe unless it takes longer than `keep_ms` or
   a day. A manifest that could not be read may have any piece that is not later than itself.
 - Another cluster can have the same id and URL. So a plan thins out only its own generation. It deletes another one
-  only if it descends from that, after `Catalog.keep_ms`, and unless that one has run beside it.
+  only if it descends from that, after the longest `keep_ms` of all, and unless that one has run beside it.
 - A name does not show a flipped bit, so the `substitutes` of a copy are read before it is deleted.
 - A file is old only if both the times of the log and those of the bucket say so.
 """
@@ -127,6 +127,7 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
     age_ms = {copy: ages.of_copy(copy, history) for copy in history.copies}
     needless = _needless(history, age_ms, keep_ms)
     line = {each: each.about for each in (*catalog.ancestors(history), history) if each.about and history.copies}
+    longest_ms = max([keep_ms, *(each.about.keep_ms for each in catalog.histories.values() if each.about)])
     kept: list[About] = []
     for other, about in list(line.items())[:-1]:
         later = [each for each, its in line.items() if each is not other and its.follows(about)]
@@ -135,7 +136,7 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
         # An idle ancestor that still runs has had that long to name a later generation as its branch.
         has_run_beside = any(map(other.has_run_beside, later))
         is_link = any(about.follows(each) and not line[history].follows(each) for each in kept)
-        if min(ended_ms, began_ms) < max(keep_ms, catalog.keep_ms(about)):
+        if min(ended_ms, began_ms) < longest_ms:
             kept.append(about)
         elif not has_run_beside and not is_link:
             needless += sorted(other.files, key=lambda file: isinstance(file, Note))

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Sequence
 from functools import partial
+from itertools import pairwise
 
 import pyrage
 import pytest
@@ -13,6 +14,7 @@ from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
+from backup.succession import BEAT_MS
 from config.backup import BackupConfig
 from protocol.entries import Entry, EntryKind
 from protocol.message import Message
@@ -31,7 +33,13 @@ class Leader:
     """An actor whose archive has a copy and a log, and a raft that commits nothing more."""
 
     def __init__(
-        self, generation: int, recipients: Sequence[str] = (), *, restores: bool = False, **arguments: int
+        self,
+        generation: int,
+        recipients: Sequence[str] = (),
+        *,
+        restores: bool = False,
+        url: str = "s3://scripted",
+        **arguments: int,
     ) -> None:
         disk, bucket = SimDisk(random.Random(1)), MemoryBucket()
         self.bucket, open_engine = bucket, partial(SimEngine, disk)
@@ -42,7 +50,7 @@ class Leader:
         index = store.point.index
         self.read = LogRead(applied=index, commit=index, generation=generation, unix_ms=store.unix_ms)
         config, pace = (
-            BackupConfig(url="s3://scripted", verify_every="1h", restore_at_start=restores),
+            BackupConfig(url=url, verify_every="1h", restore_at_start=restores),
             Pace(first_verification_ms=5000),
         )
         archive = Archive(bucket, recipients)
@@ -316,8 +324,8 @@ def test_deposed_leader_writes_no_file_of_a_later_term(voters: tuple[int, ...]) 
     ("origin", "event", "is_branch"),
     [
         (Origin.RESTORE, "deposed", True),
-        (Origin.RESTORE, "woken beside its successor", False),
-        (Origin.RESTORE, "woken beside its successor, idle", False),
+        (Origin.RESTORE, "stops after a pause beside its successor", False),
+        (Origin.RESTORE, "idle beside its successor", True),
         (Origin.RECOVERY, "deposed", True),
         (Origin.RECOVERY, "deposed after a pause", False),
         (Origin.RECOVERY, "deposed after a suspension", False),
@@ -353,3 +361,11 @@ def test_busy_leader_looks_for_a_clone_during_a_long_copy() -> None:
         leader._actor._quiet_since = leader._now  # as after an upload
         effects += leader.run(5000)
     assert any(isinstance(effect, Halt) for effect in effects)
+
+
+def test_beat_on_a_mount_changes_a_name_and_leaves_no_more_files() -> None:
+    leader, seen = Leader(GENERATION.began_ms, restores=True, url="file:///scripted"), []
+    for _ in range(20):
+        leader.run(3 * BEAT_MS)
+        seen.append({name for name in leader.bucket if "/seen/" in name})
+    assert all(before != after and len(after) <= 3 for before, after in pairwise(seen))
