@@ -189,7 +189,7 @@ class Timelines:
     def branch(self, core: Raft, configuration: Configuration, highest_ms: int) -> Configuration:
         """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
         bits, unix_ms = self._random_bits(64), self._unix_ms(core)
-        times = Times(highest_ms=highest_ms, commit_ms=core.log.time_at(core.commit))
+        times = Times(core.log.time_at(core.log.last.index), highest_ms, core.log.time_at(core.commit))
         return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, times)
 
     def _unix_ms(self, core: Raft) -> int:
@@ -571,6 +571,8 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
     Terms and indexes repeat after a rollback, and times do not. The side with more of that timeline compares them.
     """
     _, ours, theirs = comparison
+    if _has_other_tail(core, comparison, report):
+        return True
     if ours and theirs:
         return _may_lack_entry(core, ours, (theirs[0].commit, theirs[0].commit_ms), report)
     if ours:
@@ -587,6 +589,18 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
     is_same_entry = core.commit >= child.commit and child.commit_ms
     is_other = unix_ms not in (0, child.commit_ms) if is_same_entry else 0 < child.highest_ms < unix_ms
     return is_other or _contradicts(child, entry.position, is_alone=is_alone)
+
+
+def _has_other_tail(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
+    """Whether the entries that a recovery has committed have the terms of the other side's, but not their times."""
+    relation, ours, theirs = comparison
+    if relation is Relation.CONTINUES and ours[0].origin == Origin.RECOVERY and _is_one_log(ours):
+        index, unix_ms = report.committed
+    elif theirs and not ours and theirs[0].origin == Origin.RECOVERY and core.log.holds(theirs[0].branch):
+        index, unix_ms = theirs[0].branch.index, theirs[0].branch_ms
+    else:
+        return False
+    return unix_ms > 0 and core.log.time_at(index) not in (0, unix_ms)
 
 
 def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report: peer.TimelineReport) -> bool:

@@ -513,3 +513,13 @@ def test_copy_of_an_only_voter_that_speaks_leads_only_at_its_members_address(*, 
         timelines._on_report(_blank_report(1), core, driver.now)
     timelines.speak(core)
     assert core.elections.is_barred != has_echo
+
+
+@pytest.mark.parametrize("other_ms", [100_000, 100_001])
+def test_entries_that_a_recovery_has_committed_are_shared_only_if_their_times_agree(other_ms: int) -> None:
+    """A leader that has resumed with its memory has filled the same positions again."""
+    core, last = raft_of(with_two_entries(N1, N2, N3)), LogPosition(Term(1), Index(2))
+    child = branched((), Origin.RECOVERY, last, Index(1), 1, 1, Times(branch_ms=other_ms))[0]
+    report = _blank_report(0).model_copy(update={"last": last, "committed": (2, other_ms)})
+    for comparison in (Comparison(Relation.IS_CONTINUED, (), (child,)), Comparison(Relation.CONTINUES, (child,))):
+        assert _shows_rollback(core, comparison, report) is (other_ms != 100_000)
