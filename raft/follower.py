@@ -133,8 +133,8 @@ class Follower:
         self._elections = elections
         self._proposals = proposals
         self._commit_at_start = state.commit
-        self._last_at_contact = state.log.last
-        """The end of the log when the leader was first heard, after a start or an election timeout without it."""
+        self._matched = Index(0)
+        """Up to here a leader has had the entries of this log."""
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
@@ -152,7 +152,7 @@ class Follower:
             return False
         if sender != state.leader or message.term > state.term:
             _check_election(state, sender, message.term)
-            self._last_at_contact = state.log.last
+            state.last_at_contact = state.log.last
         self._elections.follow(sender, message.term)
         return True
 
@@ -168,7 +168,7 @@ class Follower:
             # Entries before the mark are committed, so they match. Later ones are sent again, and are then compared.
             acknowledge(state, log.mark.index)
             return
-        if not log.holds(previous):
+        if not log.holds(previous) or (previous.term == state.led_term and self._must_compare(message)):
             hint = log.find_conflict_by_term(previous)
             reply = AppendEntriesReply(term=state.term, matched=previous.index, rejected=True, conflict=hint)
             state.send(sender, reply)
@@ -177,9 +177,17 @@ class Follower:
             return
         self._append_new_entries(message)
         matched = Index(previous.index + len(message.entries))
+        self._matched = max(self._matched, matched)
         state.commit_to(Index(min(message.commit, matched)))
         if not message.commit_only:
             acknowledge(state, matched)
+
+    def _must_compare(self, message: AppendEntries) -> bool:
+        """Whether an append of version 0.3 has nothing by which to compare the entry before it. A repeat will have."""
+        state = self._state
+        if isinstance(message, ChainedAppend) or message.previous.index <= max(state.commit, self._matched):
+            return False
+        return not (message.entries and state.log.holds(message.entries[0].position))
 
     def _apply_lags(self) -> bool:
         """Whether the applier is too far behind for new entries; they are dropped and the leader sends them again.
@@ -253,11 +261,9 @@ class Follower:
         state.commit_to(message.commit)
         if not state.disk_stuck:
             is_unverified = state.is_unverified and state.version >= V0_4
-            # It can have forgotten what it had committed before the silence, or only lack our acknowledgement.
-            may_lack = message.term == self._last_at_contact.term and message.commit < self._last_at_contact.index
             reply = (UnverifiedHeartbeatReply if is_unverified else HeartbeatReply).make(
                 term=state.term,
-                round=0 if may_lack else message.round,
+                round=message.round if message.commit >= state.least_commit(message.term) else 0,
                 serving_clients=state.serving_clients,
                 newest_version=state.newest_version,
                 lacks_store=state.wants_store,

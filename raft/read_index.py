@@ -141,8 +141,9 @@ class ReadIndexQueue(RequestTable[list[bytes]]):
         if message.code:
             self._refuse(message.context, ErrorCode.LEADER_CHANGED)
         elif (request := self.pending.pop(message.context, None)) is not None:
+            index = max(message.index, self._state.least_commit(message.term))
             for batch_number, data in zip(request.batch_numbers, request.body, strict=True):
-                self.released.append(ReleasedRead(message.index, batch_number, data))
+                self.released.append(ReleasedRead(index, batch_number, data))
 
     def leader_changed(self) -> None:
         """Refuse the reads that wait for a reply of the previous leader; drop the lease requests for our lessor."""

@@ -143,7 +143,10 @@ def test_former_leader_reports_the_commit_of_its_batch(driver: RaftDriver) -> No
         peer.Heartbeat(term=Term(kept.term + 1), commit=Index(0), round=0), sender=N3, store=driver.store_of(N3)
     )
     noop = Entry(Term(kept.term + 1), Index(kept.index + 1), 0, b"")
-    append = peer.AppendEntries(term=noop.term, previous=kept, entries=(noop,), commit=kept.index, commit_only=False)
+    checksum = driver.actor.core.log.checksum_at(kept)
+    append = peer.ChainedAppend(
+        term=noop.term, previous=kept, entries=(noop,), commit=kept.index, commit_only=False, checksum=checksum
+    )
     driver.turn(append, sender=N3, store=driver.store_of(N3))
     assert driver.sent(BatchCommitted) == [BatchCommitted(batch_number=7, term=kept.term, index=kept.index)]
 

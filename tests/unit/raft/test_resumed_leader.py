@@ -2,24 +2,30 @@
 
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 
 from protocol.errors import LogsDiverged
+from protocol.versions import V0_3, V0_4, Version
 from testing.simulator.raft_core.cluster import CoreCluster
 
 
-def set_back(size: int, writes: int) -> CoreCluster:
+def set_back(size: int, writes: int, version: Version = V0_4) -> CoreCluster:
     """Return a cluster whose leader, member 1, has forgotten its last writes and is cut off."""
     cluster = CoreCluster(size)
+    cluster.founding = replace(cluster.founding, version=version, is_held=version < V0_4)
+    cluster.safety = mock.Mock(**{"committed.last": 0})  # its rules know no such leader
+    for number in cluster.members:
+        cluster.restart(number)
     cluster.elect(1)
     cluster.advance(100)
     image = deepcopy(cluster[1], {id(cluster): cluster})
     for number in range(writes):
         cluster.propose(1, b"acknowledged", number + 1)
         cluster.advance(100)
-    cluster.safety, cluster.members[image.member] = mock.Mock(**{"committed.last": 0}), image
+    cluster.members[image.member] = image
     cluster.isolate(1)
     for progress in image.core.leading.progress.values():
         progress.last_reply_at = cluster.now  # its clock has stood still
@@ -29,10 +35,11 @@ def set_back(size: int, writes: int) -> CoreCluster:
 @pytest.mark.parametrize("again", [1, 2, 3])
 @pytest.mark.parametrize("writes", [1, 2, 3])
 @pytest.mark.parametrize("is_probe_lost", [False, True])
+@pytest.mark.parametrize("version", [V0_3, V0_4])
 def test_it_applies_no_entry_in_the_place_of_an_acknowledged_one(
-    writes: int, again: int, *, is_probe_lost: bool
+    writes: int, again: int, version: Version, *, is_probe_lost: bool
 ) -> None:
-    cluster = set_back(3, writes)
+    cluster = set_back(3, writes, version)
     for number in range(again):
         cluster.propose(1, b"other", number + 1)
     cluster.settle()
@@ -72,6 +79,9 @@ def test_no_follower_confirms_its_reads_if_it_has_forgotten_a_commit(writes: int
     cluster.read(1, 7)
     cluster.advance(500)
     assert bool(cluster[1].reads) == (not writes)
+    cluster.read(2, 8)
+    cluster.settle()
+    assert all(max(read.index, cluster[2].applied_index) > writes for read in cluster[2].reads)
     cluster.advance(10_000)
     assert restarts or cluster.commands(1) == [b"acknowledged"] * writes
 
