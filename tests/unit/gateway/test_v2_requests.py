@@ -20,6 +20,7 @@ def test_number_of_parameters_is_limited() -> None:
     assert refused.value.code == V2ErrorCode.INVALID_FORM
 
 
+@pytest.mark.sources
 def test_wait_is_refused_if_rights_are_taken_between_its_check_and_its_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     api = _V2Gateway()
 

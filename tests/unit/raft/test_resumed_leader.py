@@ -11,6 +11,8 @@ from protocol.errors import LogsDiverged
 from protocol.versions import V0_3, V0_4, Version
 from testing.simulator.raft_core.cluster import CoreCluster
 
+pytestmark = pytest.mark.sources
+
 
 def set_back(size: int, writes: int, version: Version = V0_4) -> CoreCluster:
     """Return a cluster whose leader, member 1, has forgotten its last writes and is cut off."""
