@@ -135,6 +135,8 @@ class Follower:
         self._commit_at_start = state.commit
         self._matched = Index(0)
         """Up to here a leader has had the entries of this log."""
+        self._asked = (Term(0), Index(0))
+        """The term in which this member has last asked for an entry to compare, and its index."""
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
@@ -183,10 +185,14 @@ class Follower:
             acknowledge(state, matched)
 
     def _must_compare(self, message: AppendEntries) -> bool:
-        """Whether an append of version 0.3 has nothing by which to compare the entry before it. A repeat will have."""
-        state = self._state
-        if isinstance(message, ChainedAppend) or message.previous.index <= max(state.commit, self._matched):
+        """Whether an append of version 0.3 has nothing by which to compare the entry before it. A repeat will have.
+
+        It says so once for each position, because a leader that has cut the entry cannot repeat it.
+        """
+        state, index = self._state, message.previous.index
+        if state.version >= V0_4 or index <= max(state.commit, self._matched) or self._asked == (message.term, index):
             return False
+        self._asked = message.term, index
         return not (message.entries and state.log.holds(message.entries[0].position))
 
     def _apply_lags(self) -> bool:

@@ -8,6 +8,8 @@ from unittest import mock
 import pytest
 
 from protocol.errors import LogsDiverged
+from protocol.messages.peer import AppendEntries
+from protocol.types import MemberId
 from protocol.versions import V0_3, V0_4, Version
 from testing.simulator.raft_core.cluster import CoreCluster
 
@@ -103,3 +105,15 @@ def test_no_read_is_confirmed_if_only_an_append_has_had_the_forgotten_commit() -
     cluster.read(1, 7)
     cluster.advance(500)
     assert not image.reads
+
+
+@pytest.mark.parametrize("version", [V0_3, V0_4])
+def test_former_leader_follows_one_that_has_cut_the_entry_which_it_would_compare(version: Version) -> None:
+    cluster = set_back(3, 0, version)
+    cluster.propose(1, b"last")
+    cluster.settle()
+    last = cluster.core(1).log.last
+    append = AppendEntries(term=last.term + 1, previous=last, entries=(), commit=last.index, commit_only=False)
+    for _ in range(2):
+        cluster.step(cluster[1], MemberId(2), append)
+    assert cluster.core(1).commit == last.index
