@@ -65,8 +65,9 @@ STOP_WITHOUT_DISK_MS_MAX: Final = 8000
 """The same with `restore_at_start`, where they may be lost otherwise. It is less than the supervisor waits."""
 SOON_MS: Final = 50
 BEAT_NAMES: Final = 16
+"""The names that beats take in turn on a mount: more than fit between two listings of a node that waits."""
 PAUSE_MS: Final = 2 * BEAT_MS
-"""A leader's actor has a turn at each beat."""
+"""A longer time without a turn is a pause, because after its first listing a leader has a turn at each beat."""
 IDLE_ENTRIES_MAX: Final = 2000
 """Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
 HELD_BYTES_MAX: Final = 4 << 20
@@ -601,7 +602,7 @@ class BackupActor:
         return True
 
     def _has_replaced(self, other: History, own: History) -> bool:
-        """Whether this leader has only woken up beside its successor. If it goes on, that becomes a branch."""
+        """Whether `other` has taken this leader's place during its pause. If it goes on, `other` is a branch."""
         return self._was_paused and other.about is not None and other.about.is_successor and other.continues(own)
 
     @property
