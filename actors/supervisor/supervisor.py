@@ -15,6 +15,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -210,13 +211,17 @@ class Supervisor:
         backup, directory = self._config.backup, self._directory
         if backup is None or not backup.restore_at_start:
             return
+        if reason := self._ask_backup(partial(reason_not_to_serve, backup, directory, self._config.storage)):
+            raise StartRefused(reason)
 
-        def check() -> bytes:
-            directory.close_locks()
-            return reason_not_to_serve(backup, directory, self._config.storage).encode()
+    def _ask_backup(self, question: Callable[[], str]) -> str:
+        """Run `question` in a child that has no lock and no port, because it can hang in the backup's volume."""
 
-        if reason := self._in_child(check, can_hang=True):
-            raise StartRefused(reason.decode())
+        def ask() -> bytes:
+            self._directory.close_locks()
+            return question().encode()
+
+        return self._in_child(ask, can_hang=True).decode()
 
     @property
     def _restores(self) -> bool:
@@ -304,40 +309,36 @@ class Supervisor:
         self._log.info("asking_whether_cluster_has_started", members=names, has_met_it=bool(has_met))
         tls = self._peer_tls()
 
-        def ask() -> bytes:
-            in_backup, is_repeated = "" if backup is None else NOT_CHECKED, False
-            while True:
-                if backup is not None and in_backup == NOT_CHECKED:
-                    in_backup = reason_not_to_found(backup, directory.founding.cluster, can_be_repeated=not is_repeated)
-                inquiry = Inquiry(
-                    directory.founding,
-                    directory.member,
-                    listens_ms=listening_ms(self._config.raft.election_timeout_ms) * (listens or is_repeated),
-                    has_met=has_met,
-                    backup=in_backup,
-                )
-                try:
-                    inquire(inquiry, node.peer_listeners, tls)
-                except OnlyInBackup:
-                    if in_backup == NOT_CHECKED:  # meanwhile it listens, because running members can repair it
-                        is_repeated = True
-                        continue
-                    unanswered = [each.name for each in inquiry.unanswered]
-                    if self._restores and not unanswered:
-                        return b"restore"
-                    if not self._restores and (is_new or not names):  # else their quorum may need this late founder
-                        raise
-                    self._log.warning("restore_waits", reason=in_backup, may_have_data=unanswered)
-                    is_repeated = True
-                    continue
-                except (ClusterStarted, Damaged):
-                    directory.check_locked()
-                    write_timeline(directory.path, NO_TIMELINE)
+        def ask(in_backup: str, *, is_repeated: bool) -> bytes:
+            listens_ms = listening_ms(self._config.raft.election_timeout_ms) * (listens or is_repeated)
+            founding, member = directory.founding, directory.member
+            inquiry = Inquiry(founding, member, listens_ms=listens_ms, has_met=has_met, backup=in_backup)
+            try:
+                inquire(inquiry, node.peer_listeners, tls)
+            except OnlyInBackup:
+                if in_backup == NOT_CHECKED:  # meanwhile it has listened, because running members can repair it
+                    return b"again"
+                unanswered = [each.name for each in inquiry.unanswered]
+                if self._restores and not unanswered:
+                    return b"restore"
+                if not self._restores and (is_new or not names):  # else their quorum may need this late founder
                     raise
-                self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
-                return b""
+                self._log.warning("restore_waits", reason=in_backup, may_have_data=unanswered)
+                return b"again"
+            except (ClusterStarted, Damaged):
+                directory.check_locked()
+                write_timeline(directory.path, NO_TIMELINE)
+                raise
+            self._log.info("starting_without_data", not_reached=[each.name for each in inquiry.unanswered])
+            return b""
 
-        if self._in_child(ask):
+        in_backup, outcome = "" if backup is None else NOT_CHECKED, None
+        while outcome in (None, b"again"):
+            if backup is not None and in_backup == NOT_CHECKED:
+                question = partial(reason_not_to_found, backup, directory.founding.cluster, can_be_repeated=not outcome)
+                in_backup = self._ask_backup(question)
+            outcome = self._in_child(partial(ask, in_backup, is_repeated=bool(outcome)))
+        if outcome:
             raise _RestoreIsDue
 
     def _peer_tls(self) -> PeerTls:
