@@ -688,4 +688,10 @@ class Catalog:
             return tips[0]
         line = sorted(found, key=lambda each: sum(each.continues(other) for other in found))
         begun = [each for each in line if each.has_begun(target)]
+        earlier = [each for each in begun[:-1] if target.index is not None and target.index <= each.end.index]
+        if any(later.first != later.branch.index for each in earlier for later in begun[-1].timelines_after(each)):
+            raise ArchiveError(
+                "a restore from a file has begun a new log, so several generations have that entry; give a "
+                "--generation of `actd backup list`"
+            )
         return begun[-1] if begun else line[0]

@@ -16,7 +16,9 @@ from backup import plans, succession
 from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
+from protocol.entries import LogPosition
 from protocol.timeline import EMPTY_LINEAGE, LINEAGE_MAX, Origin
+from protocol.types import Index
 from testing.simulator.storage.recorder import START_MS
 from tools.backup import END, Source
 
@@ -71,6 +73,23 @@ def test_two_branches_are_shown_and_not_chosen_by_time_or_revision(case: str, ta
     ):
         catalog.choose(target)
     assert catalog.choose(target, production.generation.began_ms).end == production.point
+
+
+def test_an_entry_that_two_logs_have_needs_a_generation() -> None:
+    production, child = twins()
+    production.describe(HOUR_MS)
+    child.lineage = copy.copy(production.lineage)
+    production.seconds(5)
+    end = LogPosition(production.store.term, production.store.applied)
+    child.branch(Origin.RESTORE, HOUR_MS)
+    from_file = child.lineage[-1]._replace(branch=end, commit=end.index, first=Index(1), highest_ms=0)
+    child.lineage = (*production.lineage, from_file)
+    child.describe(HOUR_MS)
+    child.seconds(8)
+    catalog = child.archive.catalog()
+    assert catalog.choose(Target(index=end.index + 1)).generation == child.generation
+    with pytest.raises(ArchiveError, match="several generations have that entry"):
+        catalog.choose(Target(index=end.index))
 
 
 def test_a_descendant_deletes_its_parent_after_the_keep_of_that() -> None:
