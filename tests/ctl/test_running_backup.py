@@ -321,7 +321,8 @@ def test_three_members_without_lasting_disks_restore_once(tmp_path: Path, first:
 
         def is_saved() -> bool:
             histories = [each for each in archive.catalog().with_data() if each.copies]
-            return any(each.end.revision == revision and len(each.notes("seen")) == 3 for each in histories)
+            seen = {note.number for each in histories if each.end.revision == revision for note in each.notes("seen")}
+            return seen >= {member.id for member in client.members()}
 
         wait_until(is_saved, 60, "all members have seen the backup")
         for names in (first, [name for name in cluster.names if name not in first]):
