@@ -248,11 +248,9 @@ class Repair:
                 )
 
     def _can_have_gone_on(self, header: PeerHeader, reply: peer.RepairReply) -> bool:
-        """Whether an older copy knows other voters, with which it can have had a quorum beside the cluster's."""
+        """Whether an older copy can have had a quorum beside the cluster's: its voters are others, or unknown."""
         voters = {view.member for view in reply.members if not view.is_learner} - {header.receiver}
-        return (
-            self.damaged.damage in (Damage.OUTDATED, Damage.REMOVED) and bool(self._voters) and self._voters != voters
-        )
+        return self.damaged.damage in (Damage.OUTDATED, Damage.REMOVED) and self._voters != voters
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
         others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))

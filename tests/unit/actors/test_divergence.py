@@ -87,7 +87,7 @@ def test_member_is_heard_again_once_when_its_contradicting_leadership_has_ended(
     assert ignored == [True] * 7 + [False] + [True] * 8
 
 
-@pytest.mark.parametrize(("known", "after"), [((2, 3), None), ((2,), 0), ((2, 3, 4), 0)])
+@pytest.mark.parametrize(("known", "after"), [((2, 3), None), ((2,), 0), ((2, 3, 4), 0), ((), 0)])
 @pytest.mark.parametrize("damage", [Damage.OUTDATED, Damage.REMOVED])
 def test_older_data_is_marked_if_it_knows_other_voters(
     damage: Damage, known: tuple[int, ...], after: int | None
