@@ -57,7 +57,7 @@ class Timeline(NamedTuple):
     first: Index = Index(0)
     """The index of `branch` in its own log. It differs after a restore from a file, which begins a new log."""
     branch_ms: Count = 0
-    """The time of the moment that a restore or recovery has begun with, by its parent's clock; 0 if unknown."""
+    """The time of the moment that it has begun with, by its parent's clock; 0 if unknown."""
     highest_ms: Count = 0
     """No entry that it has of its parent has a later time; 0 if that is unknown."""
     commit_ms: Count = 0

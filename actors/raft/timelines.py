@@ -571,8 +571,6 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
     Terms and indexes repeat after a rollback, and times do not. The side with more of that timeline compares them.
     """
     _, ours, theirs = comparison
-    if _has_other_tail(core, comparison, report):
-        return True
     if ours and theirs:
         return _may_lack_entry(core, ours, (theirs[0].commit, theirs[0].commit_ms), report)
     if ours:
@@ -589,18 +587,6 @@ def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineRep
     is_same_entry = core.commit >= child.commit and child.commit_ms
     is_other = unix_ms not in (0, child.commit_ms) if is_same_entry else 0 < child.highest_ms < unix_ms
     return is_other or _contradicts(child, entry.position, is_alone=is_alone)
-
-
-def _has_other_tail(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
-    """Whether the entries that a recovery has committed have the terms of the other side's, but not their times."""
-    relation, ours, theirs = comparison
-    if relation is Relation.CONTINUES and ours[0].origin == Origin.RECOVERY and _is_one_log(ours):
-        index, unix_ms = report.committed
-    elif theirs and not ours and theirs[0].origin == Origin.RECOVERY and core.log.holds(theirs[0].branch):
-        index, unix_ms = theirs[0].branch.index, theirs[0].branch_ms
-    else:
-        return False
-    return unix_ms > 0 and core.log.time_at(index) not in (0, unix_ms)
 
 
 def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report: peer.TimelineReport) -> bool:
@@ -635,17 +621,21 @@ def _contradicts(child: Timeline, last: LogPosition, *, is_alone: bool) -> bool:
 
 def _shared_until(core: Raft, comparison: Comparison) -> Index:
     """Return the index up to which the other history has every entry of this log that can be committed."""
-    relation, ours, theirs = comparison
+    _, ours, theirs = comparison
     if not membership.committed_configuration(core).lineage[-1].is_named:
         return Index(0)  # every cluster that these flags have founded begins so
     if not _is_one_log(ours):
         return ours[0].first if len(ours) == 1 and not theirs else Index(0)
-    has_branch = relation is Relation.IS_CONTINUED or any(core.log.holds(each.branch) for each in theirs[:1])
     ends = [each.commit for each in ours[:1]]  # a recovery commits the later entries, which the others may lack
-    ends += [each.last_inherited if has_branch else each.commit for each in theirs[:1]]
+    ends += [each.last_inherited if _has_branch(core, each) else each.commit for each in theirs[:1]]
     shared = min(ends, default=Index(0))
     # The entry that a restore has added is no write.
     return next((each.first for each in ours[:1] if each.origin == Origin.RESTORE and shared == each.commit), shared)
+
+
+def _has_branch(core: Raft, child: Timeline) -> bool:
+    """A leader that resumes with its memory fills the same positions again, so only its time confirms an entry."""
+    return core.log.holds(child.branch) and core.log.time_at(child.branch.index) == child.branch_ms > 0
 
 
 def _has_leader(core: Raft) -> bool:

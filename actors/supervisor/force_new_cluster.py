@@ -113,7 +113,8 @@ def _branch(wal: Wal, alone: Configuration, origin: Origin, highest_ms: int) -> 
     """Begin a timeline with the one member of `alone`, and return the configuration that is logged."""
     last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
     commit = Index(max(wal.hard_state.commit, wal.mark.index))
-    times = Times(highest_ms=highest_ms, commit_ms=last_time([each for each in wal.recovered if each.index <= commit]))
+    committed = [each for each in wal.recovered if each.index <= commit]
+    times = Times(last_time(wal.recovered), highest_ms, last_time(committed))
     alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000, times)
     term, (member,) = Term(wal.hard_state.term + 1), alone.members
     entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())

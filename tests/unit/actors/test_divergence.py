@@ -10,7 +10,7 @@ from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
-from actors.raft.timelines import NEWBORN_MS, Rival, _shows_rollback
+from actors.raft.timelines import NEWBORN_MS, Rival, _has_branch, _shows_rollback
 from actors.supervisor.repair import NO_ANSWER, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, with_time
@@ -515,11 +515,11 @@ def test_copy_of_an_only_voter_that_speaks_leads_only_at_its_members_address(*, 
     assert core.elections.is_barred != has_echo
 
 
-@pytest.mark.parametrize("other_ms", [100_000, 100_001])
-def test_entries_that_a_recovery_has_committed_are_shared_only_if_their_times_agree(other_ms: int) -> None:
+@pytest.mark.parametrize(("index", "time_ms"), [(2, 100_000), (2, 100_001), (2, 0), (3, 100_000)])
+def test_entries_after_the_commit_of_a_branch_are_shared_only_if_their_time_confirms_it(
+    index: int, time_ms: int
+) -> None:
     """A leader that has resumed with its memory has filled the same positions again."""
-    core, last = raft_of(with_two_entries(N1, N2, N3)), LogPosition(Term(1), Index(2))
-    child = branched((), Origin.RECOVERY, last, Index(1), 1, 1, Times(branch_ms=other_ms))[0]
-    report = _blank_report(0).model_copy(update={"last": last, "committed": (2, other_ms)})
-    for comparison in (Comparison(Relation.IS_CONTINUED, (), (child,)), Comparison(Relation.CONTINUES, (child,))):
-        assert _shows_rollback(core, comparison, report) is (other_ms != 100_000)
+    core, last = raft_of(with_two_entries(N1, N2, N3)), LogPosition(Term(1), Index(index))
+    child = branched((), Origin.RECOVERY, last, Index(1), 1, 1, Times(branch_ms=time_ms))[0]
+    assert _has_branch(core, child) is ((index, time_ms) == (2, 100_000))
