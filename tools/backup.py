@@ -138,8 +138,8 @@ class Source:
     def restore(self, directory: Path, bump: int | None, revision_min: int = 0) -> RestoredStore:
         """Write the store of a new cluster to `directory/store`.
 
-        Its revision is `bump` above all in the backup, and its history is compacted; with 0, both stay as they were.
-        Without a `bump` it is at least `revision_min`.
+        Its revision is `bump` above all in the backup and at least `revision_min`, and its history is compacted. With
+        a `bump` of 0, both stay as they were.
         """
         with self._replaying(directory, self._bytes_from(self._copy)) as replay:
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
@@ -152,8 +152,7 @@ class Source:
             whole = replay.before_partial or Point.of(store.state())
             self.last_whole = LogPosition(store.term, Index(whole.index))
             self.last_whole_ms = 0 if whole.is_doubtful else whole.unix_ms
-            highest = self.highest_revision
-            revision = highest + bump if bump else max(highest + REVISION_MARGIN, revision_min)
+            revision = max(self.highest_revision + (bump or REVISION_MARGIN), revision_min)
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
             if bump != 0 and revision >= BEGIN_MAX:
                 raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")

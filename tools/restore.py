@@ -255,7 +255,7 @@ def restore_from_backup(
     with restoring(node.data_dir, is_own=claim is not None) as target:
         directory, work = DataDirectory(target, node.config, node.name, node.founding), target / RESTORING_DIR
         directory.check_log_unused()
-        restored = source.restore(work, bump, revision_min=revision_by_clock(source))
+        restored = source.restore(work, bump, 0 if bump else revision_by_clock(source))
         with closing(RocksEngine(work, STORE_DIR, node.config.storage)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
             # Or restores that never served would leave it a timeline that no lineage remembers.
@@ -340,7 +340,8 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
 def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> RestoredStore:
     with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as work:
         # Rounded, so that each machine gets the same file while the old cluster still writes.
-        restored = source.restore(Path(work), bump, (source.highest_revision // REVISION_MARGIN + 2) * REVISION_MARGIN)
+        billions = (source.highest_revision + (bump or REVISION_MARGIN)) // REVISION_MARGIN + 1
+        restored = source.restore(Path(work), bump, billions * REVISION_MARGIN)
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
             term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
             state = unpack_state(engine.get(STATE_KEY))._replace(term=term, applied=index)
