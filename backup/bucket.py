@@ -25,6 +25,7 @@ Result = TypeVar("Result")
 
 CLOUDS: Final = ("AWS_", "GOOGLE_", "AZURE_")
 """How the names of their variables begin."""
+MOUNTS: Final = Path("/proc/self/mountinfo")
 RETRIES_MAX: Final = 3
 LATE_S: Final = 1.5
 SLOW_BYTES_PER_S: Final = 250_000
@@ -101,6 +102,23 @@ def open_bucket(url: str, *, probes: bool = False, must_exist: bool = False) -> 
     if url.startswith("file:"):
         return Directory(Path(unquote(url.removeprefix("file://"))), must_exist=must_exist)
     return ObjectStore(url, probes=probes)
+
+
+def stale_listing(url: str) -> str:
+    """Return why a listing at `url` can lack files that another machine has written; "" if nothing shows that.
+
+    FUSE leaves it to each program for how long it caches a listing: rclone does for five minutes.
+    """
+    bucket = open_bucket(url) if url.startswith("file:") else None
+    if isinstance(bucket, Directory):
+        with suppress(OSError):
+            device = bucket.root.stat().st_dev
+            for line in MOUNTS.read_text(errors="replace").splitlines():
+                kind = line.partition(" - ")[2].split()[0]
+                is_shared_fuse = kind.partition(".")[0] == "fuse" and not kind.endswith("overlayfs")
+                if is_shared_fuse and line.split()[2] == f"{os.major(device)}:{os.minor(device)}":
+                    return f"{bucket.root}: is on a {kind} mount, whose listings can be minutes old"
+    return ""
 
 
 @contextmanager

@@ -19,7 +19,7 @@ import typer
 from actd.moments import parse_moment
 from actd.units import size_text
 from backup.archive import FileDamaged, KeyMissing
-from backup.bucket import BucketFailed
+from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
 from backup.reading import open_archive, replaying
@@ -61,6 +61,8 @@ class Source:
         except ValueError as error:
             raise ConfigError(f"--to: {error}") from None
         self._archive = open_archive(url, identities or ())
+        if reason := stale_listing(url):
+            typer.echo(f"warning: {reason}; mount it anew, or give the URL of the bucket itself", err=True)
         catalog = self._archive.catalog(cluster)
         self._history = catalog.choose(self._target, generation)
         if generation is None and self._target.unix_ms is None and not self._target.is_end:

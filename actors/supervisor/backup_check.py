@@ -79,8 +79,10 @@ def _read(config: BackupConfig, read: Callable[["Bucket"], Result], limit_s: flo
 
 def _open(config: BackupConfig) -> "Bucket":
     from backup.archive import read_identities
-    from backup.bucket import open_bucket
+    from backup.bucket import open_bucket, stale_listing
 
+    if config.restore_at_start and (reason := stale_listing(config.url)):
+        raise ActdError(f"{reason}; with restore_at_start, give the URL of the bucket itself, or use NFS")
     if config.restore_at_start and config.recipients and config.identity_file:
         keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
         if keys.isdisjoint(config.recipients):

@@ -5,6 +5,7 @@ import errno
 import io
 import itertools
 import json
+import os
 import threading
 import traceback
 import zipfile
@@ -253,3 +254,15 @@ def test_notes_alone_show_that_a_backup_has_had_data(left: str, copied: int, *, 
     for name in [name for name in world.bucket if f"/{left}/" not in name]:
         del world.bucket[name]
     assert bool(clusters_of(world.bucket)) == has_had_data
+
+
+@pytest.mark.parametrize("kind", ["fuse.rclone", "fuse", "fuse.fuse-overlayfs", "fuseblk", "nfs4"])
+def test_no_node_restores_or_founds_by_a_listing_that_can_be_old(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    device, mounts = tmp_path.stat().st_dev, tmp_path / "mountinfo"
+    lines = [f"1 0 {os.major(device)}:{os.minor(device)} / /a rw - {kind} x rw", "2 1 999:9 / /b rw - fuse.sshfs x rw"]
+    mounts.write_text("\n".join(lines))
+    monkeypatch.setattr("backup.bucket.MOUNTS", mounts)
+    reason = reason_not_to_found(BackupConfig(url=tmp_path.as_uri(), restore_at_start=True), ClusterId(1))
+    assert reason == (NOT_CHECKED if kind in ("fuse.rclone", "fuse") else "")
