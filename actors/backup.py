@@ -676,7 +676,7 @@ class BackupActor:
             each.generation.began_ms
             for each, about in earlier.items()
             if each.generation.began_ms in noted.reported
-            or (not is_aged(each.end, kept_ms[each]) and has_lost(each, about, about.keep_ms))
+            or (not is_aged(each.end, kept_ms[each]) and has_lost(each, about, kept_ms[each]))
         )
         ends = tuple(
             (each.generation.began_ms, span.last.index, each.ended_ms(span.last, self._unix_ms) + kept_ms[each])
