@@ -145,9 +145,10 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
 
 
 def successor_of(archive: Archive, directory: Directory) -> Generation | None:
-    """Return a generation that can have later writes: any but its own, those it continues, and some it has seen.
+    """Return a generation that can have later writes: any but its own, and those that it continues.
 
-    To an only voter that has hung, its successor looks like a drill. So for it, only earlier ones count as seen.
+    To a cluster that has hung, its successor looks like a drill. So to have seen one excuses nothing for an only voter.
+    One of several goes on if its cluster has outlived that one: no drill is to stop a working quorum.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
@@ -166,21 +167,19 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     return _successor(archive.catalog(is_for_node=True), directory)
 
 
+def _outlives(own: History, other: History) -> bool:
+    """Whether a cluster has seen `other` and has written since that began, which was no restore after its silence."""
+    if own.about is None or other.generation.began_ms not in own.about.branches:
+        return False
+    is_successor = other.about is not None and other.about.is_successor and bool(other.timelines_after(own))
+    written_ms = max([own.stored_ms[name] for name in own.ends], default=0)
+    return not is_successor and written_ms >= min(other.stored_ms.values(), default=0)
+
+
 def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
-    # An earlier cluster can wake up and see a successor, so its notes excuse none.
     own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
-    seen = {
-        began_ms
-        for each in own
-        for began_ms in (each.about.branches if each.about else ())
-        if began_ms < each.generation.began_ms or not directory.is_only_voter
-    }
-    seen -= {
-        key.began_ms
-        for key, each in catalog.histories.items()
-        if each.about and each.about.is_successor and timeline in each.about.lineage[:-1]
-    }
-    unseen = [each for each in catalog.beside(directory.lineage) if each.generation.began_ms not in seen]
+    witnesses = [] if directory.is_only_voter else own
+    unseen = [each for each in catalog.beside(directory.lineage) if not any(_outlives(at, each) for at in witnesses)]
     for history in reversed(unseen):
         if history not in own and not history.unread_about:
             return history.generation

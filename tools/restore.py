@@ -301,7 +301,6 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         keep_ms=backup.keep_ms,
         voters=configuration.voters,
         peer_urls=configuration.voter_urls(),
-        branches=tuple(each.began_ms for each in catalog.strangers),
         beats=True,
         is_successor=True,
     )

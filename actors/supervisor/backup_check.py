@@ -127,9 +127,8 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     return (
         f"this data may be outdated: it ends with entry {log.last}, and does not know the end of generation "
         f"{successor.began_ms} (`actd backup list`). Either can have writes that the other lacks. If that is a drill, "
-        f"or was given up by a restore, move its folder {successor.folder} to another URL. If it is only this data's "
-        "own past, run the node for a minute without restore_at_start. To give up this data for it, move the directory "
-        "away"
+        f"or was given up, move its folder {successor.folder} to another URL. To give up this data for it, move the "
+        "directory away"
     )
 
 

@@ -284,6 +284,9 @@ def test_only_a_note_that_names_a_drill_shows_that_the_cluster_has_run_beside_it
     find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=False))
     production.archive.write_note(GENERATION, "seen", 1)
     assert find() == drill.generation
+    production.unix_ms = drill.unix_ms
+    production.seconds(1)
+    assert find() == drill.generation
     production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
     assert find() is None
 
@@ -301,7 +304,7 @@ def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
 
 
 @pytest.mark.parametrize("generations", ["kept", "moved away"])
-def test_a_restore_to_a_moment_before_a_move_stops_both_disks_until_one_has_run_beside_the_other(
+def test_a_restore_to_a_moment_before_a_move_stops_both_disks_until_one_is_moved_away(
     generations: str,
 ) -> None:
     first, world = production_and_child(Origin.RESTORE)
@@ -312,9 +315,8 @@ def test_a_restore_to_a_moment_before_a_move_stops_both_disks_until_one_has_run_
         del world.bucket[name]
     find = partial(succession.successor_of, world.archive)
     assert find(moved) == world.generation
-    assert find(directory_of(world)) == (given_up.generation if generations == "kept" else None)
     world.describe(HOUR_MS, branches=(given_up.generation.began_ms,))
-    assert (find(moved), find(directory_of(world))) == (world.generation, None)
+    assert find(directory_of(world)) == (given_up.generation if generations == "kept" else None)
 
 
 def test_an_older_image_of_a_parent_that_has_gone_on_is_no_ancestor_although_it_is_shorter() -> None:
@@ -611,19 +613,14 @@ def test_an_ancestor_that_has_gone_on_stops_a_disk() -> None:
     assert succession.successor_of(child.archive, directory_of(child)) == production.generation
 
 
-def test_no_restore_at_the_start_beside_a_cluster_that_the_restored_one_has_not_seen() -> None:
+def test_no_restore_at_the_start_beside_another_cluster() -> None:
     production, other = twins()
     production.describe(HOUR_MS, beats=True)
     other.generation = other.generation._replace(cluster=GENERATION.cluster + 1)
     other.branch(Origin.FOUNDING, HOUR_MS)
-    production.branch(Origin.RESTORE, HOUR_MS, beats=True)  # only an earlier one can be excused
-    claim = partial(
-        succession.await_claim, production.archive, GENERATION.cluster, ["http://n1"], lambda _seconds: None
-    )
+    production.branch(Origin.RESTORE, HOUR_MS, beats=True, branches=(other.generation.began_ms,))
     with pytest.raises(ArchiveError, match=other.generation.folder):
-        claim()
-    production.describe(HOUR_MS, beats=True, branches=(other.generation.began_ms,))
-    assert claim() is not None
+        succession.await_claim(production.archive, GENERATION.cluster, ["http://n1"], lambda _seconds: None)
 
 
 def test_an_only_voter_lacks_no_entry_of_its_own_generation() -> None:
@@ -859,6 +856,9 @@ def test_a_predecessor_that_wakes_up_does_not_take_its_successor_for_a_drill() -
     first, world = production_and_child(Origin.RESTORE)
     first.describe(HOUR_MS, branches=(world.generation.began_ms,))
     find, of_several = partial(succession.successor_of, world.archive), directory_of(first, is_only_voter=False)
+    first.unix_ms = world.unix_ms
+    assert find(directory_of(first)) == find(of_several) == world.generation
+    first.seconds(1)
     assert (find(directory_of(first)), find(of_several)) == (world.generation, None)
     world.describe(HOUR_MS, is_successor=True)
     assert find(of_several) == world.generation
