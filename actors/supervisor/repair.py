@@ -25,7 +25,7 @@ from protocol.damage import Damage, Damaged, RepairStory, removed_member
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
-from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, TimelineId, may_be_same
+from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, TimelineId, is_named, may_be_same
 from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
@@ -250,6 +250,8 @@ class Repair:
     def _can_have_gone_on(self, header: PeerHeader, reply: peer.RepairReply) -> bool:
         """Whether an older copy can have had a quorum beside the cluster's: its voters are others, or unknown."""
         voters = {view.member for view in reply.members if not view.is_learner} - {header.receiver}
+        if self.damaged.damage is Damage.REMOVED and not is_named(self._timeline):
+            return True  # at cluster version 0.3 nothing compares its log with that of a recovery
         return self.damaged.damage in (Damage.OUTDATED, Damage.REMOVED) and self._voters != voters
 
     def _add_contacts(self, urls: Iterable[str]) -> None:

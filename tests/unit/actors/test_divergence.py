@@ -89,16 +89,17 @@ def test_member_is_heard_again_once_when_its_contradicting_leadership_has_ended(
 
 @pytest.mark.parametrize(("known", "after"), [((2, 3), None), ((2,), 0), ((2, 3, 4), 0), ((), 0)])
 @pytest.mark.parametrize("damage", [Damage.OUTDATED, Damage.REMOVED])
-def test_older_data_is_marked_if_it_knows_other_voters(
-    damage: Damage, known: tuple[int, ...], after: int | None
+@pytest.mark.parametrize("timeline", [NO_TIMELINE, EMPTY_LINEAGE[0].named(1, 1).id])
+def test_older_data_is_marked_if_it_knows_other_voters_or_no_timeline(
+    timeline: TimelineId, damage: Damage, known: tuple[int, ...], after: int | None
 ) -> None:
     """With those it can have had a quorum, at any of its starts."""
     views = raft_of(bound_driver()).configuration.views()
     damaged = Damaged(damage, "")
-    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE), voters=known)
+    repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), timeline), voters=known)
     reply = peer.RepairReply(store=StoreId(3), verdict="replaced", reason="", ticket=b"", members=views)
     repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1), reply)
-    assert damaged.unshared_after == after
+    assert damaged.unshared_after == (0 if (damage, timeline) == (Damage.REMOVED, NO_TIMELINE) else after)
 
 
 def test_snapshot_that_knows_nothing_of_a_committed_member_is_refused() -> None:
