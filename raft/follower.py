@@ -38,6 +38,8 @@ LAG_FACTOR: Final = 4
 """A follower accepts new entries until its unapplied ones take this many times `max_unapplied_bytes`."""
 CLAIM_ELECTION_TIMEOUTS: Final = 3
 """A leader that still sends heartbeats after so long has a quorum; otherwise it would have stepped down."""
+SILENT_HEARTBEATS: Final = 2
+"""A leader that has missed so many can have been set back with its memory meanwhile."""
 ENTRY_OVERHEAD_BYTES: Final = 300
 """Memory of an entry besides its data."""
 
@@ -133,10 +135,9 @@ class Follower:
         self._elections = elections
         self._proposals = proposals
         self._commit_at_start = state.commit
-        self._matched = Index(0)
-        """Up to here a leader has had the entries of this log."""
-        self._asked = (Term(0), Index(0))
-        """The term in which this member has last asked for an entry to compare, and its index."""
+        self._silence_ms = SILENT_HEARTBEATS * state.config.heartbeat_interval_ms
+        self._compared_term = Term(0)
+        """The last term whose leader was asked for an entry to compare, or has sent one."""
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
@@ -155,6 +156,8 @@ class Follower:
         if sender != state.leader or message.term > state.term:
             _check_election(state, sender, message.term)
             state.last_at_contact = state.log.last
+        elif state.now - (self._elections.last_leader_message_at or 0) > self._silence_ms:
+            state.last_at_contact = state.log.last
         self._elections.follow(sender, message.term)
         return True
 
@@ -170,7 +173,7 @@ class Follower:
             # Entries before the mark are committed, so they match. Later ones are sent again, and are then compared.
             acknowledge(state, log.mark.index)
             return
-        if not log.holds(previous) or (previous.term == state.led_term and self._must_compare(message)):
+        if not log.holds(previous) or (previous.term < message.term and self._must_compare(message)):
             hint = log.find_conflict_by_term(previous)
             reply = AppendEntriesReply(term=state.term, matched=previous.index, rejected=True, conflict=hint)
             state.send(sender, reply)
@@ -179,7 +182,6 @@ class Follower:
             return
         self._append_new_entries(message)
         matched = Index(previous.index + len(message.entries))
-        self._matched = max(self._matched, matched)
         state.commit_to(Index(min(message.commit, matched)))
         if not message.commit_only:
             acknowledge(state, matched)
@@ -187,12 +189,12 @@ class Follower:
     def _must_compare(self, message: AppendEntries) -> bool:
         """Whether an append of version 0.3 has nothing by which to compare the entry before it. A repeat will have.
 
-        It says so once for each position, because a leader that has cut the entry cannot repeat it.
+        It says so once in each term, because a leader that has cut the entry cannot repeat it.
         """
         state, index = self._state, message.previous.index
-        if state.version >= V0_4 or index <= max(state.commit, self._matched) or self._asked == (message.term, index):
+        if state.version >= V0_4 or index == state.log.mark.index or self._compared_term == message.term:
             return False
-        self._asked = message.term, index
+        self._compared_term = message.term
         return not (message.entries and state.log.holds(message.entries[0].position))
 
     def _apply_lags(self) -> bool:

@@ -145,10 +145,8 @@ class MemberState:
         self.role = Role.FOLLOWER
         self.leader = NO_MEMBER
         self.leading: LeaderState | None = None
-        self.led_term = self.term if self.voted_for == member else Term(0)
-        """The last term that this member can have led."""
         self.last_at_contact = self.log.last
-        """The end of the log when the leader was first heard, after a start or an election timeout without it."""
+        """The end of the log when the leader was first heard, after a start or a silence."""
         self.serving_clients_until = now
         """Until this time clients of this member notice a late commit index."""
         self.wall_clock: Callable[[Millis], tuple[int, bool] | None] = lambda _now: None
@@ -238,7 +236,7 @@ class MemberState:
     def start_leading(self) -> None:
         """Create the state of a leader, without followers yet."""
         assert self.leading is None, "a new leader has no leader state yet"
-        first_own_index, self.led_term = Index(self.log.last.index + 1), self.term
+        first_own_index = Index(self.log.last.index + 1)
         self.leading = LeaderState({}, first_own_index, quorum_checked_at=self.now, heartbeat_due=self.now)
 
     def stop_leading(self) -> None:

@@ -57,9 +57,11 @@ def test_it_applies_no_entry_in_the_place_of_an_acknowledged_one(
 
 
 @pytest.mark.parametrize("again", [1, 2, 3])
-@pytest.mark.parametrize("away_ms", [0, 5000])
-def test_it_commits_no_such_entry_if_its_append_was_lost_or_it_is_elected_again(again: int, away_ms: int) -> None:
-    cluster = set_back(2, 1)
+@pytest.mark.parametrize(("away_ms", "version"), [(0, V0_4), (5000, V0_4), (5000, V0_3)])
+def test_it_commits_no_such_entry_if_its_append_was_lost_or_it_is_elected_again(
+    again: int, away_ms: int, version: Version
+) -> None:
+    cluster = set_back(2, 1, version)
     for number in range(again):
         cluster.propose(1, b"other", number + 1)
     cluster.advance(away_ms)
@@ -90,7 +92,8 @@ def test_no_follower_confirms_its_reads_if_it_has_forgotten_a_commit(writes: int
     assert restarts or cluster.commands(1) == [b"acknowledged"] * writes
 
 
-def test_no_read_is_confirmed_if_only_an_append_has_had_the_forgotten_commit() -> None:
+@pytest.mark.parametrize("away_ms", [300, 5000])
+def test_no_read_is_confirmed_if_only_an_append_has_had_the_forgotten_commit(away_ms: int) -> None:
     cluster = CoreCluster(2)
     cluster.elect(1)
     cluster.advance(100)
@@ -98,7 +101,7 @@ def test_no_read_is_confirmed_if_only_an_append_has_had_the_forgotten_commit() -
     cluster.propose(1, b"acknowledged")
     cluster.settle()
     cluster.crash(1)
-    cluster.advance(5000)
+    cluster.advance(away_ms)
     cluster.members[image.member] = image
     for progress in image.core.leading.progress.values():
         progress.last_reply_at = cluster.now
