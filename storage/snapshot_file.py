@@ -29,7 +29,7 @@ from protocol.protobuf.rpc_pb2 import AlarmMember
 from protocol.timeline import History, unpack_lineage
 from protocol.types import COUNT_MAX, Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
-from protocol.versions import NEWEST, OLDEST, V0_4, ClusterVersion, require_readable
+from protocol.versions import NEWEST, V0_4, ClusterVersion, require_readable
 from storage.alarms import alarm_key
 from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
@@ -264,7 +264,7 @@ def commit_in(file: BoltFile) -> Commit:
 
 def last_time_in(file: BoltFile) -> int:
     """Return the last sure time of a snapshot in Unix milliseconds; 0 if etcd or release 0.3 has saved it."""
-    packed = file.value(b"cluster", _ACTD_TIME) if cluster_version_in(file).number >= V0_4 else None
+    packed = file.value(b"cluster", _ACTD_TIME)
     return int.from_bytes((packed or b"")[-7:], "big")
 
 
@@ -276,8 +276,7 @@ def highest_time_in(file: BoltFile) -> int:
 def cluster_version_in(file: BoltFile) -> ClusterVersion:
     """Return the version of a cluster that starts from a snapshot: the saved one if it was held, else the newest.
 
-    Without a timeline its members could not tell an empty cluster from their own. A held version before `OLDEST` has
-    the same format, and gives `OLDEST`.
+    It is at least 0.4: without a timeline its members could not tell that they are from different files.
 
     Raises:
         UnsupportedVersion: this build cannot read the snapshot.
@@ -285,7 +284,7 @@ def cluster_version_in(file: BoltFile) -> ClusterVersion:
     saved = file.value(b"cluster", _ACTD_VERSION)
     version = ClusterVersion(NEWEST, is_held=False) if saved is None else unpack_cluster_version(saved)
     require_readable(version.number, NEWEST)
-    return version._replace(number=max(version.number, OLDEST) if version.is_held else NEWEST)
+    return version._replace(number=max(version.number, V0_4) if version.is_held else NEWEST)
 
 
 class StoreBuilder:

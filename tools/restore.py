@@ -338,9 +338,7 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
 
 def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> RestoredStore:
     with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as work:
-        # Rounded, so that each machine gets the same file while the old cluster still writes.
-        billions = (source.highest_revision + (bump or REVISION_MARGIN)) // REVISION_MARGIN + 1
-        restored = source.restore(Path(work), bump, billions * REVISION_MARGIN)
+        restored = source.restore(Path(work), bump)
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
             term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
             state = unpack_state(engine.get(STATE_KEY))._replace(term=term, applied=index)
@@ -372,14 +370,13 @@ def write_restored(
     term, index = FIRST_POSITION
     version = cluster_version_in(file)
     configuration = founding_configuration(directory.founding.initial_members, version.number)
-    if version.number >= V0_4:
-        parent, last = history_in(file)
-        source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump} {mark_compacted} {content_crc(file)}"
-        commit, commit_ms = commit_in(file)
-        times = Times(last_time_in(file), highest_time_in(file), commit_ms)
-        timeline = Timeline(unnamed_id(source.encode()), int(Origin.RESTORE), 0, last, commit, index, *times)
-        configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:])
-    mark = LogMark(index, term, replace(configuration, is_held=version.is_held).encode(), "")
+    parent, last = history_in(file)
+    source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump} {mark_compacted} {content_crc(file)}"
+    commit, commit_ms = commit_in(file)
+    times = Times(last_time_in(file), highest_time_in(file), commit_ms)
+    timeline = Timeline(unnamed_id(source.encode()), int(Origin.RESTORE), 0, last, commit, index, *times)
+    configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:], is_held=version.is_held)
+    mark = LogMark(index, term, configuration.encode(), "")
 
     def fill(engine: RocksEngine) -> Restored:
         built = StoreBuilder(engine, term, index).build(file, bump=bump, mark_compacted=mark_compacted)

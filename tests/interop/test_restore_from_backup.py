@@ -221,7 +221,7 @@ def test_real_etcd_starts_from_a_moment_of_the_backup(saved: Backup, tmp_path: P
     etcdctl("snapshot", "restore", file, data)
     with running_etcd(tmp_path, data, "--force-new-cluster") as address:
         fields = etcdctl(f"--endpoints={address}", "get", "/leased", "--write-out=fields")
-        assert f'"Revision" : {2 * BILLION}\n' in fields
+        assert f'"Revision" : {LAST_REVISION + BILLION}\n' in fields
         assert '"Lease" : 7\n' in fields
         assert etcdctl(f"--endpoints={address}", "user", "list") == "ann\n"
 

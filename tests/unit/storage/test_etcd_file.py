@@ -12,7 +12,7 @@ from protocol.entries import GrantedLease, RemainingTtl
 from protocol.errors import Corruption, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Term
-from protocol.versions import NEWEST, OLDEST, ClusterVersion
+from protocol.versions import NEWEST, OLDEST, V0_4, ClusterVersion
 from storage.bbolt import PAGE_BYTES, BoltFile, BoltWriter, bytes_needed, fnv_1a
 from storage.engine.engine import Engine
 from storage.leases import lease_record
@@ -248,13 +248,13 @@ def test_invalid_snapshot_is_refused() -> None:
             restored(BoltFile(memoryview(bytes(write(buckets)))))
 
 
-def test_snapshot_of_an_unsupported_older_version_gives_the_oldest_and_keeps_the_hold() -> None:
+def test_snapshot_of_an_older_version_gives_one_with_timelines_and_keeps_the_hold() -> None:
     saved = pack_cluster_version(ClusterVersion(OLDEST - 1, is_held=True))
     file = BoltFile(memoryview(bytes(write({b"key": {}, b"cluster": {b"actdVersion": saved}}))))
-    assert cluster_version_in(file) == (OLDEST, True)
+    assert cluster_version_in(file) == (V0_4, True)
     not_held = pack_cluster_version(ClusterVersion(OLDEST, is_held=False))
     file = BoltFile(memoryview(bytes(write({b"key": {}, b"cluster": {b"actdVersion": not_held}}))))
-    assert cluster_version_in(file) == (NEWEST, False), "or the restored cluster would have no timeline"
+    assert cluster_version_in(file) == (NEWEST, False)
 
 
 def test_key_stays_if_its_lease_is_missing() -> None:
