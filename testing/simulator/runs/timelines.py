@@ -10,6 +10,7 @@ from typing import Final
 
 from config.backup import BackupConfig
 from protocol.errors import ErrorCode
+from storage.wal.reader import WAL_DIR
 from testing.simulator.clients.recovery_operator import add_missing, choose, recover
 from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.site import Site
@@ -155,8 +156,9 @@ def _reunite(world: TimelineWorld) -> None:
 
 def _knows_of_lost_cluster(world: TimelineWorld) -> bool:
     """Return whether no site has data, and a copy or a memory of the cluster keeps them from founding a new one."""
-    is_remembered = bool(world.copies) or any(site.has_met for site in world.sites)
-    return is_remembered and not any(site.timeline for site in world.sites)
+    is_remembered = bool(world.copies) or any(site.has_met or site.timeline for site in world.sites)
+    # A repair that was interrupted has moved the log aside.
+    return is_remembered and not any(site.timeline and site.node.disk.exists(WAL_DIR) for site in world.sites)
 
 
 def _is_served(world: TimelineWorld) -> bool:
