@@ -136,8 +136,8 @@ class Follower:
         self._proposals = proposals
         self._commit_at_start = state.commit
         self._silence_ms = SILENT_HEARTBEATS * state.config.heartbeat_interval_ms
-        self._compared_term = Term(0)
-        """The last term whose leader was asked for an entry to compare, or has sent one."""
+        self._compared = Index(0)
+        """Since `last_at_contact`, the leader has sent the entry at this index to compare, or was asked for it."""
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
@@ -155,9 +155,9 @@ class Follower:
             return False
         if sender != state.leader or message.term > state.term:
             _check_election(state, sender, message.term)
-            state.last_at_contact = state.log.last
+            state.last_at_contact, self._compared = state.log.last, Index(0)
         elif state.now - (self._elections.last_leader_message_at or 0) > self._silence_ms:
-            state.last_at_contact = state.log.last
+            state.last_at_contact, self._compared = state.log.last, Index(0)
         self._elections.follow(sender, message.term)
         return True
 
@@ -173,7 +173,7 @@ class Follower:
             # Entries before the mark are committed, so they match. Later ones are sent again, and are then compared.
             acknowledge(state, log.mark.index)
             return
-        if not log.holds(previous) or (previous.term < message.term and self._must_compare(message)):
+        if not log.holds(previous) or (previous.index <= state.last_at_contact.index and self._must_compare(message)):
             hint = log.find_conflict_by_term(previous)
             reply = AppendEntriesReply(term=state.term, matched=previous.index, rejected=True, conflict=hint)
             state.send(sender, reply)
@@ -189,13 +189,14 @@ class Follower:
     def _must_compare(self, message: AppendEntries) -> bool:
         """Whether an append of version 0.3 has nothing by which to compare the entry before it. A repeat will have.
 
-        It says so once in each term, because a leader that has cut the entry cannot repeat it.
+        It says so only once, because a leader that has cut the entry cannot repeat it.
         """
         state, index = self._state, message.previous.index
-        if state.version >= V0_4 or index == state.log.mark.index or self._compared_term == message.term:
+        if state.version >= V0_4 or index <= max(state.log.mark.index, self._compared):
             return False
-        self._compared_term = message.term
-        return not (message.entries and state.log.holds(message.entries[0].position))
+        is_compared = bool(message.entries) and state.log.holds(message.entries[0].position)
+        self._compared = message.entries[-1].index if is_compared else index
+        return not is_compared
 
     def _apply_lags(self) -> bool:
         """Whether the applier is too far behind for new entries; they are dropped and the leader sends them again.

@@ -57,7 +57,7 @@ def test_it_applies_no_entry_in_the_place_of_an_acknowledged_one(
 
 
 @pytest.mark.parametrize("again", [1, 2, 3])
-@pytest.mark.parametrize(("away_ms", "version"), [(0, V0_4), (5000, V0_4), (5000, V0_3)])
+@pytest.mark.parametrize(("away_ms", "version"), [(0, V0_4), (5000, V0_4), (300, V0_3), (5000, V0_3)])
 def test_it_commits_no_such_entry_if_its_append_was_lost_or_it_is_elected_again(
     again: int, away_ms: int, version: Version
 ) -> None:
@@ -67,7 +67,7 @@ def test_it_commits_no_such_entry_if_its_append_was_lost_or_it_is_elected_again(
     cluster.advance(away_ms)
     cluster.heal()
     with suppress(LogsDiverged):
-        if away_ms:
+        if away_ms > 300:
             cluster.elect(1)
         cluster.advance(900)
     assert b"other" not in cluster.commands(1)
