@@ -18,6 +18,7 @@ import typer
 
 from actd.moments import parse_moment
 from actd.units import size_text
+from actors.supervisor.data_dir import INCARNATION_EPOCH_S
 from backup.archive import FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
@@ -36,7 +37,8 @@ from tools.command import Command
 
 REVISION_MARGIN: Final = 1_000_000_000
 """For the revisions that clients have seen and the backup lacks. Kubernetes advises this number for etcd."""
-
+REVISIONS_PER_S: Final = 20_000
+"""More than a cluster makes for long, and few enough that v2's indexes stay exact in JavaScript until 2040."""
 COPY_POLL_S: Final = 2
 END: Final = "end"
 """The default of --to. It is not empty, because so is the unset variable of a script."""
@@ -78,7 +80,7 @@ class Source:
         self.lineage = self._history.about.lineage if self._history.about else ()
         """That of the generation. Its first copy can still have that of its parent."""
         self.highest_revision = max(end.revision for end in self._ends)
-        self.began_ms = max(each.generation.began_ms for each in catalog.with_data())
+        self._began_ms = max(each.generation.began_ms for each in catalog.with_data())
         """When the latest generation began, whichever is chosen."""
         self.last_whole = LOG_START
         """After `restore`: the last entry of the backup that the store has completely."""
@@ -137,11 +139,11 @@ class Source:
             replay.on_progress = lambda size: progress.advance(task, size)
             yield replay
 
-    def restore(self, directory: Path, bump: int | None, revision_min: int = 0) -> RestoredStore:
+    def restore(self, directory: Path, bump: int | None) -> RestoredStore:
         """Write the store of a new cluster to `directory/store`.
 
-        Its revision is `bump` above all in the backup and at least `revision_min`, and its history is compacted. With
-        a `bump` of 0, both stay as they were.
+        Its revision is `bump` above all in the backup, or else follows the clock, and its history is compacted. With a
+        `bump` of 0, both stay as they were.
         """
         with self._replaying(directory, self._bytes_from(self._copy)) as replay:
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
@@ -154,7 +156,7 @@ class Source:
             whole = replay.before_partial or Point.of(store.state())
             self.last_whole = LogPosition(store.term, Index(whole.index))
             self.last_whole_ms = 0 if whole.is_doubtful else whole.unix_ms
-            revision = max(self.highest_revision + (bump or REVISION_MARGIN), revision_min)
+            revision = self.highest_revision + bump if bump else self._revision_by_clock()
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
             if bump != 0 and revision >= BEGIN_MAX:
                 raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")
@@ -162,6 +164,15 @@ class Source:
             users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
+
+    def _revision_by_clock(self) -> int:
+        """Return a revision above all that an earlier restore has served, which can have left no trace in the backup.
+
+        It rises with the time, also if the backup is of a cluster that was restored a moment ago, and so is ahead.
+        """
+        now_s, began_s = time.time(), max(self._began_ms / 1000, INCARNATION_EPOCH_S)
+        after_backup = self.highest_revision + REVISION_MARGIN + max(now_s - began_s, 0) * REVISIONS_PER_S
+        return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
 
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
         """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""

@@ -25,7 +25,6 @@ import structlog
 import typer
 
 from actors.supervisor.data_dir import (
-    INCARNATION_EPOCH_S,
     LOCK_FILE,
     MEMBER_PATH,
     NODE_FILE_NAMES,
@@ -74,7 +73,7 @@ from storage.snapshot_file import (
 )
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
-from tools.backup import END, REVISION_MARGIN, Chosen, Identities, Source, To
+from tools.backup import END, Chosen, Identities, Source, To
 from tools.command import Command
 
 FIRST_POSITION: Final = (Term(1), Index(1))
@@ -85,8 +84,6 @@ LOST_STORE: Final = StoreId(2)
 """Stands for the data directories that are gone. Real ones have odd ids."""
 NODE_DATA: Final = (NODE_FILE_NAMES | {MEMBER_PATH}) - {"fixtures", TIMELINE_FILE, LOCK_FILE}
 """What a node does not write before it has data."""
-REVISIONS_PER_S: Final = 20_000
-"""More than a cluster makes for long, and few enough that v2's indexes stay exact in JavaScript until 2040."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
@@ -234,16 +231,6 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             PosixDisk(directory).sync_dir(".")
 
 
-def revision_by_clock(source: Source) -> int:
-    """Return a revision above all that an earlier restore has served, which can have left no trace in the backup.
-
-    It rises with the time, also if the backup is of a cluster that was restored a moment ago, and so is ahead of that.
-    """
-    now_s, began_s = time.time(), max(source.began_ms / 1000, INCARNATION_EPOCH_S)
-    after_backup = source.highest_revision + REVISION_MARGIN + (now_s - began_s) * REVISIONS_PER_S
-    return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
-
-
 def restore_from_backup(
     source: Source, node: NewNode, bump: int | None = None, *, claim: Claim | None = None
 ) -> RestoredStore:
@@ -255,7 +242,7 @@ def restore_from_backup(
     with restoring(node.data_dir, is_own=claim is not None) as target:
         directory, work = DataDirectory(target, node.config, node.name, node.founding), target / RESTORING_DIR
         directory.check_log_unused()
-        restored = source.restore(work, bump, 0 if bump else revision_by_clock(source))
+        restored = source.restore(work, bump)
         with closing(RocksEngine(work, STORE_DIR, node.config.storage)) as engine:
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
             # Or restores that never served would leave it a timeline that no lineage remembers.

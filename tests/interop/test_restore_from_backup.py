@@ -216,7 +216,7 @@ def test_real_etcd_starts_from_a_moment_of_the_backup(saved: Backup, tmp_path: P
     def etcdctl(*arguments: object) -> str:
         return subprocess.check_output(["etcdctl", *map(str, arguments)], env=CTL_ENVIRONMENT, text=True)
 
-    run(restore.app, *saved.arguments, "--to=7", f"--snapshot={file}")
+    run(restore.app, *saved.arguments, "--to=7", f"--snapshot={file}", f"--bump-revision={BILLION}")
     assert "exists" in run(restore.app, *saved.arguments, f"--snapshot={file}", status=2)
     etcdctl("snapshot", "restore", file, data)
     with running_etcd(tmp_path, data, "--force-new-cluster") as address:
