@@ -64,6 +64,8 @@ STOP_MS_MAX: Final = 1500
 STOP_WITHOUT_DISK_MS_MAX: Final = 8000
 """The same with `restore_at_start`, where they may be lost otherwise. It is less than the supervisor waits."""
 SOON_MS: Final = 50
+NAME_JITTER_MS: Final = 251
+"""Two drills that start together see no file of each other, and still are to name different generations."""
 BEAT_NAMES: Final = 16
 """The names that beats take in turn on a mount: more than fit between two listings of a node that waits."""
 PAUSE_MS: Final = 2 * BEAT_MS
@@ -493,7 +495,8 @@ class BackupActor:
 
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""
-        generation = self._generation._replace(began_ms=max(self._unix_ms, former_ms + 1))
+        jitter_ms = sum(each.id for each in self._about.lineage) % NAME_JITTER_MS
+        generation = self._generation._replace(began_ms=max(self._unix_ms, former_ms + 1) + jitter_ms)
         while generation in catalog.histories:
             generation = generation._replace(began_ms=generation.began_ms + 1)
         self._generation = generation._replace(began_ms=0)
