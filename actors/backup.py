@@ -688,7 +688,10 @@ class BackupActor:
         )[-STARTS_MAX:]
         reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
         is_cut = any(reach.get(began_ms, 0) < index and self._unix_ms < until for began_ms, index, until in noted.ends)
-        if is_cut or has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or set(lossy) - set(noted.reported):
+        # Before it was first seen, one with a shorter `keep` can have thinned itself out.
+        thinned = {each.generation.began_ms for each, its in earlier.items() if not has_lost(each, its, its.keep_ms)}
+        excused = {*noted.reported, *(thinned - {began_ms for began_ms, _, _ in noted.ends})}
+        if is_cut or has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or set(lossy) - excused:
             self._on_vanished()
         # A copy can be ahead of the log files.
         starts = tuple(span.first.index for span in history.spans if span.first.index <= written)[-STARTS_MAX:]
