@@ -9,6 +9,7 @@ Invariant: that silence is found without comparing two clocks.
 
 import random
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
@@ -144,11 +145,13 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
     return next((each for each in reversed(lineage) if each.origin == Origin.RESTORE), None)
 
 
-def successor_of(archive: Archive, directory: Directory) -> Generation | None:
+def successor_of(
+    archive: Archive, directory: Directory, pause: Callable[[float], None] = time.sleep
+) -> Generation | None:
     """Return a generation that can have later writes: any but its own, and those that it continues.
 
-    To a cluster that has hung, its successor looks like a drill. So to have seen one excuses nothing for an only voter.
-    One of several goes on if its cluster has outlived that one: no drill is to stop a working quorum.
+    To a cluster that has hung, its successor looks like a drill. So to have seen one excuses nothing. But one of
+    several voters goes on if its cluster has a leader, for which it `pause`s: no drill is to stop a working quorum.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
@@ -160,32 +163,37 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     """
     catalog = archive.catalog(is_for_node=True)
     if found := _successor(catalog, directory):
-        return found
+        return found if directory.is_only_voter or not _has_leader(archive, directory, pause) else None
     for history in catalog.of_timeline(directory.lineage[-1].id):
         with suppress(BucketFailed):
             archive.write_note(history.generation, "seen", directory.member)
     return _successor(archive.catalog(is_for_node=True), directory)
 
 
-def _outlives(own: History, other: History) -> bool:
-    """Whether a cluster has seen `other` and has written since that began, which was no restore after its silence."""
-    if own.about is None or other.generation.began_ms not in own.about.branches:
-        return False
-    is_successor = other.about is not None and other.about.is_successor and bool(other.timelines_after(own))
-    written_ms = max([own.stored_ms[name] for name in own.ends], default=0)
-    return not is_successor and written_ms >= min(other.stored_ms.values(), default=0)
+def _has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:
+    """Whether somebody beats in a generation of the directory's own cluster, which then serves anyway."""
+
+    def beats() -> set[tuple[str, int]]:
+        own = filter(directory.owns, archive.catalog(is_for_node=True).histories.values())
+        return {(note.name, each.stored_ms[note.name]) for each in own for note in each.notes("seen")}
+
+    before = beats()
+    for _ in range(SILENT_BEATS):
+        pause(BEAT_MS / 1000)
+        if beats() - before:
+            return True
+    return False
 
 
 def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
-    witnesses = [] if directory.is_only_voter else own
-    unseen = [each for each in catalog.beside(directory.lineage) if not any(_outlives(at, each) for at in witnesses)]
-    for history in reversed(unseen):
+    others = catalog.beside(directory.lineage)
+    for history in reversed(others):
         if history not in own and not history.unread_about:
             return history.generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline.id)], default=timeline.branch.term)
     noted_ms = max([each.noted_ms for each in own], default=0)  # an unread note of its own may excuse earlier ones
-    for history in unseen if directory.is_only_voter else [each for each in unseen if each not in own]:
+    for history in others if directory.is_only_voter else [each for each in others if each not in own]:
         # Every restore from a backup raises the term.
         if history.named_end.term > own_term or (history.unread_end and history.noted_ms >= noted_ms):
             history.check_about("see with `actd backup list` whether it is later, and then restore that --generation")

@@ -80,9 +80,10 @@ def _read(config: BackupConfig, read: Callable[["Bucket"], Result], limit_s: flo
 def _open(config: BackupConfig) -> "Bucket":
     from backup.archive import read_identities
     from backup.bucket import open_bucket, stale_listing
+    from backup.catalog import ArchiveError
 
     if config.restore_at_start and (reason := stale_listing(config.url)):
-        raise ActdError(f"{reason}; with restore_at_start, give the URL of the bucket itself, or use NFS")
+        raise ArchiveError(f"{reason}; with restore_at_start, give the URL of the bucket itself, or use NFS")
     if config.restore_at_start and config.recipients and config.identity_file:
         keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
         if keys.isdisjoint(config.recipients):
@@ -116,7 +117,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
             successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), limit_s)
             break
         except (ActdError, OSError) as error:  # also a timeout
-            waits |= isinstance(error, ArchiveError)  # the bucket has shown another one, whatever it answers later
+            waits |= isinstance(error, ArchiveError)  # it has shown a reason, whatever it answers later
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"
             structlog.get_logger().warning("backup_not_checked", reason=reason, waits=waits, remedy=KEEP_DATA)
             if not waits:

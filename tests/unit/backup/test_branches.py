@@ -25,6 +25,11 @@ from tools.backup import END, Source
 DAY_MS = 24 * HOUR_MS
 
 
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(succession, "BEAT_MS", 0)
+
+
 def production_and_child(origin: Origin, *, keep_ms: int = HOUR_MS, lost: int = 0) -> tuple[World, World]:
     """Return a cluster that keeps five hours, and one that has begun without its last `lost` writes."""
     production, child = twins()
@@ -278,17 +283,25 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
     assert set(production.bucket) == files, "or a pod that is started again and again keeps its generation young"
 
 
-def test_only_a_note_that_names_a_drill_shows_that_the_cluster_has_run_beside_it() -> None:
-    """A later file can be a claim, the note of a member that returns, or one of a bucket that was copied."""
+@pytest.mark.parametrize("is_only_voter", [False, True])
+@pytest.mark.parametrize("beats", ["nobody", "its leader", "the other"])
+def test_only_a_leader_of_its_own_lets_a_member_start_beside_another_generation(
+    beats: str, *, is_only_voter: bool
+) -> None:
+    """What its cluster has seen or written says nothing: it can be a predecessor that has woken up, or a stand-in."""
     production, drill = production_and_child(Origin.RESTORE)
-    find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=False))
-    production.archive.write_note(GENERATION, "seen", 1)
-    assert find() == drill.generation
     production.unix_ms = drill.unix_ms
     production.seconds(1)
-    assert find() == drill.generation
     production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
-    assert find() is None
+    production.archive.write_note(GENERATION, "seen", 1)
+
+    def pause(_seconds: float) -> None:
+        production.unix_ms += 5000
+        if beats != "nobody":
+            production.archive.write_note(GENERATION if beats == "its leader" else drill.generation, "seen", 1)
+
+    found = succession.successor_of(production.archive, directory_of(production, is_only_voter=is_only_voter), pause)
+    assert found == (None if beats == "its leader" and not is_only_voter else drill.generation)
 
 
 def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
@@ -299,8 +312,8 @@ def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
     recovered = child.history()
     child.branch(Origin.RESTORE, HOUR_MS)
     assert find() == child.generation
-    child.archive.write_about(recovered, recovered.about.model_copy(update={"branches": (child.generation.began_ms,)}))
-    assert find() is None, "it is a drill, beside which the recovered cluster runs"
+    beat = partial(child.archive.write_note, recovered.generation, "seen", 1)
+    assert find(lambda _seconds: beat()) is None, "it is a drill, beside which the recovered cluster runs"
 
 
 @pytest.mark.parametrize("generations", ["kept", "moved away"])
@@ -560,8 +573,6 @@ def test_a_generation_stops_a_disk_whatever_it_has_lost_of_their_relation(other:
     child.describe(HOUR_MS)
     find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=is_only_voter))
     assert find() == child.generation
-    production.describe(HOUR_MS, branches=(child.generation.began_ms,))
-    assert find() == (child.generation if is_only_voter else None)
 
 
 def test_a_successor_that_has_lost_its_data_still_stops_a_disk() -> None:
@@ -850,15 +861,3 @@ def test_what_descends_from_a_branch_is_a_branch() -> None:
     run_for(child, 8)
     assert list(child.archive.catalog().histories) == [production.generation, child.generation]
     assert [each.generation for each in child.archive.catalog().tips()] == [production.generation, child.generation]
-
-
-def test_a_predecessor_that_wakes_up_does_not_take_its_successor_for_a_drill() -> None:
-    first, world = production_and_child(Origin.RESTORE)
-    first.describe(HOUR_MS, branches=(world.generation.began_ms,))
-    find, of_several = partial(succession.successor_of, world.archive), directory_of(first, is_only_voter=False)
-    first.unix_ms = world.unix_ms
-    assert find(directory_of(first)) == find(of_several) == world.generation
-    first.seconds(1)
-    assert (find(directory_of(first)), find(of_several)) == (world.generation, None)
-    world.describe(HOUR_MS, is_successor=True)
-    assert find(of_several) == world.generation
