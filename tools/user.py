@@ -7,17 +7,20 @@ The name of a deleted user is refused, because its old certificates would be val
 
 import os
 import re
+from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
 
-from actd import Client
+from actd import AlreadyExists, Client
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
 from tools.command import Command
 from tools.pki import console
 
 CALL_S_MAX: Final = 15.0
+NAMES_ROLE: Final = "actd:users"
+"""Nobody has it. Its keys are the names that were given out, because a user's own role is often deleted with it."""
 UNLESS_ROTATED: Final = "unless they have expired, or `actd rotate --grace 0s` has followed its deletion"
 
 app = Command("user", __doc__)
@@ -26,16 +29,22 @@ app = Command("user", __doc__)
 def make_user(client: Client, name: str, role: str) -> bool:
     """Make the user and its role, unless it has that role already. Return whether the user is new.
 
-    The user is made first, so a role without it is always the trace of a deleted user, never of an interrupted run.
+    The user is made first, so a trace without it is always that of a deleted user, never of an interrupted run.
     """
-    is_new, has_role = name not in client.auth.users(), role in client.auth.roles()
-    if is_new and has_role:
+    is_new, roles = name not in client.auth.users(), client.auth.roles()
+    if NAMES_ROLE not in roles:
+        with suppress(AlreadyExists):  # scripts make several users at once
+            client.auth.role_add(NAMES_ROLE)
+    has_role, is_noted = role in roles, name.encode() in [each.key for each in client.auth.role_permissions(NAMES_ROLE)]
+    if is_new and (has_role or is_noted):
         raise ConfigError(
             f"a user {name} was deleted, and every copy of its credentials would work for the new one; choose another "
             "name, or see docs/security.md: A deleted user"
         )
     if is_new:
         client.auth.user_add(name, no_password=True)
+    if not is_noted:
+        client.auth.role_grant(NAMES_ROLE, "read", name)
     if role not in client.auth.user_roles(name):
         if has_role:  # it was revoked, or is that of an earlier user with this name
             client.auth.role_delete(role)
