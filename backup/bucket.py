@@ -107,16 +107,19 @@ def open_bucket(url: str, *, probes: bool = False, must_exist: bool = False) -> 
 def stale_listing(url: str) -> str:
     """Return why a listing at `url` can lack files that another machine has written; "" if nothing shows that.
 
-    FUSE leaves it to each program for how long it caches a listing: rclone does for five minutes.
+    FUSE leaves it to each program for how long it caches a listing: rclone does for five minutes. Each folder
+    can be a link into another mount.
     """
     bucket = open_bucket(url) if url.startswith("file:") else None
     if isinstance(bucket, Directory):
         with suppress(OSError):
-            device = bucket.root.stat().st_dev
+            folders = [each for below in ("", "/*", "/*/*") for each in bucket.root.glob(FORMAT_DIR + below)]
+            numbers = {each.stat().st_dev for each in (bucket.root, *folders) if each.exists()}
+            devices = [f"{os.major(number)}:{os.minor(number)}" for number in numbers]
             for line in MOUNTS.read_text(errors="replace").splitlines():
                 kind = line.partition(" - ")[2].split()[0]
                 is_shared_fuse = kind.partition(".")[0] == "fuse" and not kind.endswith("overlayfs")
-                if is_shared_fuse and line.split()[2] == f"{os.major(device)}:{os.minor(device)}":
+                if is_shared_fuse and line.split()[2] in devices:
                     return f"{bucket.root}: is on a {kind} mount, whose listings can be minutes old"
     return ""
 
