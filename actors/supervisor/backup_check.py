@@ -125,11 +125,13 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
             time.sleep(RETRY_S)
     if successor is None:
         return ""
+    # At an empty URL the other members would found a cluster.
+    first = "" if logged.generation else "run this node without restore_at_start until it has a backup, and then "
     return (
         f"this data may be outdated: it ends with entry {log.last}, and does not know the end of generation "
         f"{successor.began_ms} (`actd backup list`). Either can have writes that the other lacks. If that is a drill, "
-        f"or was given up, move its folder {successor.folder} to another URL. To give up this data for it, move the "
-        "directory away"
+        f"or was given up, {first}move its folder {successor.folder} to another URL. To give up this data for it, move "
+        "the directory away"
     )
 
 
