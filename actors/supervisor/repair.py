@@ -250,9 +250,11 @@ class Repair:
     def _can_have_gone_on(self, header: PeerHeader, reply: peer.RepairReply) -> bool:
         """Whether an older copy can have had a quorum beside the cluster's: its voters are others, or unknown."""
         voters = {view.member for view in reply.members if not view.is_learner} - {header.receiver}
-        if self.damaged.damage is Damage.REMOVED and not is_named(self._timeline):
-            return True  # at cluster version 0.3 nothing compares its log with that of a recovery
-        return self.damaged.damage in (Damage.OUTDATED, Damage.REMOVED) and self._voters != voters
+        damage, has_others = self.damaged.damage, self._voters != voters
+        if is_named(self._timeline):
+            return has_others and damage in (Damage.OUTDATED, Damage.REMOVED)
+        # At cluster version 0.3 nothing compares its log with that of a recovery.
+        return self._old_store != NO_STORE and (has_others or damage is Damage.REMOVED)
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
         others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))
