@@ -47,6 +47,7 @@ from protocol.timeline import (
     compare,
     have_parted_by_fork,
     is_named,
+    is_timeline,
     may_be_same,
     timeline_text,
 )
@@ -129,7 +130,7 @@ class Timelines:
         self._tickets: dict[int, None] = {}
         self._eager_until = Millis(0)
         self._quorum_until = Millis(0)
-        self._has_had_leader = self._is_at_member = False
+        self._has_had_leader = self._is_at_member = self._has_met_old_release = False
         self._removed_at: Millis | None = None
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
@@ -226,11 +227,23 @@ class Timelines:
             self._actor.metrics.count("actd_peer_foreign_total")
             self._hurry(core, now)
             return False
+        if source.timeline and not is_timeline(source.timeline) and self._is_restored_anew(core):
+            if not self._has_met_old_release:
+                reason = f"member {source.member:x} runs release 0.3, and this one was restored by a later release"
+                remedy = "restore all members with the same release"
+                self._actor.emit(Log("error", "other_release", {"reason": reason, "remedy": remedy}))
+            self._has_met_old_release = True
+            return False
         if self.memory.withdrawn_for != NO_TIMELINE:
             return isinstance(message, peer.TimelineChosen)
         if isinstance(message, peer.Heartbeat | peer.RequestVote):
             self.speak(core)
         return True
+
+    def _is_restored_anew(self, core: Raft) -> bool:
+        """Release 0.3 gives the first entry other contents, and does not see from the timeline that they differ."""
+        is_unnamed = is_timeline(self.own) and not is_named(self.own)
+        return is_unnamed and core.log.mark.index > 0 and core.configurations.at(core.log.mark.index).version >= V0_4
 
     def speak(self, core: Raft) -> None:
         """End the silence of a copy: the others have this address for its member, or an operator says so."""

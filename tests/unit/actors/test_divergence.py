@@ -11,9 +11,10 @@ from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
 from actors.raft.timelines import NEWBORN_MS, Rival, _has_branch, _shows_rollback
+from actors.runtime.actor import Source
 from actors.supervisor.repair import NO_ANSWER, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
-from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, with_time
+from protocol.entries import LOG_START, Entry, EntryKind, LogMark, LogPosition, with_time
 from protocol.errors import ErrorCode, LogsDiverged, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, peer
@@ -524,3 +525,17 @@ def test_entries_after_the_commit_of_a_branch_are_shared_only_if_their_time_conf
     core, last = raft_of(with_two_entries(N1, N2, N3)), LogPosition(Term(1), Index(index))
     child = branched((), Origin.RECOVERY, last, Index(1), 1, 1, Times(branch_ms=time_ms))[0]
     assert _has_branch(core, child) is ((index, time_ms) == (2, 100_000))
+
+
+@pytest.mark.parametrize("version", [V0_3, V0_4])
+def test_a_restored_member_takes_nothing_from_release_0_3(version: int) -> None:
+    driver = RaftDriver()
+    table = replace(raft_of(bound_driver()).configuration, version=version, timelines=())
+    driver.open(
+        (), term=Term(1), commit=Index(1), applied=Index(1), mark=LogMark(Index(1), Term(1), table.encode(), "")
+    )
+    core, timelines = raft_of(driver), driver.actor.timelines
+    admits = [
+        timelines.admits(core, _blank_report(0), Source("raft", N2, timeline=each), driver.now) for each in (0, 7)
+    ]
+    assert admits == [True, version == V0_3]
