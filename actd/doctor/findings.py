@@ -691,7 +691,7 @@ def _backup_place(reading: Reading, url: str) -> Iterator[Finding]:
         remedy = "Unless you have changed the URL: find out what deletes files, such as a lifecycle rule. What is left:"
         yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
     if leader.value("actd_backup_branches"):
-        evidence = "A restore will ask which is meant, and a restore at the start will fail."
+        evidence = "A restore will ask which is meant. With restore_at_start, a stopped cluster will not start."
         remedy = "Give a drill another URL. Delete no branch unseen: it can have this cluster's past, or later writes:"
         yield Finding("backup_branch", "warn", "The backup has another branch", evidence, remedy, listing)
 
