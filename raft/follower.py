@@ -136,8 +136,8 @@ class Follower:
         self._proposals = proposals
         self._commit_at_start = state.commit
         self._silence_ms = SILENT_HEARTBEATS * state.config.heartbeat_interval_ms
-        self._compared = Index(0)
-        """Since `last_at_contact`, the leader has sent the entry at this index to compare, or was asked for it."""
+        self._compared = (Term(0), Index(0))
+        """The last term and index for which a leader has sent the entry to compare, or was asked for it."""
         self._is_confirmed = False
         """Since the start, a leader has confirmed an entry of this log."""
         self._claim: tuple[Term, Millis] | None = None
@@ -155,9 +155,9 @@ class Follower:
             return False
         if sender != state.leader or message.term > state.term:
             _check_election(state, sender, message.term)
-            state.last_at_contact, self._compared = state.log.last, Index(0)
+            state.last_at_contact = state.log.last
         elif state.now - (self._elections.last_leader_message_at or 0) > self._silence_ms:
-            state.last_at_contact, self._compared = state.log.last, Index(0)
+            state.last_at_contact = state.log.last
         self._elections.follow(sender, message.term)
         return True
 
@@ -189,13 +189,15 @@ class Follower:
     def _must_compare(self, message: AppendEntries) -> bool:
         """Whether an append of version 0.3 has nothing by which to compare the entry before it. A repeat will have.
 
-        It says so only once, because a leader that has cut the entry cannot repeat it.
+        It says so once for each position: a leader that has cut the entry, or has our acknowledgement, repeats nothing.
         """
-        state, index = self._state, message.previous.index
-        if state.version >= V0_4 or index <= max(state.log.mark.index, self._compared):
+        state, (term, index) = self._state, message.previous
+        if state.version >= V0_4 or index == state.log.mark.index or (message.term, index) <= self._compared:
             return False
+        if term == message.term and index <= message.commit:
+            return False  # a leader with slower heartbeats seems to have been silent before each write
         is_compared = bool(message.entries) and state.log.holds(message.entries[0].position)
-        self._compared = message.entries[-1].index if is_compared else index
+        self._compared = message.term, message.entries[-1].index if is_compared else index
         return not is_compared
 
     def _apply_lags(self) -> bool:

@@ -120,3 +120,15 @@ def test_former_leader_follows_one_that_has_cut_the_entry_which_it_would_compare
     for _ in range(2):
         cluster.step(cluster[1], MemberId(2), append)
     assert cluster.core(1).commit == last.index
+
+
+@pytest.mark.parametrize("version", [V0_3, V0_4])
+def test_a_leader_whose_heartbeats_seem_to_be_missed_commits_at_once(version: Version) -> None:
+    cluster = set_back(2, 0, version)
+    cluster.heal()
+    cluster.core(2).follower._silence_ms = 1
+    for number in range(1, 4):
+        cluster.advance(150)
+        cluster.propose(1, b"write", number)
+        cluster.settle()
+        assert cluster.commands(1) == [b"write"] * number
