@@ -35,16 +35,18 @@ def make_user(client: Client, name: str, role: str) -> bool:
     if NAMES_ROLE not in roles:
         with suppress(AlreadyExists):  # scripts make several users at once
             client.auth.role_add(NAMES_ROLE)
-    has_role, is_noted = role in roles, name.encode() in [each.key for each in client.auth.role_permissions(NAMES_ROLE)]
-    if is_new and (has_role or is_noted):
+    noted = {each.key.decode(errors="replace") for each in client.auth.role_permissions(NAMES_ROLE)}
+    has_role = role in roles
+    if is_new and (has_role or name in noted):
         raise ConfigError(
             f"a user {name} was deleted, and every copy of its credentials would work for the new one; choose another "
             "name, or see docs/security.md: A deleted user"
         )
     if is_new:
         client.auth.user_add(name, no_password=True)
-    if not is_noted:
-        client.auth.role_grant(NAMES_ROLE, "read", name)
+    earlier = [each.removeprefix("user:") for each in roles if each.startswith("user:")]  # release 0.3 noted none
+    for each in sorted({name, *earlier} - noted - {""}):
+        client.auth.role_grant(NAMES_ROLE, "read", each)
     if role not in client.auth.user_roles(name):
         if has_role:  # it was revoked, or is that of an earlier user with this name
             client.auth.role_delete(role)
