@@ -439,6 +439,7 @@ def restore_moment(source: Source, place: NewNode | Path, bump: int | None, *, d
             typer.echo(f"Start {place.name} first. Then start {', '.join(others)} with empty directories, to join it.")
     else:
         typer.echo(f"{place}: {summary(snapshot_from_backup(source, place, bump))}")
+        typer.echo("Copy this one file to every member: those of etcd diverge if each makes its own.")
 
 
 @app.command()
