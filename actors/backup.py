@@ -24,7 +24,7 @@ from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, Hi
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay, finish, store_hash_slices
-from backup.succession import BEAT_MS
+from backup.succession import BEAT_MS, BEAT_NAMES
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
@@ -66,8 +66,6 @@ STOP_WITHOUT_DISK_MS_MAX: Final = 8000
 SOON_MS: Final = 50
 NAME_JITTER_MS: Final = 251
 """Two drills that start together see no file of each other, and still are to name different generations."""
-BEAT_NAMES: Final = 16
-"""The names that beats take in turn on a mount: more than fit between two listings of a node that waits."""
 PAUSE_MS: Final = 2 * BEAT_MS
 """A longer time without a turn is a pause, because after its first listing a leader has a turn at each beat."""
 IDLE_ENTRIES_MAX: Final = 2000
@@ -383,7 +381,7 @@ class BackupActor:
         return bool(later and (yield partial(self._archive.has_intact, later)))
 
     def _beat(self) -> Task[None]:
-        beat = partial(self._archive.write_note, self._generation, "seen", self._member)
+        beat = partial(self._archive.write_note, self._generation, "seen", 0)
         for number in cycle(range(1, BEAT_NAMES + 1)):
             yield from self._attempt("beat", _call(beat))
             if self._config.url.startswith("file:"):  # a mount can cache the times of files, so a name changes too

@@ -9,7 +9,6 @@ Invariant: that silence is found without comparing two clocks.
 
 import random
 import threading
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
@@ -22,6 +21,8 @@ from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
 from protocol.types import Index
 
 BEAT_MS: Final = 5000
+BEAT_NAMES: Final = 16
+"""Beats are the notes up to this number, which no member has. On a mount they take the names in turn."""
 SILENT_BEATS: Final = 3
 
 
@@ -145,13 +146,10 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
     return next((each for each in reversed(lineage) if each.origin == Origin.RESTORE), None)
 
 
-def successor_of(
-    archive: Archive, directory: Directory, pause: Callable[[float], None] = time.sleep
-) -> Generation | None:
+def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     """Return a generation that can have later writes: any but its own, and those that it continues.
 
-    To a cluster that has hung, its successor looks like a drill. So to have seen one excuses nothing. But one of
-    several voters goes on if its cluster has a leader, for which it `pause`s: no drill is to stop a working quorum.
+    To a cluster that has hung, its successor looks like a drill. So to have seen one excuses nothing.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
@@ -163,19 +161,21 @@ def successor_of(
     """
     catalog = archive.catalog(is_for_node=True)
     if found := _successor(catalog, directory):
-        return found if directory.is_only_voter or not _has_leader(archive, directory, pause) else None
+        return found
     for history in catalog.of_timeline(directory.lineage[-1].id):
         with suppress(BucketFailed):
             archive.write_note(history.generation, "seen", directory.member)
     return _successor(archive.catalog(is_for_node=True), directory)
 
 
-def _has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:
-    """Whether somebody beats in a generation of the directory's own cluster, which then serves anyway."""
+def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:
+    """Return whether a leader beats in a generation of the directory's cluster. `pause` waits for some seconds."""
 
     def beats() -> set[tuple[str, int]]:
         own = filter(directory.owns, archive.catalog(is_for_node=True).histories.values())
-        return {(note.name, each.stored_ms[note.name]) for each in own for note in each.notes("seen")}
+        return {
+            (at.name, each.stored_ms[at.name]) for each in own for at in each.notes("seen") if at.number <= BEAT_NAMES
+        }
 
     before = beats()
     for _ in range(SILENT_BEATS):

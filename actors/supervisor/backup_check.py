@@ -99,7 +99,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     """
     from backup.archive import THREADS, Archive
     from backup.catalog import ArchiveError
-    from backup.succession import Directory, successor_of
+    from backup.succession import Directory, has_leader, successor_of
 
     log = directory.read_log()
     if log is None or not _can_be_outdated(log.configuration, directory.member):
@@ -112,6 +112,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
         highest_ms = max([of_store, *log.times_ms.values()]) if applied >= log.mark else 0
     own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_alone, log.times_ms, highest_ms)
     waits, limit_s = is_alone, None if is_alone else READ_TIMEOUT_S
+    config = config if is_alone else config.model_copy(update={"identity_file": ""})  # or a wrong key skips the check
     while True:
         try:
             successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), limit_s)
@@ -125,6 +126,13 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
             time.sleep(RETRY_S)
     if successor is None:
         return ""
+
+    def is_led(bucket: "Bucket") -> bool:
+        return has_leader(Archive(bucket, threads=THREADS), own, time.sleep)
+
+    with suppress(ActdError, OSError):
+        if not is_alone and _read(config, is_led, limit_s):
+            return ""  # no drill is to stop a working quorum
     # At an empty URL the other members would found a cluster.
     first = "" if logged.generation else "run this node without restore_at_start until it has a backup, and then "
     return (

@@ -16,6 +16,8 @@ from backup import plans, succession
 from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
+from config.backup import BackupConfig
+from config.cluster import StorageConfig
 from protocol.entries import LogPosition
 from protocol.timeline import EMPTY_LINEAGE, LINEAGE_MAX, Origin
 from protocol.types import Index
@@ -23,11 +25,6 @@ from testing.simulator.storage.recorder import START_MS
 from tools.backup import END, Source
 
 DAY_MS = 24 * HOUR_MS
-
-
-@pytest.fixture(autouse=True)
-def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(succession, "BEAT_MS", 0)
 
 
 def production_and_child(origin: Origin, *, keep_ms: int = HOUR_MS, lost: int = 0) -> tuple[World, World]:
@@ -284,24 +281,36 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
 
 
 @pytest.mark.parametrize("is_only_voter", [False, True])
-@pytest.mark.parametrize("beats", ["nobody", "its leader", "the other"])
+@pytest.mark.parametrize("event", ["nothing", "its leader beats", "the other beats", "a member starts", "an outage"])
 def test_only_a_leader_of_its_own_lets_a_member_start_beside_another_generation(
-    beats: str, *, is_only_voter: bool
+    event: str, monkeypatch: pytest.MonkeyPatch, *, is_only_voter: bool
 ) -> None:
     """What its cluster has seen or written says nothing: it can be a predecessor that has woken up, or a stand-in."""
     production, drill = production_and_child(Origin.RESTORE)
     production.unix_ms = drill.unix_ms
     production.seconds(1)
     production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
-    production.archive.write_note(GENERATION, "seen", 1)
+    notes = {"its leader beats": (GENERATION, 0), "the other beats": (drill.generation, 0)}
+    notes["a member starts"] = GENERATION, 99
 
     def pause(_seconds: float) -> None:
-        production.unix_ms += 5000
-        if beats != "nobody":
-            production.archive.write_note(GENERATION if beats == "its leader" else drill.generation, "seen", 1)
+        production.unix_ms += succession.BEAT_MS
+        if event == "an outage":
+            raise BucketFailed("no answer")
+        if event in notes:
+            production.archive.write_note(notes[event][0], "seen", notes[event][1])
 
-    found = succession.successor_of(production.archive, directory_of(production, is_only_voter=is_only_voter), pause)
-    assert found == (None if beats == "its leader" and not is_only_voter else drill.generation)
+    logged = mock.Mock(lineage=production.lineage, generation=GENERATION.began_ms, members=[1])
+    logged.all_voters.return_value = (1,) if is_only_voter else (1, 2)
+    directory = mock.Mock(member=1)
+    directory.read_log.return_value = mock.Mock(
+        configuration=logged, last=production.store.applied, times_ms={}, mark=1
+    )
+    monkeypatch.setattr(backup_check, "read_store", lambda *_: (0, 0))
+    monkeypatch.setattr(backup_check, "_open", lambda _config: production.bucket)
+    monkeypatch.setattr(backup_check, "time", mock.Mock(sleep=pause))
+    reason = backup_check.reason_not_to_serve(BackupConfig(url="s3://bucket"), directory, StorageConfig())
+    assert (drill.generation.folder in reason) == (is_only_voter or event != "its leader beats")
 
 
 def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
@@ -309,11 +318,8 @@ def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
     assert succession.successor_of(production.archive, directory_of(production)) == child.generation
     find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=False))
     assert find() is None, "the recovered cluster repairs it"
-    recovered = child.history()
     child.branch(Origin.RESTORE, HOUR_MS)
     assert find() == child.generation
-    beat = partial(child.archive.write_note, recovered.generation, "seen", 1)
-    assert find(lambda _seconds: beat()) is None, "it is a drill, beside which the recovered cluster runs"
 
 
 @pytest.mark.parametrize("generations", ["kept", "moved away"])
@@ -441,7 +447,7 @@ def test_a_name_raises_the_revision_of_a_restore_only_as_far_as_later_names_can_
 
 
 def test_a_member_that_waits_for_a_later_generation_does_not_serve_when_the_bucket_fails() -> None:
-    directory, answers = mock.MagicMock(), [ArchiveError("unread"), BucketFailed("503"), GENERATION]
+    directory, answers = mock.MagicMock(), [ArchiveError("unread"), BucketFailed("503"), GENERATION, False]
     with mock.patch.multiple(
         backup_check,
         RETRY_S=0,
