@@ -230,7 +230,7 @@ class Timelines:
         if source.timeline and not is_timeline(source.timeline) and self._is_restored_anew(core):
             if not self._has_met_old_release:
                 reason = f"member {source.member:x} runs release 0.3, and this one was restored by a later release"
-                remedy = "restore all members with the same release"
+                remedy = "empty this directory if the others serve; otherwise restore all with the same release"
                 self._actor.emit(Log("error", "other_release", {"reason": reason, "remedy": remedy}))
             self._has_met_old_release = True
             return False
