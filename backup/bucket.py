@@ -114,13 +114,13 @@ def stale_listing(url: str) -> str:
     if isinstance(bucket, Directory):
         with suppress(OSError):
             folders = [each for below in ("", "/*", "/*/*") for each in bucket.root.glob(FORMAT_DIR + below)]
-            numbers = {each.stat().st_dev for each in (bucket.root, *folders) if each.exists()}
-            devices = [f"{os.major(number)}:{os.minor(number)}" for number in numbers]
+            numbers = {each.stat().st_dev: each for each in reversed([bucket.root, *folders]) if each.exists()}
+            devices = {f"{os.major(number)}:{os.minor(number)}": each for number, each in numbers.items()}
             for line in MOUNTS.read_text(errors="replace").splitlines():
                 kind = line.partition(" - ")[2].split()[0]
                 is_shared_fuse = kind.partition(".")[0] == "fuse" and not kind.endswith("overlayfs")
                 if is_shared_fuse and line.split()[2] in devices:
-                    return f"{bucket.root}: is on a {kind} mount, whose listings can be minutes old"
+                    return f"{devices[line.split()[2]]}: is on a {kind} mount, whose listings can be minutes old"
     return ""
 
 
