@@ -17,7 +17,7 @@ from backup.archive import Archive
 from backup.bucket import BucketFailed
 from backup.catalog import ArchiveError, Catalog, History, Target
 from backup.names import Generation
-from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline
+from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, may_be_same
 from protocol.types import Index
 
 BEAT_MS: Final = 5000
@@ -138,6 +138,8 @@ class Directory(NamedTuple):
             return (
                 not theirs and self.lineage == EMPTY_LINEAGE and not 0 < self.generation < history.generation.began_ms
             )
+        if not self.lineage[-1].is_named:  # it is restored from a file, and its cluster can have begun without it
+            return any(may_be_same(each.id, self.lineage[-1].id) for each in theirs)
         is_relative = not set(self.lineage).isdisjoint(theirs)
         return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
 
@@ -192,7 +194,7 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
         if history not in own and not history.unread_about:
             return history.generation
     own_term = min([each.end.term for each in catalog.of_timeline(timeline.id)], default=timeline.branch.term)
-    noted_ms = max([each.noted_ms for each in own], default=0)  # an unread note of its own may excuse earlier ones
+    noted_ms = max([each.noted_ms for each in own], default=0)  # unread notes from before its own stop nothing
     for history in others if directory.is_only_voter else [each for each in others if each not in own]:
         # Every restore from a backup raises the term.
         if history.named_end.term > own_term or (history.unread_end and history.noted_ms >= noted_ms):

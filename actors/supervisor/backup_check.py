@@ -14,7 +14,7 @@ from actors.supervisor.data_dir import DataDirectory, read_store
 from config.backup import BackupConfig
 from config.cluster import StorageConfig
 from protocol.errors import ActdError, StartRefused
-from protocol.timeline import is_forked_from
+from protocol.timeline import Origin, is_forked_from
 from protocol.types import ClusterId, MemberId
 from raft.configuration import Configuration
 
@@ -146,5 +146,6 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
 def _can_be_outdated(logged: Configuration, member: MemberId) -> bool:
     """Return whether the log shows a member that can serve, and that writes to the backup if it does."""
     is_unwritten_fork = is_forked_from(logged.lineage, ()) and not logged.generation
-    has_begun = logged.lineage[-1].is_named or logged.all_voters() == (member,)
+    timeline = logged.lineage[-1]
+    has_begun = timeline.is_named or timeline.origin == Origin.RESTORE or logged.all_voters() == (member,)
     return member in logged.members and has_begun and not is_unwritten_fork

@@ -867,3 +867,13 @@ def test_what_descends_from_a_branch_is_a_branch() -> None:
     run_for(child, 8)
     assert list(child.archive.catalog().histories) == [production.generation, child.generation]
     assert [each.generation for each in child.archive.catalog().tips()] == [production.generation, child.generation]
+
+
+def test_a_member_that_was_restored_from_a_file_and_has_never_run_owns_only_its_own_cluster() -> None:
+    production, child = production_and_child(Origin.RESTORE)
+    *parent, named = child.lineage
+    for half, found in ((named.id >> 32, None), (named.id >> 32 ^ 2, child.generation)):
+        lineage = (*parent, named._replace(id=half << 32))
+        assert backup_check._can_be_outdated(mock.Mock(lineage=lineage, members=[1]), 1)
+        directory = succession.Directory(1, lineage, 0, 1, is_only_voter=False)
+        assert succession.successor_of(production.archive, directory) == found
