@@ -668,7 +668,8 @@ class Catalog:
             missing = f"there is no generation {began_ms}; see `actd backup list`"
             damage = [f"{name}: {why}" for each in self.histories.values() for name, why in each.damaged.items()]
             damage += [f"{each.generation.folder}: has only notes left" for each in self.histories.values()]
-            nothing = f"no file of the backup is usable; {damage[0]}" if damage else "there is no backup"
+            absent = "there is no backup at this URL; give the one that the cluster had as --backup-url"
+            nothing = f"no file of the backup is usable; {damage[0]}" if damage else absent
             raise ArchiveError(missing if began_ms else nothing)
         tips = self.tips() if began_ms is None else found
         if len(tips) != 1:
