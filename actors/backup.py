@@ -641,7 +641,7 @@ class BackupActor:
             for each in catalog.beside(self._about.lineage)
             if each is not history and not self._has_replaced(each, history)
         ]
-        branches = tuple(each.began_ms for each in (*(other.generation for other in others), *catalog.strangers))
+        branches = tuple(each.generation.began_ms for each in others)
         parted = tuple(last.id for each in others for last in each.timelines_after(history)[-1:])
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
         is_successor = self._about.is_successor or bool(history.about and history.about.is_successor)
