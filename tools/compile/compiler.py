@@ -36,7 +36,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/apis": ("rpc"),
     "actors/gateway/core": (
         "authorization batches calls dispatcher early_replies late_answers meter methods quota reads router "
-        "scheduler sharing streams watermark writes"
+        "sharing streams watermark writes"
     ),
     "actors/gateway/services": ("lease"),
     "actors/gateway/services/kv": ("methods validation"),
@@ -47,7 +47,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/transports/zmq": ("client endpoint"),
     "actors/links": ("local peers poller pull push zmtp"),
     "actors/raft": ("actor effects members peers snapshots trace"),
-    "actors/runtime": ("actor dispatch effects internal_errors loop tuning"),
+    "actors/runtime": ("actor dispatch effects internal_errors loop scheduler tuning"),
     "actors/supervisor": ("link"),
     "protocol": ("codec commands packer unchecked v2 varint"),
     "raft": (

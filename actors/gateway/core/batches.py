@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.gateway.core.calls import Call, Calls
-from actors.gateway.core.scheduler import Scheduler, Timer, TurnHook
 from actors.gateway.core.sharing import FairQueue
 from actors.runtime.effects import SendOperator
+from actors.runtime.scheduler import Scheduler, Timer, TurnHook
 from protocol.caller import encode_with_identity
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, Origin, encode_batch
 from protocol.errors import ErrorCode

@@ -14,10 +14,10 @@ from typing import Final, Protocol
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.meter import Activity, Meter
 from actors.gateway.core.methods import Method
-from actors.gateway.core.scheduler import Scheduler, Timer
 from actors.gateway.core.sharing import NODE, SharedLimit
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import Scheduler, Timer
 from config.cluster import ClusterConfig
 from protocol.caller import NO_IDENTITY
 from protocol.errors import ClientError, ErrorCode

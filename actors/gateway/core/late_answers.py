@@ -11,10 +11,10 @@ from typing import Final
 
 from actors.gateway.core.batches import Batch
 from actors.gateway.core.calls import Call, Calls
-from actors.gateway.core.scheduler import TurnHook
 from actors.gateway.core.sharing import FairQueue, Holder, Path
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.watermark import Watermark
+from actors.runtime.scheduler import TurnHook
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import CallAnswered, DropCalls, ResumeCall, Ticket
 from protocol.types import Incarnation

@@ -29,7 +29,6 @@ from actors.gateway.core.methods import (
 )
 from actors.gateway.core.quota import Quota
 from actors.gateway.core.reads import Reads
-from actors.gateway.core.scheduler import Scheduler, Timer
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.streams import StreamTable
 from actors.gateway.core.watermark import Watermark
@@ -37,6 +36,7 @@ from actors.gateway.core.writes import Writes
 from actors.runtime.actor import ActorMetrics, Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt
+from actors.runtime.scheduler import Scheduler, Timer
 from config.cluster import ClusterConfig
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode

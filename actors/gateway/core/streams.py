@@ -24,9 +24,9 @@ from typing import Final, NamedTuple, Protocol
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.meter import Activity, Meter
 from actors.gateway.core.methods import StreamMethod
-from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.core.sharing import SharedLimit
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import Scheduler
 from protocol.documents.rpc import Document
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER, MemberId, Millis

@@ -12,8 +12,8 @@ from actors.gateway.core.calls import Call, Calls
 from actors.gateway.core.early_replies import EarlyReplies
 from actors.gateway.core.late_answers import LateAnswers
 from actors.gateway.core.quota import Quota
-from actors.gateway.core.scheduler import Timer, TurnHook
 from actors.gateway.core.watermark import Watermark
+from actors.runtime.scheduler import Timer, TurnHook
 from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import CommandsApplied

@@ -7,8 +7,8 @@ from typing import Final
 from actors.gateway.core.credentials import NO_CREDENTIALS
 from actors.gateway.core.methods import AtLearner, RequiredAccess, internal
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import TurnHook
 from actors.gateway.services.cluster import ClusterService
+from actors.runtime.scheduler import TurnHook
 from protocol.errors import ErrorCode
 from protocol.messages.lifecycle import ActorStarted
 

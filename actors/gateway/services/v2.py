@@ -11,9 +11,9 @@ import msgpack
 
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer
 from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.server_stream import ServerStream
+from actors.runtime.scheduler import Timer
 from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import BeginV2Wait, EndV2Wait, V2WaitAnswered

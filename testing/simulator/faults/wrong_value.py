@@ -5,7 +5,7 @@ The key is one that no client uses, so that nothing but a hash check can find it
 
 from typing import Any, Final
 
-from actors.gateway.core.scheduler import Timer
+from actors.runtime.scheduler import Timer
 from protocol.commands import CommandKind
 from protocol.damage import Damage
 from protocol.protobuf.rpc_pb2 import CORRUPT, PutRequest

@@ -23,7 +23,6 @@ from actors.gateway.apis.v2.calls import V2Calls
 from actors.gateway.apis.v2.routes import v2_routes
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.methods import Method
-from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.streams import StreamTable
 from actors.gateway.loop import GatewayLoop
@@ -34,6 +33,7 @@ from actors.gateway.transports.listener.port import UNDETECTED_CONNECTIONS_MAX, 
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.effects import Effect, Halt
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import Scheduler
 from actors.tls.contexts import ServerTls
 from config.cluster import HttpConfig, LimitsConfig
 from config.tls import TlsConfig

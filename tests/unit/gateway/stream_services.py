@@ -1,10 +1,10 @@
 """Services for tests of streaming calls."""
 
 from actors.gateway.core.methods import StreamMethod
-from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.core.streams import Stream, StreamHandler, StreamTable
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import Scheduler
 from protocol.errors import ErrorCode
 from protocol.types import MemberId, Millis
 

@@ -6,11 +6,11 @@ import pytest
 
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.methods import Method
-from actors.gateway.core.scheduler import Scheduler
 from actors.gateway.core.streams import StreamHead, StreamTable
 from actors.gateway.services.lease import KEEP_ALIVE_STREAM, KeepAliveStream
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import Scheduler
 from protocol.errors import ErrorCode
 from protocol.types import Millis
 

@@ -21,11 +21,11 @@ from actors.gateway.core.authorization import Tokens
 from actors.gateway.core.calls import Call, Steps
 from actors.gateway.core.methods import STORE, Method, RequiredAccess, Route, command, internal, linearizable, parsed
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import TurnHook
 from actors.gateway.core.sharing import FairQueue, SharedLimit
 from actors.gateway.services.auth.passwords import BcryptPasswords, Passwords
 from actors.gateway.services.auth.tokens import SimpleTokens
 from actors.runtime.effects import RunInBackground
+from actors.runtime.scheduler import TurnHook
 from config.auth import SIMPLE
 from config.cluster import AuthConfig
 from protocol.caller import TokenAssignment, encode_token_assignment, hash_prefix

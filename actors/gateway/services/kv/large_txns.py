@@ -14,10 +14,10 @@ from google.protobuf.message import DecodeError
 from actors.gateway.core.calls import Call
 from actors.gateway.core.methods import Route
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer, TurnHook
 from actors.gateway.core.sharing import FairQueue
 from actors.gateway.services.kv.methods import TXN, check_txn_in_steps
 from actors.gateway.services.kv.validation import Steps
+from actors.runtime.scheduler import Timer, TurnHook
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Millis
 

@@ -8,8 +8,8 @@ from collections import deque
 from typing import Final
 
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer
 from actors.runtime.effects import Log
+from actors.runtime.scheduler import Timer
 from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import StoreProgressed

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Final, Literal
 
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer
 from actors.runtime.effects import Log
+from actors.runtime.scheduler import Timer
 from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store, outweigh
 from protocol.commands import CommandKind
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash

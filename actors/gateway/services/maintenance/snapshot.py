@@ -10,9 +10,9 @@ from typing import Final
 
 from actors.gateway.core.methods import AtLearner, StreamMethod
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer
 from actors.gateway.core.streams import Stream
 from actors.gateway.services.server_stream import ServerStream, root_only
+from actors.runtime.scheduler import Timer
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import ContinueExport, DropExport, ExportFailed, ExportPiece, ExportSnapshot
 from protocol.messages.lifecycle import ActorStarted

@@ -14,12 +14,12 @@ from typing import Final
 
 from actors.gateway.core.meter import Activity
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer
 from actors.gateway.core.sharing import SharedLimit
 from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.server_stream import ServerStream, stream_method, with_request
 from actors.gateway.services.usage.subject import Keys, host_of, keys_of, method_name, user_of
 from actors.gateway.services.usage.viewer import Viewer, with_viewer
+from actors.runtime.scheduler import Timer
 from protocol.documents.rpc import encode
 from protocol.documents.usage import (
     BYTES_PER_REQUEST,

@@ -17,7 +17,6 @@ from google.protobuf.message import DecodeError
 
 from actors.gateway.core.methods import AtLearner, StreamMethod, internal, serializable
 from actors.gateway.core.router import Core
-from actors.gateway.core.scheduler import Timer, TurnHook
 from actors.gateway.core.sharing import FairQueue
 from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.watch.hub import WATCHER_COST, Task, Watcher, WatcherState, WatchHub
@@ -33,6 +32,7 @@ from actors.gateway.services.watch.responses import (
     watch_id_field,
 )
 from actors.runtime.actor import earlier
+from actors.runtime.scheduler import Timer, TurnHook
 from protocol.commands import ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.gateway_applier import EventsApplied, EventsRead, EventsSubscribed, EventsUnreadable

@@ -1,4 +1,4 @@
-"""The gateway's time: timers, work at the end of a turn, and the effects of the turn.
+"""An actor's time: timers, work at the end of a turn, and the effects of the turn.
 
 A part with nothing to do has no timer set and no hook planned, so it costs a request nothing.
 """
@@ -12,7 +12,7 @@ from protocol.types import Millis
 
 
 class Scheduler:
-    """Runs the timers and hooks of one gateway."""
+    """Runs the timers and hooks of one actor."""
 
     def __init__(self) -> None:
         self.now = Millis(0)
