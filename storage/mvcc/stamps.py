@@ -24,6 +24,7 @@ from storage.engine.engine import Engine
 from storage.mvcc.records import (
     DOUBT_END,
     DOUBT_PREFIX,
+    FLOOR_KEY,
     HIGHEST_KEY,
     JUMP_KEY,
     LEAP_KEY,
@@ -157,6 +158,8 @@ class StampWriter:
         leaps = self._steps(LEAP_KEY)
         for at, leap in enumerate(leaps):
             if leap.from_ms <= unix_ms < leap.to_ms:
+                if any(each.to_ms == leap.to_ms and unix_ms < each.from_ms for each in self._steps(FLOOR_KEY)):
+                    return False  # without the leap, its doubt would still wait for the clock to pass that time
                 self._write_steps(LEAP_KEY, leaps[:at])
                 self._write_steps(UNDONE_KEY, [*self._steps(UNDONE_KEY), leap._replace(to_ms=self.unix_ms)])
                 self.doubts |= 1
@@ -194,8 +197,9 @@ class StampWriter:
             doubt = self._open_doubt()
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
+        floor_ms = _floor_ms(self._unwritten.engine) & ~_GAP if has_doubted else 0
         # The first time can be wrong by any amount. But as a leap it would let every earlier time pass for right.
-        before_ms = self.unix_ms or _floor_ms(self._unwritten.engine) & ~_GAP or max(unix_ms - ZONES_MS, 1)
+        before_ms = self.unix_ms or floor_ms or max(unix_ms - ZONES_MS, 1)
         step = Leap(first, before_ms, unix_ms)
         is_first_of_term = step_ms > 0 and self._unwritten.engine.get(TERM_START_KEY) is not None
         if not self.unix_ms or (step_ms > JUMP_MS and has_doubted) or is_first_of_term:
@@ -204,6 +208,8 @@ class StampWriter:
             self._write_steps(JUMP_KEY, [*recent, step])
         if step.to_ms - step.from_ms > ZONES_MS:
             self._write_steps(LEAP_KEY, [*self._steps(LEAP_KEY), step])
+            if floor_ms > before_ms:
+                self._write_steps(FLOOR_KEY, [*self._steps(FLOOR_KEY), step._replace(from_ms=floor_ms)])
         self.unix_ms = unix_ms
 
     def _open_doubt(self) -> Doubt:

@@ -541,3 +541,13 @@ def test_a_leap_past_the_times_that_a_wrong_boot_has_given_up_doubts_them_howeve
         story.true_ms += HOUR_MS
     story.write(3)
     assert story.world.store.revision - 1 in story.check()
+
+
+def test_an_undone_leap_makes_no_time_sure_that_was_doubted_before_it() -> None:
+    story = Story()
+    story.write(3)
+    story.write(1, -HOUR_MS)
+    story.write(2, YEAR_MS)
+    story.write(2, -600_000)
+    story.write(3)
+    assert story.world.store.revision - 1 in story.check()
