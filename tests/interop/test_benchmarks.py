@@ -44,6 +44,16 @@ def test_table_has_each_row_for_both_servers_and_sizes(tmp_path: Path) -> None:
     assert all(row[members][server][0] > 0 for row in rows.values() for members in "13" for server in ("actd", "etcd"))
 
 
+def test_half_of_the_capacity_is_offered_and_each_applied_write_was_acknowledged(tmp_path: Path) -> None:
+    go(26)
+    options = f"--server actd --members 1 --workload txns --times 0.5 --retries 0 --seconds 2 --directory {tmp_path}"
+    subprocess.run([sys.executable, "-m", "tools.bench.overload", *options.split()], cwd=ROOT, check=True)
+    closed, half = map(json.loads, (tmp_path / "figures.jsonl").read_text().splitlines())
+    assert half["offered/s"] == pytest.approx(closed["good/s"] / 2, rel=0.3)
+    assert (half["late%"], half["m_failed"], half["lease"], half["terms"]) == (0, 0, 1, 0)
+    assert "actd, 0 retries" in (tmp_path / "overload.svg").read_text()
+
+
 def test_large_store_is_loaded_compacted_restarted_and_joined(tmp_path: Path) -> None:
     options = f"--gigabytes 0.05 --minutes 0.1 --compact-every 5 --rate 100 --directory {tmp_path}"
     rows = figures_of("tools.bench.large", options, tmp_path / "actd-0.05" / "figures.json")

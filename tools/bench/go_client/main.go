@@ -3,7 +3,8 @@
 //	go_client [OPTIONS] LOAD URL...
 //
 // Requests go to the first URL. Each second, and at its end, the program prints a line of JSON with the time and the
-// new samples by kind; durations are in ms. The first error ends it with status 1, except in `putPods` and `updatePods`.
+// new samples by kind; durations are in ms. The first error ends it with status 1, except in `putPods`, `updatePods`
+// and the loads of overload.go.
 package main
 
 import (
@@ -26,6 +27,7 @@ var (
 	synthetic    = flag.Bool("synthetic", false, "values of 6 kB, half of each random, in place of pods")
 	rate         = flag.Int("rate", 300, "updates per second")
 	seconds      = flag.Float64("seconds", 0, "duration of the updates; 0: until the program is killed")
+	retries      = flag.Int("retries", 0, "further attempts after a write of a flood has failed")
 	listed       = flag.Int("listed", 0, "pods to list each second beside the updates")
 	compactEvery = flag.Float64("compact-every", 0, "seconds between compactions beside the updates")
 	defragment   = flag.Bool("defragment", false, "compact and defragment once beside the updates")
@@ -45,6 +47,10 @@ var loads = map[string]func(urls []string){
 	"snapshot":          saveSnapshot,
 	"begin snapshot":    beginSnapshot,
 	"update pods":       updatePods,
+	"flood puts":        flood("/etcdserverpb.KV/Put", smallPut),
+	"flood pods":        flood("/etcdserverpb.KV/Put", podPut),
+	"flood txns":        flood("/etcdserverpb.KV/Txn", costlyTxn),
+	"modest":            modest,
 }
 
 // The servers are on this machine, with certificates that were made for one run.
@@ -58,10 +64,10 @@ var (
 	noting, writing sync.Mutex
 )
 
-func note(kind string, sample float64) {
+func note(kind string, more ...float64) {
 	noting.Lock()
 	defer noting.Unlock()
-	samples[kind] = append(samples[kind], sample)
+	samples[kind] = append(samples[kind], more...)
 }
 
 func noteSince(kind string, began time.Time) {
