@@ -10,11 +10,15 @@ import math
 import subprocess
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
+from testing.chaos.clients.requests import get
+from testing.chaos.clients.transports import call_once
+from testing.launcher.process import wait_for
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import Samples, default_etcd, load_command, percentile, samples_in
 from tools.bench.target import ACTD, Members, Target
@@ -93,6 +97,8 @@ def row_of(flood: Samples, modest: Samples, seconds: float) -> Row:
 def run_stage(target: Target, layout: Layout, workload: Workload, seconds: float, **options: float) -> Row:
     """Flood a new cluster, with the modest client at its leader. Raise `BenchFailed` if a client cannot start."""
     with target.running():
+        for client in target.clients:  # two members elect a leader while the third one still starts
+            wait_for(partial(call_once, client, get("any")), f"{client} serves; see {target.directory}")
         urls = target.load_urls()[: None if layout is Layout.ALL else 1]
         command = load_command(f"flood {workload}", urls, seconds=seconds, **options)
         pipe = subprocess.PIPE
