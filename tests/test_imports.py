@@ -35,7 +35,7 @@ EDGE = {"time", "random", "os", "socket", "asyncio", "zmq", "threading", "subpro
 PURE = ("raft", "storage", "backup", "actors", "testing.checker")
 AT_THE_EDGE = {
     "actors/gateway", "actors/links", "actors/supervisor", "actors/tls", "actors/runtime/loop.py",
-    "actors/runtime/main.py", "actors/runtime/logs.py",
+    "actors/runtime/process.py", "actors/runtime/logs.py", "actors/roles.py",
     "actors/runtime/bootstrap.py", "actors/runtime/sockets.py",
     "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
     "storage/engine/checkpoint.py", "storage/engine/disk.py", "storage/engine/rocksdb.py", "backup/bucket.py",
@@ -46,7 +46,7 @@ RNG_TYPE_ONLY = {"raft/core.py", "actors/raft/actor.py", "raft/election.py"}
 """Modules that import `random` only for the type of an argument."""
 ZMQ_FILES = {
     "actors/gateway/transports/zmq/curve.py", "actors/links/pyzmq.py",
-    "actors/runtime/main.py", "actors/gateway/main.py", "actors/gateway/transports/zmq/client.py",
+    "actors/runtime/process.py", "actors/gateway/main.py", "actors/gateway/transports/zmq/client.py",
     "actors/gateway/transports/zmq/endpoint.py", "actd/_socket.py", "tools/request_costs.py",
 }  # fmt: skip
 
@@ -126,6 +126,20 @@ def test_packages_import_only_allowed_packages() -> None:
             continue
         others = {package_of(name) for name in imports(path)} - {None, own, *ALLOWED[own]}
         wrong += [f"{label(path)} imports {other}" for other in others]
+    assert not wrong, "\n".join(wrong)
+
+
+def test_runtime_imports_no_actor() -> None:
+    """`actors.roles` builds them. Of the supervisor, the runtime knows only the link to it."""
+    base = ("actors.runtime.", "actors.links.", "actors.tls.", "actors.supervisor.link")
+    graph = {module: imported for module, imported in import_graph().items() if module.startswith(base)}
+    assert "actors.runtime.loop" in graph
+    wrong = [
+        f"{module} imports {other}"
+        for module, imported in graph.items()
+        for other in imported
+        if other.startswith("actors.") and other not in graph
+    ]
     assert not wrong, "\n".join(wrong)
 
 

@@ -30,8 +30,9 @@ import typer
 from actors.gateway.main import run_gateway
 from actors.gateway.services.usage.audit_file import check_audit_file
 from actors.gateway.transports.zmq.curve import check_curve
+from actors.roles import ROLES
 from actors.runtime.logs import LEVELS, configure_logs, ignore_failed_output
-from actors.runtime.main import ROLES, Role
+from actors.runtime.process import Role
 from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.supervisor.force_new_cluster import force_new_cluster
 from actors.supervisor.link import SupervisorGone, SupervisorLink

@@ -27,7 +27,7 @@ from actors.gateway.transports.zmq.curve import open_curve
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
 from actors.gateway.transports.zmq.traffic import ZmqConnectionLimiter, descriptors_max
 from actors.links.poller import SocketPoller
-from actors.runtime.main import ProcessContext
+from actors.runtime.process import ProcessContext
 from actors.runtime.sockets import addresses_by_socket, listen_address_of
 from actors.runtime.tuning import tune_garbage_collection
 from actors.tls.certificates import open_tls

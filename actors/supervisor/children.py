@@ -13,7 +13,7 @@ import structlog
 from setproctitle import setproctitle
 
 from actors.runtime.loop import REASON_CHARS_MAX
-from actors.runtime.main import ProcessContext, Role
+from actors.runtime.process import ProcessContext, Role
 from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, kill

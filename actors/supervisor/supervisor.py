@@ -32,7 +32,7 @@ from actors.runtime.bootstrap import (
     inquire,
     listening_ms,
 )
-from actors.runtime.main import Role
+from actors.runtime.process import Role
 from actors.runtime.tuning import raise_open_files_limit
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found, reason_not_to_serve
 from actors.supervisor.children import (

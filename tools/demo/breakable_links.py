@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from actors.links.sockets import Connect, Connection
-from actors.runtime.main import ProcessContext, Role
+from actors.runtime.process import ProcessContext, Role
 
 
 class LinkSwitches:

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from actors.gateway.main import run_gateway
-from actors.runtime.main import ROLES, ProcessContext, Role
+from actors.roles import ROLES
+from actors.runtime.process import ProcessContext, Role
 from protocol.types import Millis
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine

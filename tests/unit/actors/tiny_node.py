@@ -15,7 +15,7 @@ from pathlib import Path
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.effects import Effect, Halt, Send, SpawnHelper
 from actors.runtime.logs import configure_logs
-from actors.runtime.main import ProcessContext, Role, run_actor_loop
+from actors.runtime.process import ProcessContext, Role, run_actor_loop
 from actors.supervisor.children import HELPERS, RESTART_GROUP
 from actors.supervisor.supervisor import Supervisor
 from config.cluster import ClusterConfig

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.runtime.main import ProcessContext
+from actors.runtime.process import ProcessContext
 from protocol.errors import DiskFailed
 from storage.engine.disk import PosixDisk
 from testing.chaos.cluster.actors_with_faults import FaultInjectingContext, FaultyOs, JumpingClock

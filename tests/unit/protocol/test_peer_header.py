@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.runtime.main import ROLES
+from actors.roles import ROLES
 from protocol.errors import PeerFault
 from protocol.peer_header import PeerHeader
 from protocol.timeline import NO_TIMELINE

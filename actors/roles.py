@@ -1,0 +1,120 @@
+"""The entry points of a node's processes: each builds the actor of its role, and runs it until it halts.
+
+The gateway's entry point is in `actors.gateway`, which this module does not import.
+"""
+
+import os
+import random
+from functools import partial
+from pathlib import Path
+
+from actors.links.peers import PeerLinks
+from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
+
+
+def run_raft(context: ProcessContext) -> int:
+    from actors.raft.actor import RaftActor
+
+    rng = random.Random(os.urandom(16))
+    actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
+    actor.probes.start(context.unix_ms)
+    return run_actor_loop(
+        context,
+        actor,
+        connects_to_peers=True,
+        listens_to_peers=True,
+        is_known_member=actor.is_known_member,
+        may_be_replaced=actor.may_be_replaced,
+        on_peer_links=lambda links: setattr(actor, "is_connected", links.is_connected),
+    )
+
+
+def run_wal(context: ProcessContext) -> int:
+    from actors.wal import WalActor
+
+    disk = context.disk(
+        lambda seconds: actor.metrics.observe(FSYNC_SECONDS, seconds),
+        lambda seconds: actor.metrics.observe(WRITE_SECONDS, seconds),
+    )
+    actor = WalActor(disk, context.config.storage, context.identity, context.supervisor_link.progress.step)
+    return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
+
+
+FSYNC_SECONDS = "etcd_disk_wal_fsync_duration_seconds"
+WRITE_SECONDS = "etcd_disk_wal_write_duration_seconds"
+
+
+def run_applier(context: ProcessContext) -> int:
+    from actors.applier.actor import ApplierActor
+
+    on_progress = context.supervisor_link.progress.step
+    actor = ApplierActor(
+        context.identity,
+        context.disk(),
+        context.open_store,
+        context.config,
+        on_progress,
+        partial(context.open_checkpoint, direct=True),  # the page cache would hide damage from a scrub
+        context.unix_ms,
+    )
+    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
+
+
+def run_snapshot_sender(context: ProcessContext) -> int:
+    from actors.snapshot_transfer import SnapshotSender
+
+    actor = SnapshotSender(context.identity, context.disk(), context.open_checkpoint, context.arguments)
+    # In a slow proxy a ping would wait behind a whole window of chunks. A stalled transfer ends by its own timeout.
+    return run_actor_loop(
+        context, actor, connects_to_peers=True, listens_to_peers=False, on_peer_links=PeerLinks.stop_pinging
+    )
+
+
+def run_snapshot_receiver(context: ProcessContext) -> int:
+    from actors.snapshot_transfer import SnapshotReceiver
+
+    actor = SnapshotReceiver(context.identity, context.disk(), context.open_checkpoint, context.arguments)
+    return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
+
+
+def run_snapshot_exporter(context: ProcessContext) -> int:
+    """Stream snapshots to clients, at low CPU priority."""
+    from actors.snapshot_export import SnapshotExporter
+
+    os.nice(EXPORTER_NICENESS)
+    # Once it has freed a large block, glibc reuses the memory of pieces instead of mapping each anew (mallopt(3)).
+    bytes(CHECKPOINT_CACHE_BYTES)
+    actor = SnapshotExporter(context.open_checkpoint)
+    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
+
+
+def run_backup(context: ProcessContext) -> int:
+    from actors.backup import BackupActor
+    from backup.archive import THREADS, Archive, read_identities
+    from backup.bucket import open_bucket
+    from protocol.messages.raft_backup import VERIFIED_SUFFIX
+    from storage.engine.rocksdb import RocksEngine
+
+    def open_engine(path: str) -> RocksEngine:
+        return RocksEngine(LOCKED_DIR, path, context.config.storage, read_only=not path.endswith(VERIFIED_SUFFIX))
+
+    config = context.config.backup
+    assert config is not None, "raft starts this actor only on a node with a backup"
+    identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
+    bucket = open_bucket(config.url, probes=True, must_exist=bool(context.arguments["has_begun"]))
+    archive = Archive(bucket, config.recipients, identities, THREADS)
+    cluster, member = context.identity.cluster, context.identity.member
+    actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments)
+    return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
+
+
+EXPORTER_NICENESS = 10
+ROLES: dict[str, Role] = {
+    "raft": run_raft,
+    "wal": run_wal,
+    "applier": run_applier,
+    "snapshot_sender": run_snapshot_sender,
+    "snapshot_receiver": run_snapshot_receiver,
+    "snapshot_exporter": run_snapshot_exporter,
+    "backup": run_backup,
+}
