@@ -3,6 +3,9 @@
 It starts in phases: read the log, open the store, run. Per turn it emits at most one `PersistEntries` (more if the
 entries exceed `WRITE_BYTES_MAX`), one `ApplyEntries`, and one append per follower.
 
+The actor itself only carries the core's input and output. Its other parts register their messages, timers and hooks,
+so one that is idle costs a turn nothing.
+
 A leader also needs a working gateway, applier and WAL actor (`NodeHealth`). The supervisor reports actors without
 progress. While one is stalled, a leader transfers its leadership, and a follower campaigns only if no other member
 does. An applier that works on a long entry makes progress: the next leader would have to apply the same entry.
@@ -25,16 +28,17 @@ from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
 from actors.raft.probes import PeerProbes
 from actors.raft.recovery import Recovery, RecoveryMessage
 from actors.raft.repairs import Repairs
-from actors.raft.snapshots import SnapshotScheduler
+from actors.raft.snapshots import SnapshotScheduler, needs_snapshot_or_cut
 from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
 from actors.raft.trace import RaftTrace
-from actors.runtime.actor import Source
+from actors.runtime.actor import Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Mute, Send, SendOperator, SendPeer
+from actors.runtime.scheduler import Timer
 from config.cluster import RaftConfig
 from protocol import codec
-from protocol.damage import Damage
+from protocol.damage import Damage, StoreDamage
 from protocol.entries import Entry
 from protocol.errors import (
     Corruption,
@@ -79,12 +83,12 @@ class LogReplay:
         self._started = started
         self.entries: list[Entry] = []
         self._final_part: raft_wal.LogRecovered | None = None
-        self.is_running = False
-        """Whether entries that the log had at the start are not applied yet."""
+        self._hook = actor.hook("replay", self._log_progress)
         self._last = Index(0)
         self._logged_at = Millis(0)
 
     def on_recovered(self, part: raft_wal.LogRecovered) -> None:
+        assert self._final_part is None, "the log has one end"
         self.entries.extend(part.entries)
         if part.final:
             self._final_part = part
@@ -105,19 +109,19 @@ class LogReplay:
             return None
         self._last = last
         self._logged_at = now
-        self.is_running = True
+        self._hook.plan()
         return RecoveredState(end.mark, end.hard_state, entries, applied)
 
-    def log_progress(self, core: Raft, now: Millis) -> None:
+    def _log_progress(self, core: Raft, now: Millis) -> bool:
         """Log the progress every `REPLAY_LOG_INTERVAL_MS`; call `started` when the replay is complete."""
         # A new leader may have truncated the log.
         end = min(self._last, core.log.last.index)
         if core.applied >= end:
-            self.is_running = False
             self._started()
         elif now - self._logged_at >= REPLAY_LOG_INTERVAL_MS:
             self._logged_at = now
             self._actor.log("log_being_applied", {"applied": core.applied, "last": end})
+        return core.applied < end
 
 
 class NodeHealth:
@@ -128,6 +132,7 @@ class NodeHealth:
         self._store_repair = store_repair
         self._stalled: dict[str, bool] = {}
         self._retry_at: Millis | None = None
+        self._timer = actor.timer("health", self._on_timer)
 
     @property
     def avoids_leadership(self) -> bool:
@@ -141,12 +146,21 @@ class NodeHealth:
         self._stalled[message.actor] = message.stalled
         if core is None:
             return
-        core.elections.avoids_leadership = self.avoids_leadership
+        self.update(core, now)
         if message.stalled:
             self._transfer_leadership(core, now, message.actor)
 
-    def wake(self, core: Raft, now: Millis) -> None:
-        """Transfer leadership while an actor is stalled."""
+    def update(self, core: Raft, now: Millis) -> None:
+        """Tell the core whether another node should lead, and look again at each `wake` while that is so."""
+        core.elections.avoids_leadership = self.avoids_leadership
+        self._timer.set(now if self.avoids_leadership else None, deferrable=True)
+
+    def check(self, core: Raft) -> None:
+        assert core.elections.avoids_leadership or not self.avoids_leadership, "an unhealthy node avoids leadership"
+        assert core.elections.avoids_leadership == (self._timer.due is not None), "its recovery will be noticed"
+
+    def _on_timer(self, core: Raft, now: Millis) -> None:
+        self.update(core, now)
         if core.leading is not None and any(self._stalled.values()):
             self._transfer_leadership(core, now, next(name for name in WATCHED_ACTORS if self._stalled.get(name)))
 
@@ -177,7 +191,7 @@ class RaftActor(ActorEffects):
         self.config = config
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.addresses = PeerAddresses(self)
-        self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None)
+        self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None, LostDisks().wake)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
         self.removal = OwnRemoval(self, self.timelines.on_replaced)
         self.repairs = Repairs(self)
@@ -185,7 +199,6 @@ class RaftActor(ActorEffects):
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
         self.backup = BackupFeed(self)
         self.health = NodeHealth(self, self.store_repair)
-        self.lost_disks = LostDisks()
         self.divergence = Divergence(self)
         self.admission = PeerAdmission(self, self.addresses, self.removal)
         self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs, self.store_repair, self.backup)
@@ -193,6 +206,9 @@ class RaftActor(ActorEffects):
         self._trace = RaftTrace(identity)
         self._is_traced = False
         """Whether a client watches Raft at this member."""
+        self._trace_hook = self.hook("trace", self._report_trace)
+        self._ready = NOTHING_READY
+        """The core's output in this turn, for the trace."""
         self._rng = rng
         self._replay = LogReplay(self, started)
         self._leading_term: Term | None = None
@@ -203,7 +219,9 @@ class RaftActor(ActorEffects):
         self._is_wal_muted = False
         self._previous_leader = NO_MEMBER
         self._transfer_batch_number: int | None = None
-        self._stopping_until: Millis | None = None
+        self._stopping_until = Millis(0)
+        self._stop_timer = Timer(self.scheduler)
+        self._stop_hook = self.hook("stop", self._stop_when_ready)
         self._handlers: Handlers[[Raft, Millis], None] = Handlers()
         self._add_handlers(self._handlers)
 
@@ -241,25 +259,9 @@ class RaftActor(ActorEffects):
         core = self.core
         if core is None or self._halted or self.backup.is_finishing:
             return None
-        snapshots = self.snapshots
-        due = core.now if core.can_apply_more() and not snapshots.installing else core.deadline
-        if snapshots.waiting:
-            due = min(due, snapshots.deadline)
-        if self.addresses.announce_at < due:
-            due = self.addresses.announce_at
-        if self.probes.due < due:
-            due = self.probes.due
-        if self.timelines.is_urgent and self.timelines.due < due:
-            due = self.timelines.due
-        if self.members.publish_at is not None:
-            due = min(due, self.members.publish_at)
-        if core.elections.abstains:
-            due = min(due, self.removal.ask_at)
-        if self.removal.stop_at is not None:
-            due = min(due, self.removal.stop_at)
-        if self._stopping_until is not None:
-            due = min(due, self._stopping_until)
-        return due
+        # The core has no `Timer`, because almost every message would move it.
+        due = core.now if core.can_apply_more() and not self.snapshots.installing else core.deadline
+        return earlier(due, self.scheduler.deadline)
 
     def start(self, now: Millis) -> list[Effect]:
         """Request the log from the WAL actor."""
@@ -288,17 +290,8 @@ class RaftActor(ActorEffects):
         if now - core.deadline >= self.config.election_timeout_ms // 2:
             core.process_was_paused(now)
         core.tick(now)
-        core.elections.avoids_leadership = self.health.avoids_leadership
-        self.health.wake(core, now)
-        self.members.wake(core, now)
-        self.removal.wake(core, now)
-        self.addresses.wake(core, now)
-        self.snapshots.wake(core, now)
-        if now >= self.probes.due:
-            self.probes.wake(core, now)
-            self.lost_disks.wake(core, now)
-        if now >= self.timelines.due:
-            self.timelines.wake(core, now)
+        self.scheduler.now = now
+        self.scheduler.wake()
         return self._take_effects()
 
     def end_turn(self, now: Millis) -> list[Effect]:
@@ -309,33 +302,25 @@ class RaftActor(ActorEffects):
         bindable = core.leading is not None and self.identity.store != NO_STORE
         if bindable and membership.should_bind_store(core, core.member):
             membership.bind_store(core, core.member, self.identity.store)
-        ready = core.end_turn(now)
-        if self._replay.is_running:
-            self._replay.log_progress(core, now)
+        ready = self._ready = core.end_turn(now)
         self._send_to_gateway(core)
-        self.addresses.end_turn(core)
+        if core.configuration is not self.addresses.configuration:
+            self.addresses.on_configuration(core)
         leading = core.leading
         begins_to_lead = core.role is not Role.FOLLOWER if leading is None else core.applying < leading.first_own_index
         if begins_to_lead and (ready is not NOTHING_READY or core.can_apply_more()):
             self.probes.hurry(core, now)  # the replies come before the votes, and before the first proposals
         if ready is not NOTHING_READY:
             self._emit_ready(ready)
-        if self.addresses.leaving:
-            self.admission.tell_leaving_members(core)
-        if self._is_traced:
-            self._report_trace(core, ready)
         if not self.snapshots.installing and not core.lacks_store:
             self._emit_to_applier(core)
-        self.snapshots.end_turn(core, now)
-        if self.backup.points:
-            self.backup.end_turn(core, now)
+        if needs_snapshot_or_cut(core):
+            self.snapshots.hook.plan()
         if core.can_defer_persisted() != self._is_wal_muted:
             self._is_wal_muted = not self._is_wal_muted
             self.emit(Mute("wal" if self._is_wal_muted else None))
-        is_due = self._stopping_until is not None and (core.leading is None or now >= self._stopping_until)
-        if is_due and self.backup.finish(now):
-            self.halt(Halt("stopped"))
-        return self._take_effects()
+        self.scheduler.now = now
+        return self._audible(self.scheduler.end_turn())
 
     def measure(self) -> None:
         if self.core is not None:
@@ -347,9 +332,24 @@ class RaftActor(ActorEffects):
             self.divergence.measure(self.core)
 
     def check_invariants(self) -> None:
-        if self.core is not None:
-            invariants.check(self.core)
-            self.snapshots.check()
+        core = self.core
+        if core is None:
+            return
+        invariants.check(core)
+        if self._halted:
+            return  # its last turn was cut short
+        self.snapshots.check()
+        self.addresses.check(core)
+        self.removal.check(core)
+        self.timelines.check(core)
+        self.health.check(core)
+        told = (core.term, core.leader, membership.committed_configuration(core))
+        assert self._last_leadership == told, "the gateway knows the leader and the committed members"
+        assert not core.proposals.refused, "no refusal waits for another turn"
+        assert self._is_wal_muted == core.can_defer_persisted(), "the WAL actor is heard if a commit waits for it"
+        assert self._stop_hook.is_planned or not self.backup.is_finishing, "peers are ignored only before a stop"
+        if not self.snapshots.installing and not core.lacks_store:
+            assert self._leading_term == (None if core.leading is None else core.term), "only a leader expires leases"
 
     def log(self, event: str, fields: dict[str, object]) -> None:
         """Queue a log line, and keep it for clients that watch Raft."""
@@ -404,12 +404,12 @@ class RaftActor(ActorEffects):
         core.log.note_time(opened.unix_ms)
         core.wall_clock = self._time_for_entry
         core.replication.observe_round_trip = self._observe_round_trip
-        core.elections.avoids_leadership = self.health.avoids_leadership
+        self.health.update(core, now)
         core.is_unverified = opened.is_copy
         self.core, self.backup.skipped = core, opened.last_to_skip
         self.backup.highest = opened.applied, opened.highest_ms
         if opened.damage is not None:
-            self.store_repair.on_damage(opened.damage, core, is_starting=True)
+            self._on_damage(opened.damage, core, now, is_starting=True)
         self.removal.on_start(core, now)
         self.timelines.on_start(core, now)
         self.divergence.on_start(core, now)
@@ -513,8 +513,13 @@ class RaftActor(ActorEffects):
     def _on_applied(self, message: raft_applier.EntriesApplied, core: Raft, now: Millis) -> None:
         core.applied_to(message.applied, now)
 
-    def _on_store_damage_found(self, message: raft_applier.StoreDamageFound, core: Raft, _now: Millis) -> None:
-        self.store_repair.on_damage(message.damage, core)
+    def _on_store_damage_found(self, message: raft_applier.StoreDamageFound, core: Raft, now: Millis) -> None:
+        self._on_damage(message.damage, core, now, is_starting=False)
+
+    def _on_damage(self, damage: StoreDamage, core: Raft, now: Millis, *, is_starting: bool) -> None:
+        self.store_repair.on_damage(damage, core, is_starting=is_starting)
+        self.health.update(core, now)
+        self.snapshots.on_damage(now)
 
     def _on_copy_compared(self, message: raft_applier.CopyCompared, core: Raft, now: Millis) -> None:
         if not any(self.probes.may_hash(member, now) for member in message.missing):
@@ -563,6 +568,7 @@ class RaftActor(ActorEffects):
     def _on_trace_raft(self, message: gateway_raft.TraceRaft) -> None:
         self._is_traced = message.enabled
         self._trace.start()
+        self._trace_hook.plan()
 
     def _on_propose_upkeep(self, message: raft_applier.ProposeUpkeep, core: Raft, now: Millis) -> None:
         if core.propose_upkeep(message.term, message.data, now) is not ErrorCode.OK:
@@ -580,13 +586,21 @@ class RaftActor(ActorEffects):
     def _on_stop(self, _message: lifecycle.StopActor, core: Raft, now: Millis) -> None:
         transfers = core.leading is not None and core.transfer.start_to_best()
         self._stopping_until = Millis(now + self.config.election_timeout_ms * transfers)
+        self._stop_timer.set(self._stopping_until)
+        self._stop_hook.plan()
 
     # --- the end of a turn -------------------------------------------------------------------------
 
-    def _report_trace(self, core: Raft, ready: Ready) -> None:
-        report = self._trace.end_turn(core, ready)
+    def _stop_when_ready(self, core: Raft, now: Millis) -> bool:
+        if (core.leading is None or now >= self._stopping_until) and self.backup.finish(now):
+            self.halt(Halt("stopped"))
+        return True
+
+    def _report_trace(self, core: Raft, _now: Millis) -> bool:
+        report = self._trace.end_turn(core, self._ready) if self._is_traced else None
         if report is not None:
             self.emit(Send("gateway", gateway_raft.RaftTraced(report=report)))
+        return self._is_traced
 
     def _emit_ready(self, ready: Ready) -> None:
         encoded_message: peer.PeerMessage | None = None
@@ -595,7 +609,7 @@ class RaftActor(ActorEffects):
             # Consecutive messages to several followers are often the same object: encode it once.
             if each.message is not encoded_message:
                 encoded_message, body = each.message, codec.encode(each.message)
-            self._effects.append(SendPeer(each.to, body, each.bulk))
+            self.emit(SendPeer(each.to, body, each.bulk))
         for write in ready.writes:
             held = [raft_wal.PeerOutbound(each.to, each.bulk, codec.encode(each.message)) for each in write.held]
             persist = raft_wal.PersistEntries.make(
@@ -606,7 +620,7 @@ class RaftActor(ActorEffects):
                 outbound=tuple(held),
                 answer_within_ms=write.answer_within_ms,
             )
-            self._effects.append(Send("wal", persist))
+            self.emit(Send("wal", persist))
 
     def _emit_to_applier(self, core: Raft) -> None:
         leading_term = core.term if core.leading is not None else None

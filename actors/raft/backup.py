@@ -84,6 +84,8 @@ class BackupFeed:
         self._checked = 0
         """The generation of the last check."""
         self._check_at = Millis(0)
+        self._hook = actor.hook("backup", self._end_turn)
+        """Planned from the first point on."""
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(PointApplied, self._on_point)
@@ -95,10 +97,14 @@ class BackupFeed:
         handlers.add(BuildSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
         handlers.add(DropSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
 
-    def end_turn(self, core: Raft, now: Millis) -> None:
-        """Start or stop the actor. It starts when the leader has applied an entry of its own term."""
+    def _end_turn(self, core: Raft, now: Millis) -> bool:
         if self.is_finishing:
-            return
+            return False
+        self._follow_leadership(core, now)
+        return True
+
+    def _follow_leadership(self, core: Raft, now: Millis) -> None:
+        """Start or stop the actor. It starts when the leader has applied an entry of its own term."""
         term = core.term if core.leading is not None else None
         self._is_owed = self._term is not None and (not self._name or self._is_check)
         if term != self._term:
@@ -175,6 +181,7 @@ class BackupFeed:
         if is_near and points[-1][4] == message.point[4]:  # a file ends where the count of doubts changes
             points.pop()
         points.append(message.point)
+        self._hook.plan()
 
     def highest_ms(self, log: RaftLog) -> int:
         """Return the highest time that this member's history has had; 0 if that is unknown."""

@@ -35,8 +35,8 @@ class MembershipRequests:
     def __init__(self, actor: ActorEffects, move_alone: Callable[[Raft, MemberChange, Millis], bool]) -> None:
         """`move_alone` returns whether it has made a change in its own way."""
         self._actor, self._move_alone = actor, move_alone
-        self.publish_at: Millis | None = None
-        """When to look whether the member table has what this node has published."""
+        self._publish_timer = actor.timer("members", self.publish)
+        """Publishes again if that had no effect."""
         self.moved: list[int] = []
         """The requests that `move_alone` has taken. They are answered when this member leads again."""
         self._join_answered_at: dict[MemberId, Millis] = {}
@@ -130,12 +130,6 @@ class MembershipRequests:
         for batch_number, members in core.changes.take_answered():
             self.answer(batch_number, ErrorCode.OK, members)
 
-    def wake(self, core: Raft, now: Millis) -> None:
-        """Publish again if that had no effect."""
-        if self.publish_at is not None and now >= self.publish_at:
-            self.publish_at = None
-            self.publish(core, now)
-
     def publish(self, core: Raft, now: Millis) -> None:
         """Request a change of the member table if this node's name or client URLs differ from it."""
         identity = self._actor.identity
@@ -145,7 +139,7 @@ class MembershipRequests:
             return
         if (record.name, record.client_urls) == wanted or record.store == NO_STORE:  # the leader would drop it
             return
-        self.publish_at = Millis(now + core.config.election_timeout_ms)
+        self._publish_timer.set(Millis(now + core.config.election_timeout_ms))
         change = MemberChange(ChangeKind.PUBLISH, core.member, name=identity.name, client_urls=identity.client_urls)
         core.changes.ask_without_answer(change)
 
@@ -157,14 +151,12 @@ class OwnRemoval:
         """`on_replaced` takes over if the member may return under a new id."""
         self._actor = actor
         self._on_replaced = on_replaced
-        self.stop_at: Millis | None = None
-        """When this node stops because it was removed."""
-        self._removal_reason = ""
+        self._ask_timer = actor.timer("removal", self._ask_voters)
+        self._stop_timer = actor.timer("removal", self._stop)
+        self._removal_reason: str | None = None
         """How this node knows that it was removed."""
         self._removal_confirmed: set[MemberId] = set()
         """Members that confirm the removal of this one."""
-        self.ask_at = Millis(0)
-        """While this member abstains: when it next asks the other voters."""
         self._abstains_until = Millis(0)
         self._unheard: set[MemberId] = set()
 
@@ -177,13 +169,14 @@ class OwnRemoval:
         self._unheard = set(core.configuration.all_voters()) - {core.member}
         core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
         self._abstains_until = Millis(now + core.config.election_timeout_ms)
-        self.ask_at = now
+        self._ask_timer.set(now if core.elections.abstains else None)
 
     def on_heard(self, core: Raft, sender: MemberId, message: peer.PeerMessage) -> None:
         """Note a raft message: nobody sends one to a member whose removal it knows."""
         self._unheard.discard(sender)
         if not self._unheard or (isinstance(message, peer.Heartbeat) and message.term >= core.term):
             core.elections.abstains = False
+            self._ask_timer.set(None)
 
     def on_confirmed(self, core: Raft, sender: MemberId, now: Millis) -> None:
         """Note that `sender` refuses this member as removed; stop if that is enough, otherwise ask the others."""
@@ -206,22 +199,25 @@ class OwnRemoval:
         """
         if core.member in core.configuration.returning:
             self._on_replaced(core, now)
-        elif self.stop_at is None:
+        elif self._removal_reason is None:
             self._actor.log("removed_from_cluster", {"member": f"{core.member:x}", "reason": reason})
             changes = core.changes
             has_requests = changes.pending or changes.answered or changes.refused
             is_awaited = has_requests or core.member in core.configuration.removed
-            self.stop_at = Millis(now + core.config.election_timeout_ms) if is_awaited else now
+            self._stop_timer.set(Millis(now + core.config.election_timeout_ms) if is_awaited else now)
             self._removal_reason = reason
 
-    def wake(self, core: Raft, now: Millis) -> None:
-        """Ask the other voters while this member abstains; halt the actor if `stop_at` has passed."""
-        if core.elections.abstains and now >= self.ask_at:
-            core.elections.abstains = now < self._abstains_until
-            self.ask_at = Millis(now + core.config.heartbeat_interval_ms)
-            core.elections.ask_whether_removed()
-        if self.stop_at is None or now < self.stop_at:
-            return
+    def check(self, core: Raft) -> None:
+        assert core.elections.abstains == (self._ask_timer.due is not None), "an abstention has an end"
+        assert (self._removal_reason is None) == (self._stop_timer.due is None), "only a removed member is to stop"
+
+    def _ask_voters(self, core: Raft, now: Millis) -> None:
+        core.elections.abstains = now < self._abstains_until
+        if core.elections.abstains:
+            self._ask_timer.set(Millis(now + core.config.heartbeat_interval_ms))
+        core.elections.ask_whether_removed()
+
+    def _stop(self, core: Raft, _now: Millis) -> None:
         reason = (
             f"member {core.member:x} was removed from the cluster: {self._removal_reason}. To bring this machine back, "
             "add it as a new member (`etcdctl member add`) and start it with a new data directory"

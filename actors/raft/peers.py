@@ -51,7 +51,6 @@ from raft import membership
 from raft.configuration import Configuration, MemberRecord
 from raft.core import Raft
 from raft.recovery import moved_urls
-from raft.state import FAR_FUTURE
 
 ANNOUNCED_ELECTION_TIMEOUTS: Final = 10
 """How long a URL that is not in the member table is used, unless its member announces it again."""
@@ -93,8 +92,13 @@ class PeerAddresses:
         self._actor = actor
         self._describe_at = Millis(0)
         """When this member next sends `ClusterDescription` to silent members, unless it follows a leader."""
-        self.announce_at = FAR_FUTURE
-        """When this member next tells the others where it is."""
+        self._describe_timer = actor.timer("addresses", self._describe_unless_following)
+        self._describe_timer.set(Millis(0), deferrable=True)
+        self._announce_timer = actor.timer("addresses", self._announce_to_all)
+        self._expiry_timer = actor.timer("addresses", lambda core, _now: self.update_peers(core))
+        self._removed_timer = actor.timer("addresses", lambda core, _now: actor.emit(UpdatePeers(self.addresses(core))))
+        """Closes the links of `dial_removed`."""
+        self._leaving_hook = actor.hook("addresses", self._tell_leaving_members)
         self._was_in_place = False
         """At some time since its start, this node was where the member table says."""
         self._described: Addresses = {}
@@ -108,39 +112,54 @@ class PeerAddresses:
         self._planned_until = Millis(0)
         self._replaced: Addresses = {}
         """Earlier ids of silent members, with the addresses of these."""
-        self.leaving: dict[MemberId, MemberRecord] = {}
+        self._leaving: dict[MemberId, MemberRecord] = {}
         """Members whose removal is not committed yet. Their links stay open for the notice."""
-        self.untold: set[MemberId] = set()
+        self._untold: set[MemberId] = set()
         """Those of them that an only voter has removed. That can be a clone, so they get the notice when they ask."""
         self._dialled = {each.member: connect_urls(each.peer_urls) for each in actor.identity.initial_members}
-        self._removed_until = FAR_FUTURE
-        """When the links of `dial_removed` are closed."""
-        self._known: Configuration | None = None
+        self.configuration: Configuration | None = None
+        """The one that the links were made for."""
 
-    def end_turn(self, core: Raft) -> None:
-        """Update the links if the configuration has changed; called before messages are sent under it."""
-        if core.configuration is self._known:
-            return
+    def on_configuration(self, core: Raft) -> None:
+        """Update the links for a new configuration; called before messages are sent under it."""
         members = core.configuration.members
-        for member, before in (self._known.members if self._known is not None else {}).items():
+        for member, before in (self.configuration.members if self.configuration is not None else {}).items():
             if member not in members:
-                self.leaving[member] = before
-                if self._known is not None and member in self._known.witnesses_of(core.member):
-                    self.untold.add(member)
+                self._leaving[member] = before
+                self._leaving_hook.plan()
+                if self.configuration is not None and member in self.configuration.witnesses_of(core.member):
+                    self._untold.add(member)
             elif before.peer_urls != members[member].peer_urls and before.store != NO_STORE:
                 # It must get the entry with its new URLs before it can know that it has to announce the old ones.
                 self._note_announced(core, member, before.peer_urls)
-        self._known, self._confirmed = core.configuration, {}
+        self.configuration, self._confirmed = core.configuration, {}
         self._described = {member: urls for member, urls in self._described.items() if member not in members}
         self._announced = {member: urls for member, urls in self._announced.items() if member in members}
         own = members.get(core.member)
         is_elsewhere = own is not None and not set(self._actor.identity.peer_urls).issubset(own.peer_urls)
-        self.announce_at = core.now if is_elsewhere else FAR_FUTURE
+        self._announce_timer.set(core.now if is_elsewhere else None)
         self._was_in_place |= own is not None and moved_urls(own, self._actor.identity.peer_urls) == own.peer_urls
         self.update_peers(core)
 
-    def wake(self, core: Raft, now: Millis) -> None:
-        """Describe the cluster to silent members unless this member follows a leader; announce where it is."""
+    def check(self, core: Raft) -> None:
+        assert self.configuration is core.configuration, "the links follow the configuration"
+        assert self._leaving_hook.is_planned == bool(self._leaving), "a member that leaves is told"
+        assert bool(self._announced or self._planned) == (self._expiry_timer.due is not None), "further URLs expire"
+
+    def _tell_leaving_members(self, core: Raft, _now: Millis) -> bool:
+        """Send the notice to members whose removal is committed now, and close their links."""
+        leaving, removed = self._leaving, membership.committed_configuration(core).removed
+        for member in list(leaving):
+            if member in removed and member != core.member and member not in self._untold:
+                self._actor.send_peer(member, _removal_notice(core.configuration, member))
+            if member in removed or member not in core.configuration.removed:
+                del leaving[member]
+                self._untold.discard(member)
+                self.update_peers(core)
+        return bool(leaving)
+
+    def _describe_unless_following(self, core: Raft, now: Millis) -> None:
+        self._describe_timer.set(now, deferrable=True)  # the pause counts from the last `wake` with another leader
         if core.leader not in (NO_MEMBER, core.member):
             self._describe_at = Millis(now + core.config.election_timeout_ms)
             if self._replaced:
@@ -148,21 +167,11 @@ class PeerAddresses:
         elif now >= self._describe_at:
             self._describe(core, now)
             self._seek_replaced(core)
-        if now >= self.announce_at:
-            config = core.config
-            pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
-            self.announce_at = Millis(now + pause_ms)
-            for member in sorted(core.configuration.members):
-                self._announce(core, member)
-        if self._announced or self._planned:
-            self.update_peers(core)
-        if now >= self._removed_until:
-            self._removed_until = FAR_FUTURE
-            self._actor.emit(UpdatePeers(self.addresses(core)))
 
     def dial_removed(self, core: Raft, member: MemberId, urls: tuple[str, ...]) -> None:
         """Connect to a removed member for a while. Later its machine must be free to found a cluster."""
-        self._removed_until = Millis(core.now + ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        until = Millis(core.now + ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._removed_timer.set(until, deferrable=True)
         self._actor.emit(UpdatePeers({**self.addresses(core), member: urls}))
 
     def update_peers(self, core: Raft) -> None:
@@ -173,6 +182,7 @@ class PeerAddresses:
                 del self._announced[member]
         if core.now >= self._planned_until:
             self._planned = {}
+        self._expiry_timer.set(core.now if self._announced or self._planned else None, deferrable=True)
         peers = self.addresses(core)
         if peers != self._dialled:
             self._dialled = {**peers}
@@ -181,7 +191,7 @@ class PeerAddresses:
 
     def addresses(self, core: Raft) -> Addresses:
         """Return the URLs to try for each member."""
-        records = core.configuration.returning | self.leaving | core.configuration.members
+        records = core.configuration.returning | self._leaving | core.configuration.members
         urls = {member: connect_urls(record.peer_urls) for member, record in sorted(records.items())} | self._described
         urls |= {member: each for member, each in self._planned.items() if member in core.configuration.members}
         taken = {url for each in urls.values() for url in each}
@@ -200,6 +210,13 @@ class PeerAddresses:
         return {} if urls is None else {"peer_urls": urls}
 
     # --- members that are not where the table says --------------------------------------------------
+
+    def _announce_to_all(self, core: Raft, now: Millis) -> None:
+        config = core.config
+        pause_ms = config.heartbeat_interval_ms if core.leader == NO_MEMBER else config.election_timeout_ms
+        self._announce_timer.set(Millis(now + pause_ms))
+        for member in sorted(core.configuration.members):
+            self._announce(core, member)
 
     def _announce(self, core: Raft, to: MemberId) -> None:
         members = core.configuration.members
@@ -443,17 +460,6 @@ class PeerAdmission:
             # The member table has no address of a removed member any more.
             self._addresses.dial_removed(core, member, urls)
         self._actor.send_peer(member, _removal_notice(core.configuration, member))
-
-    def tell_leaving_members(self, core: Raft) -> None:
-        """Send the notice to members whose removal is committed now, and close their links."""
-        leaving, removed = self._addresses.leaving, membership.committed_configuration(core).removed
-        for member in list(leaving):
-            if member in removed and member != core.member and member not in self._addresses.untold:
-                self._actor.send_peer(member, _removal_notice(core.configuration, member))
-            if member in removed or member not in core.configuration.removed:
-                del leaving[member]
-                self._addresses.untold.discard(member)
-                self._addresses.update_peers(core)
 
     def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:
         """Log why another member refuses this one; stop this member if it was removed."""

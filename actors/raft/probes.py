@@ -22,7 +22,6 @@ from protocol.messages import peer
 from protocol.types import MemberId, Millis
 from protocol.versions import V0_4
 from raft.core import Raft
-from raft.state import FAR_FUTURE
 
 PING_INTERVAL_MS: Final = 1000
 SAMPLES: Final = 5
@@ -54,11 +53,14 @@ class _Link:
 class PeerProbes:
     """The pings of one member, and the gauges that come from them."""
 
-    def __init__(self, actor: ActorEffects, is_damaged: Callable[[], bool]) -> None:
-        self._actor, self._is_damaged = actor, is_damaged
+    def __init__(
+        self, actor: ActorEffects, is_damaged: Callable[[], bool], after_round: Callable[[Raft, Millis], None]
+    ) -> None:
+        """`after_round` shares the timer of the pings."""
+        self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
         self._links: dict[MemberId, _Link] = {}
-        self.due = FAR_FUTURE
+        self.timer = actor.timer("probes", self._on_timer)
         self._is_started = False
         self._own_origin_ms = 0
         """This machine's wall clock less its monotonic one."""
@@ -74,7 +76,7 @@ class PeerProbes:
     def start(self, unix_ms: Callable[[], int]) -> None:
         """Begin to send pings. The process calls this, because an actor has no wall clock."""
         self.unix_ms = unix_ms
-        self.due = Millis(0)
+        self.timer.set(Millis(0))
         self._is_started = True
 
     def agreed_time(self, core: Raft, now: Millis) -> int | None:
@@ -134,11 +136,15 @@ class PeerProbes:
     def hurry(self, core: Raft, now: Millis) -> None:
         """Ping at once if this member would not know the time as leader."""
         if self._is_started and self.agreed_time(core, now) is None:
-            self.wake(core, now)
+            self._ping(core, now)
 
-    def wake(self, core: Raft, now: Millis) -> None:
+    def _on_timer(self, core: Raft, now: Millis) -> None:
+        self._ping(core, now)
+        self._after_round(core, now)
+
+    def _ping(self, core: Raft, now: Millis) -> None:
         """Ping the other members, and update their gauges."""
-        self.due = Millis(now + PING_INTERVAL_MS)
+        self.timer.set(Millis(now + PING_INTERVAL_MS))
         self.read_clock(core, now)  # a jump is noticed also without writes
         is_up_to_another = core.leading is None and self._before_jump[0] != core.log.unix_ms
         core.has_time_jumped &= core.version >= V0_4 and not is_up_to_another

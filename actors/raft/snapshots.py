@@ -67,24 +67,36 @@ class SnapshotScheduler:
         self._install_ticket = 0
         self._snapshots_named = 0
         self._failed_builds = 0
+        self._repair_timer = actor.timer("snapshots", self._continue_repair)
+        self._retry_timer = actor.timer("snapshots", self._end_retry_delays)
+        self.hook = actor.hook("snapshots", self._end_turn)
+        """The actor plans it when the core `needs_snapshot_or_cut`."""
 
-    @property
-    def waiting(self) -> bool:
-        return bool(self._retry_at)
+    def on_damage(self, now: Millis) -> None:
+        """Go on with the repair of the store at each `wake`, until it has ended."""
+        self._repair_timer.set(now, deferrable=True)
 
-    @property
-    def deadline(self) -> Millis:
-        """Return when the next follower can get another snapshot."""
-        return min(self._retry_at.values())
+    def _continue_repair(self, core: Raft, now: Millis) -> None:
+        if self._repair.damage is not None:
+            self.on_damage(now)
+            if not self.installing:
+                self._repair.wake(core, is_receiving=self._receiving is not None)
 
-    def wake(self, core: Raft, now: Millis) -> None:
-        """Drop the retry delays that are over, and go on with the repair of the store."""
-        if not self.installing:
-            self._repair.wake(core, is_receiving=self._receiving is not None)
-        if self._retry_at:
-            self._retry_at = {member: at for member, at in self._retry_at.items() if at > now}
+    def _end_retry_delays(self, _core: Raft, now: Millis) -> None:
+        self._retry_at = {member: at for member, at in self._retry_at.items() if at > now}
+        self._set_retry_timer()
 
-    def end_turn(self, core: Raft, now: Millis) -> None:
+    def _set_retry_timer(self) -> None:
+        self._retry_timer.set(min(self._retry_at.values(), default=None))
+
+    def _end_turn(self, core: Raft, _now: Millis) -> bool:
+        self._advance(core)
+        return self._serves_followers()
+
+    def _serves_followers(self) -> bool:
+        return self._outgoing is not None or self._backlog.is_kept or bool(self._delivered)
+
+    def _advance(self, core: Raft) -> None:
         """Start a snapshot for a follower, or a cut, if one is needed."""
         if self._backlog.is_kept:
             self._backlog.end_turn(core, None if self._outgoing is None else self._outgoing.to)
@@ -110,10 +122,14 @@ class SnapshotScheduler:
             if not _needs_snapshot(core, member):
                 del self._delivered[member]
                 self._retry_at.pop(member, None)
+                self._set_retry_timer()
 
     def check(self) -> None:
         assert self.installing == (self._staged is not None), "only a staged snapshot is installed"
         assert self._outgoing is None or not self._outgoing.spawned or self._sender_runs, "a spawned sender runs"
+        assert self.hook.is_planned == self._serves_followers(), "each transfer is followed to its end"
+        assert self._retry_timer.due == min(self._retry_at.values(), default=None), "each retry delay ends"
+        assert self._repair.damage is None or self._repair_timer.due is not None, "a repair goes on"
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(raft_applier.StoreFlushed, self._on_flushed)
@@ -165,6 +181,7 @@ class SnapshotScheduler:
 
     def _on_built(self, message: raft_applier.SnapshotBuilt, core: Raft, now: Millis) -> None:
         self._backlog.is_kept = True
+        self.hook.plan()
         outgoing = self._outgoing
         if outgoing is None or outgoing.name != message.name:
             self._actor.emit(Send("applier", raft_applier.DropSnapshot(name=message.name)))
@@ -206,6 +223,7 @@ class SnapshotScheduler:
             self._delivered.pop(outgoing.to, None)
         timeouts = INSTALL_ELECTION_TIMEOUTS if delivered else RETRY_ELECTION_TIMEOUTS
         self._retry_at[outgoing.to] = Millis(now + timeouts * core.config.election_timeout_ms)
+        self._set_retry_timer()
         self._actor.log("snapshot_sent", {"peer": f"{outgoing.to:x}", "delivered": delivered})
         self._actor.emit(Send("applier", raft_applier.DropSnapshot(name=outgoing.name)))
 
@@ -313,6 +331,15 @@ class SnapshotScheduler:
         self._staged = None
         self._actor.log("snapshot_installed", {"index": message.index})
         snapshot.report_position(core)
+
+
+def needs_snapshot_or_cut(core: Raft) -> bool:
+    """Whether the core has work for the `SnapshotScheduler`. Each turn asks, so this builds no list."""
+    if core.leading is not None:
+        for progress in core.leading.progress.values():
+            if progress.needs_snapshot:
+                return True
+    return snapshot.should_cut(core)
 
 
 def _followers_needing_snapshot(core: Raft) -> list[MemberId]:

@@ -42,7 +42,6 @@ class StoreRepair:
 
     def on_damage(self, damage: StoreDamage, core: Raft, *, is_starting: bool = False) -> None:
         self.damage = damage
-        core.elections.avoids_leadership = True
         if not damage.is_usable:
             core.lacks_store, self._paused_for = True, NO_MEMBER
         if self._judge(damage, core, is_starting=is_starting) is not StoreVerdict.STOP:

@@ -121,9 +121,7 @@ class Timelines:
         self.accepted: int = CLOSED
         """Packets with this timeline need no `admits`."""
         self.abstains = False
-        self.due = Millis(0)
-        """When `wake` is due. Unless `is_urgent`, it waits for a turn that has another cause."""
-        self.is_urgent = False
+        self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
         self._ticket = 0
         self.echo = Echo(actor, random_bits)
@@ -143,7 +141,7 @@ class Timelines:
 
     def on_start(self, core: Raft, now: Millis) -> None:
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
-        self.due, self.is_urgent = Millis(now + core.config.heartbeat_interval_ms), core.elections.abstains
+        self._timer.set(Millis(now + core.config.heartbeat_interval_ms), deferrable=not core.elections.abstains)
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         is_alone = core.configuration.all_members() == (core.member,)
         # The copies of an only member meet in its backup.
@@ -256,15 +254,16 @@ class Timelines:
     def _hurry(self, core: Raft, now: Millis) -> None:
         """Report at each heartbeat for a while: the first packets to a new address are lost."""
         if now >= self._eager_until:
-            self.due, self.is_urgent = now, True
+            self._timer.set(now)
         self._eager_until = Millis(now + core.config.election_timeout_ms)
 
-    def wake(self, core: Raft, now: Millis) -> None:
+    def _on_timer(self, core: Raft, now: Millis) -> None:
         """Send the reports that are due, and act on what is known."""
         config, is_eager = core.config, now < self._eager_until
         # A member that restarts must hear of a recovery before it votes.
-        self.is_urgent = is_eager or core.elections.abstains
-        self.due = Millis(now + (config.heartbeat_interval_ms if self.is_urgent else config.election_timeout_ms))
+        is_urgent = is_eager or core.elections.abstains
+        pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
+        self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent)
         since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         for rival in self.rivals.values():
@@ -563,6 +562,13 @@ class Timelines:
     def is_replaced(self) -> bool:
         """Whether another log is known to have replaced this data directory."""
         return self._removed_at is not None or any(rival.is_removed for rival in self.rivals.values())
+
+    def check(self, core: Raft) -> None:
+        is_withdrawn = self.memory.withdrawn_for != NO_TIMELINE
+        assert self.accepted == (CLOSED if self._actor.is_mute or is_withdrawn else self.own), "the gate is up to date"
+        assert core.elections.is_barred or not (is_withdrawn or self.abstains), "a member that gives way does not vote"
+        assert len(self.rivals) <= RIVALS_MAX, "strangers cannot make the state grow"
+        assert self._timer.due is not None, "the next verdict is planned"
 
     def measure(self, core: Raft) -> None:
         gauges = self._actor.metrics.gauges

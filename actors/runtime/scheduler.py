@@ -18,7 +18,7 @@ class Scheduler:
         self.now = Millis(0)
         """The time of the request, message or timer that is being handled."""
         self.deadline: Millis | None = None
-        """When the first timer is due. It is stored, because the loop reads it twice in every turn."""
+        """When the first timer causes a `wake`. It is stored, because the loop reads it twice in every turn."""
         self.effects: list[Effect] = []
         self.timers: list[Timer] = []
         self.planned: list[TurnHook] = []
@@ -51,19 +51,25 @@ class Scheduler:
 class Timer:
     """Runs a function once at the time that was set last. Without a function it only causes a turn."""
 
-    def __init__(self, scheduler: Scheduler, run: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, scheduler: Scheduler, run: Callable[[], None] = lambda: None, *, rank: int = 0) -> None:
+        """Timers that are due together run by rising `rank`, and then in the order of their creation."""
         self.run = run
+        self.rank = rank
         self.due: Millis | None = None
+        self._wakes_at: Millis | None = None
         self._scheduler = scheduler
         scheduler.timers.append(self)
+        scheduler.timers.sort(key=lambda timer: timer.rank)
 
-    def set(self, due: Millis | None) -> None:
-        """Replace the time; None stops the timer."""
-        if due != self.due:
-            self.due = due
+    def set(self, due: Millis | None, *, deferrable: bool = False) -> None:
+        """Replace the time; None stops the timer. A `deferrable` one waits for a `wake` that has another cause."""
+        self.due = due
+        wakes_at = None if deferrable else due
+        if wakes_at != self._wakes_at:
+            self._wakes_at = wakes_at
             deadline: Millis | None = None
             for timer in self._scheduler.timers:
-                deadline = earlier(deadline, timer.due)
+                deadline = earlier(deadline, timer._wakes_at)
             self._scheduler.deadline = deadline
 
 
@@ -73,8 +79,14 @@ class TurnHook:
     So a part that waits for something, such as a leader, needs no notice when that arrives. A hook causes no turn.
     """
 
-    def __init__(self, scheduler: Scheduler, run: Callable[[], bool], *, adds_calls: bool = False) -> None:
-        """A hook that `adds_calls` runs before the others, so that they travel in the same batch as the turn's."""
+    def __init__(
+        self, scheduler: Scheduler, run: Callable[[], bool], *, adds_calls: bool = False, rank: int = 0
+    ) -> None:
+        """A hook that `adds_calls` runs before the others, so that they travel in the same batch as the turn's.
+
+        The others run by rising `rank`, and then in the order in which they were planned.
+        """
+        self._rank = rank
         self._adds_calls = adds_calls
         self.run = run
         self.is_planned = False
@@ -85,4 +97,7 @@ class TurnHook:
         if not self.is_planned:
             self.is_planned = True
             planned = self._scheduler.planned
-            planned.insert(0 if self._adds_calls else len(planned), self)
+            at = 0 if self._adds_calls else len(planned)
+            while at and planned[at - 1]._rank > self._rank:
+                at -= 1
+            planned.insert(at, self)

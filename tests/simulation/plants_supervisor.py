@@ -3,10 +3,10 @@
 import pytest
 from plants import Nodes, planted
 
-from actors.raft.actor import NodeHealth
+from actors.raft.actor import RaftActor
+from actors.runtime.effects import Effect
 from actors.supervisor.watchdog import Watchdog
 from protocol.types import Millis
-from raft.core import Raft
 
 LONG_ENTRIES = Nodes("nodes with slow entries", rates={"slow_entry": 0.5})
 HANGS = Nodes("nodes with hung actors", rates={"hang": 0.5})
@@ -33,14 +33,16 @@ def watchdog_ignores_endless_loops(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("leadership transferred because of a slow entry", LONG_ENTRIES, "leadership transfer has a cause")
 def transfers_leadership_for_long_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next leader must apply the same entry, and transfers its leadership as well."""
-    original = NodeHealth.wake
+    original = RaftActor.wake
     waits_since: dict[int, Millis] = {}
 
-    def wake(health: NodeHealth, core: Raft, now: Millis) -> None:
+    def wake(actor: RaftActor, now: Millis) -> list[Effect]:
+        effects, core = original(actor, now), actor.core
+        assert core is not None
         if core.applied == core.applying:
             waits_since.pop(id(core), None)
         elif now - waits_since.setdefault(id(core), now) >= core.config.election_timeout_ms:
-            health._transfer_leadership(core, now, "applier")
-        original(health, core, now)
+            actor.health._transfer_leadership(core, now, "applier")
+        return effects
 
-    monkeypatch.setattr(NodeHealth, "wake", wake)
+    monkeypatch.setattr(RaftActor, "wake", wake)

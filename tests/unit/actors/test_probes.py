@@ -42,11 +42,11 @@ def test_shortest_of_the_last_round_trips_gives_the_clock_until_the_member_is_si
         at = sent(driver, N2, peer.Ping)[-1].sent_at
         driver.now = Millis(at + there_ms + back_ms)
         driver.turn(peer.PingReply(sent_at=at, unix_ms=EPOCH_MS + at + there_ms - 3000), sender=N2)
-        driver.wait(driver.actor.probes.due)
+        driver.wait(driver.actor.probes.timer.due)
     assert gauges(driver, N2) == [0.9, 0.04, -3.0]
     assert gauges(driver, N3) == [5.0, None, None]
     for _ in range(SAMPLES):
-        driver.wait(driver.actor.probes.due)
+        driver.wait(driver.actor.probes.timer.due)
     assert gauges(driver, N2) == [5.9, None, None]
 
 

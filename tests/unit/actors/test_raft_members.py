@@ -232,9 +232,7 @@ def test_confirm_membership_is_answered_at_the_address_in_the_request() -> None:
         {MemberId(1): ("http://m1:1",), MemberId(2): ("http://m2:1",), MemberId(9): ("http://m9:1",)}
     )
     assert [(to, refused.removed) for to, refused in driver.to_peers(peer.PeerRefused)] == [(9, True)]
-    assert driver.actor.core is not None
-    driver.actor.addresses.wake(driver.actor.core, Millis(3_600_000))
-    driver.turn()
+    driver.wait(Millis(3_600_000))
     assert 9 not in [each for each in driver.effects if isinstance(each, UpdatePeers)][-1].peers, "not for ever"
 
 
