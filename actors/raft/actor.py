@@ -4,7 +4,7 @@ It starts in phases: read the log, open the store, run. Per turn it emits at mos
 entries exceed `WRITE_BYTES_MAX`), one `ApplyEntries`, and one append per follower.
 
 The actor itself only carries the core's input and output. Its other parts register their messages, timers and hooks,
-so one that is idle costs a turn nothing.
+so one that is idle costs a turn nothing. `actors.raft.gate` decides which messages of peers reach them.
 
 A leader also needs a working gateway, applier and WAL actor (`NodeHealth`). The supervisor reports actors without
 progress. While one is stalled, a leader transfers its leadership, and a follower campaigns only if no other member
@@ -21,12 +21,13 @@ from typing import Final
 from actors.raft import metrics
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
-from actors.raft.lost_data import Divergence, halt_for_loss
+from actors.raft.gate import PeerGate
+from actors.raft.lost_data import Divergence
 from actors.raft.lost_disks import LostDisks
 from actors.raft.members import MembershipRequests, OwnRemoval
-from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission
+from actors.raft.peers import PeerAddresses
 from actors.raft.probes import PeerProbes
-from actors.raft.recovery import Recovery, RecoveryMessage
+from actors.raft.recovery import Recovery
 from actors.raft.repairs import Repairs
 from actors.raft.snapshots import SnapshotScheduler, needs_snapshot_or_cut
 from actors.raft.store_repair import StoreRepair
@@ -42,12 +43,8 @@ from protocol.damage import Damage, StoreDamage
 from protocol.entries import Entry
 from protocol.errors import (
     Corruption,
-    EntriesLost,
     ErrorCode,
     InvariantViolation,
-    LeaderOutdated,
-    LogsDiverged,
-    PeerFault,
     UnsupportedVersion,
 )
 from protocol.message import Message
@@ -56,9 +53,8 @@ from protocol.messages.gateway_raft import BatchCommitted
 from protocol.messages.lifecycle import ActorStalled
 from protocol.messages.raft_backup import BACKUP
 from protocol.node import NodeIdentity
-from protocol.timeline import is_named, timeline_ends
+from protocol.timeline import timeline_ends
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
-from protocol.versions import OLDEST
 from raft import invariants, membership
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from raft.core import Raft
@@ -200,9 +196,18 @@ class RaftActor(ActorEffects):
         self.backup = BackupFeed(self)
         self.health = NodeHealth(self, self.store_repair)
         self.divergence = Divergence(self)
-        self.admission = PeerAdmission(self, self.addresses, self.removal)
         self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs, self.store_repair, self.backup)
         self.members = MembershipRequests(self, self.recovery.move_alone)
+        self.gate = PeerGate(
+            self,
+            self.addresses,
+            self.removal,
+            self.timelines,
+            self.divergence,
+            self.probes,
+            self.snapshots,
+            self.recovery,
+        )
         self._trace = RaftTrace(identity)
         self._is_traced = False
         """Whether a client watches Raft at this member."""
@@ -243,7 +248,7 @@ class RaftActor(ActorEffects):
         handlers.add(lifecycle.ActorStalled, self.health.on_stalled)
         handlers.add(lifecycle.PeerGone, lambda message, core, now: core.peer_gone(message.member, now))
         handlers.add(lifecycle.StopActor, self._on_stop)
-        handlers.add(peer.RepairRequest, self.repairs.on_request)
+        self.gate.add_handlers(handlers, self.members, self.repairs)
         self.members.add_handlers(handlers)
         handlers.add(lifecycle.HelperEnded, self._on_helper_ended)
         self.snapshots.add_handlers(handlers)
@@ -273,8 +278,9 @@ class RaftActor(ActorEffects):
             if self._halted:
                 return []
             if source.member != NO_MEMBER:
-                if not self.backup.is_finishing:  # or entries that the backup never gets could be committed
-                    self._on_peer(message, source, now)
+                # During the last upload, entries that the backup never gets could be committed.
+                if self.core is not None and not self.backup.is_finishing:
+                    self.gate.receive(message, source, self.core, now)
             elif self.core is not None:
                 self._handlers.of(message)(message, self.core, now)
             else:
@@ -426,80 +432,9 @@ class RaftActor(ActorEffects):
 
     # --- peers -------------------------------------------------------------------------------------
 
-    def _on_peer(self, message: Message, source: Source, now: Millis) -> None:
-        core = self.core
-        if core is None:
-            return
-        if source.timeline != self.timelines.accepted and not self.timelines.admits(core, message, source, now):
-            return
-        if type(message) is peer.Ping or type(message) is peer.PingReply or type(message) is peer.DamagedPing:
-            # Not through the admission, whose refusals have consequences.
-            if self.is_known_member(source.member, source.store):
-                self.probes.on_probe(source.member, message, now)
-            return
-        if self.divergence.may_be_outdated(core, source.member, message):
-            return
-        is_empty = core.log.last.index == 0
-        if (
-            is_empty
-            and type(message) is peer.ClusterDescription
-            and message.store not in (NO_STORE, self.identity.store)
-        ):
-            # Before the admission: the only member with the data may have been added later, and be unknown here.
-            self.halt(halt_for_loss(core))
-        if type(message) is peer.PeerRefused and is_named(self.timelines.own) and not is_named(source.timeline):
-            return  # of a copy from before the upgrade, whose recovery begins no timeline
-        if type(message) is peer.PeerRefused and message.may_return and message.store == self.identity.store:
-            # Likewise. Only a member knows the id of this data directory, so one is enough.
-            self.timelines.on_replaced(core, now)
-            return
-        record = core.configuration.members.get(source.member)
-        # This cheap check is for the hot path: a member that sends from the data directory it is bound to.
-        known = record is not None and record.store == source.store and source.store != NO_STORE
-        if source.member in self.divergence.reasons and self.divergence.ignores(core, source.member, message, now):
-            return
-        try:
-            if not known and not self.admission.admits(core, message, source, now):
-                return
-            if isinstance(message, peer.PeerMessage):
-                if CHECKS.has(message):
-                    CHECKS.of(message)(message, source.member)
-                if core.elections.abstains:
-                    self.removal.on_heard(core, source.member, message)
-                core.step(source.member, message, now)
-                if core.configuration.version < OLDEST:  # before the entry is written
-                    core.configuration.require_supported(core.member)
-                if known and isinstance(message, peer.ConfirmMembership):
-                    self.addresses.on_announced(core, source.member, message)
-            elif isinstance(message, peer.OfferSnapshot):
-                self.snapshots.on_offer(core, source.member, message)
-            elif isinstance(message, peer.ProbeSnapshot):
-                self.snapshots.on_probe(source.member, message)
-            elif isinstance(message, peer.ClusterDescription):
-                self.addresses.on_described(core, source.member, message)
-            elif isinstance(message, peer.PeerRefused):
-                self.admission.on_refused(core, source.member, message, now)
-            elif isinstance(message, peer.TimelineChosen):
-                if known and source.timeline == self.timelines.own:
-                    self.timelines.on_chosen(core, message.timeline, now)
-            elif isinstance(message, RecoveryMessage):
-                if known:
-                    self.recovery.on_message(core, source.member, message, now)
-            else:
-                self.admission.on_fault(source.member, PeerFault(f"{message.kind} is not for raft"), now)
-        except LeaderOutdated as error:
-            self.divergence.note_outdated(core, source.member, error)
-        except PeerFault as error:
-            self.admission.on_fault(source.member, error, now)
-            memory = self.timelines.memory
-            if isinstance(error, LogsDiverged) and self.divergence.note(core, source.member, message, error, memory):
-                self.timelines.note_met(memory.timeline)
-        except EntriesLost as lost:
-            self.halt(halt_for_loss(core, lost))
-
     def is_known_member(self, member: MemberId, store: StoreId) -> bool:
         """Whether `member` belongs to the cluster and uses the data directory `store`."""
-        return self.core is not None and self.admission.is_known_member(self.core, member, store)
+        return self.core is not None and self.gate.admission.is_known_member(self.core, member, store)
 
     def may_be_replaced(self, member: MemberId) -> bool:
         """Whether a repair has replaced `member`; True until the log is read."""

@@ -43,11 +43,10 @@ class MembershipRequests:
         self._log_refusal_at: dict[MemberId, Millis] = {}
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
-        handlers.add(peer.JoinRequest, self._on_join_request)
         handlers.add(gateway_raft.ChangeMembers, self._on_change)
         handlers.add(gateway_raft.ListMembers, self._on_list)
 
-    def _on_join_request(self, request: peer.JoinRequest, core: Raft, _now: Millis) -> None:
+    def on_join_request(self, request: peer.JoinRequest, core: Raft, _now: Millis) -> None:
         """Tell a node without data its member id, or why it must not start. The answer goes to that member's URL.
 
         Only the committed table is used: a node keeps its id even if the change that added it is rolled back.

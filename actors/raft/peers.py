@@ -27,6 +27,7 @@ Invariant: a refused message changes nothing except `PeerAdmission`, whose size 
 """
 
 from collections.abc import Callable, Iterable
+from enum import Enum
 from typing import Final
 
 from actors.links.peers import PEER_WARNING_INTERVAL_MS, Addresses
@@ -63,9 +64,6 @@ REMOVAL_INTERVAL_MS: Final = 1000
 """Minimum time between refusals to a removed member; shorter, because the member waits for them."""
 REASON_CHARS_MAX: Final = 500
 """Limit of the logged part of another member's refusal."""
-_REQUESTS: Final = (peer.ForwardProposal, peer.ProbeProposal, peer.ForwardLeaseRequests, peer.ForwardMemberChange)
-"""The kinds with which a member acts in the name of users."""
-_OF_LEADERS: Final = (peer.AppendEntries, peer.Heartbeat, peer.OfferSnapshot)
 
 _COMMAND_AS_USER: Final = int(CommandKind.AS_USER)
 _AS_NODE: Final = int(CommandKind.AS_NODE)
@@ -83,6 +81,23 @@ _READ_AS_USER: Final = int(ReadKind.AS_USER)
 _LEASE_REQUESTS: Final = frozenset((int(ReadKind.LEASE_KEEP_ALIVE), int(ReadKind.LEASE_TIME_TO_LIVE)))
 PUBLISHED_CHARS_MAX: Final = 65_536
 """Limit of a member's name and client URLs together, because every member list contains them."""
+
+
+class Trust(Enum):
+    """What the sender of a kind of message must have shown. `actors.raft.gate` has the kinds."""
+
+    ANYONE = "anyone"
+    """Nothing: the packet names no cluster and no member, and the handler asks for its own proof."""
+    LISTED = "listed"
+    """As `ADMITTED`, but other senders are dropped in silence, because a refusal has consequences."""
+    ADMITTED = "admitted"
+    """It is in this log or has introduced itself, and is neither removed nor bound to another data directory."""
+    LEADER = "leader"
+    """As `ADMITTED`, and if only the receiver is bound to a data directory, the sender has introduced itself."""
+    FOR_USERS = "for users"
+    """It acts in the name of users, so this log binds it to the data directory that it sends from."""
+    FOR_OPERATOR = "for the operator"
+    """As `FOR_USERS`, and its removal has not even begun."""
 
 
 class PeerAddresses:
@@ -371,7 +386,7 @@ class PeerAdmission:
         record = _record(core, member)
         return member in self._introduced if record is None else record.store in (NO_STORE, store)
 
-    def admits(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
+    def admits(self, core: Raft, message: Message, source: Source, trust: Trust, now: Millis) -> bool:
         """Whether to process a message; a refused sender may get the reason. Raises as `_introduces`."""
         member = source.member
         if member in membership.committed_configuration(core).removed:
@@ -379,19 +394,19 @@ class PeerAdmission:
             return False
         record = _record(core, member)
         can_bind = self._actor.identity.store != NO_STORE  # the nodes of scenario tests have no directories
-        if can_bind and (record is None or record.store == NO_STORE) and isinstance(message, _REQUESTS):
+        if can_bind and (record is None or record.store == NO_STORE) and trust is Trust.FOR_USERS:
             self._actor.metrics.count("actd_peer_refused_total")
             return False
         if record is None:
             return member in self._introduced or self._introduces(core, member, message, now)
         if record.store == NO_STORE:
-            return self._admits_unbound(core, message, source, now)
+            return self._admits_unbound(core, message, source, trust, now)
         if record.store == source.store:
             return True
         self._refuse_store(member, source.store, now)
         return False
 
-    def _admits_unbound(self, core: Raft, message: Message, source: Source, now: Millis) -> bool:
+    def _admits_unbound(self, core: Raft, message: Message, source: Source, trust: Trust, now: Millis) -> bool:
         member = source.member
         if isinstance(message, peer.HeartbeatReply | peer.AppendEntriesReply):
             can_bind = message.term == core.term and source.store != NO_STORE
@@ -401,7 +416,7 @@ class PeerAdmission:
                 membership.bind_store(core, member, source.store)
         elif isinstance(message, peer.ClusterDescription) and message.store == self._actor.identity.store:
             self._introduced.add(member)
-        elif isinstance(message, _OF_LEADERS) and member not in self._introduced and _is_bound(core):
+        elif trust is Trust.LEADER and member not in self._introduced and _is_bound(core):
             return self._introduces(core, member, message, now)
         return True
 

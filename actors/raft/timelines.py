@@ -134,7 +134,6 @@ class Timelines:
         self._served_while_removed = False
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
-        handlers.add(peer.TimelineReport, self._on_report)
         handlers.add(recovery.ChooseTimeline, self._on_choose)
 
     # --- the own timeline ---------------------------------------------------------------------------
@@ -334,7 +333,7 @@ class Timelines:
             removed=tuple([_proof(each.store, reported, urls) for each in configuration.returning.values()]),
         )
 
-    def _on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
+    def on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
         if self.echo.is_at_member(report.ticket):
             self._is_at_member = True

@@ -46,7 +46,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/transports/listener": ("http2"),
     "actors/gateway/transports/zmq": ("client endpoint"),
     "actors/links": ("local peers poller pull push zmtp"),
-    "actors/raft": ("actor effects members peers snapshots trace"),
+    "actors/raft": ("actor effects gate members peers snapshots trace"),
     "actors/runtime": ("actor dispatch effects internal_errors loop scheduler tuning"),
     "actors/supervisor": ("link"),
     "protocol": ("codec commands packer unchecked v2 varint"),

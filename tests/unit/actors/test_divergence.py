@@ -512,7 +512,7 @@ def test_copy_of_an_only_voter_that_speaks_leads_only_at_its_members_address(*, 
     core, timelines = raft_of(driver), driver.actor.timelines
     timelines.memory = timelines.memory._replace(is_copy=True)
     with mock.patch.object(timelines.echo, "is_at_member", return_value=has_echo):
-        timelines._on_report(_blank_report(1), core, driver.now)
+        timelines.on_report(_blank_report(1), core, driver.now)
     timelines.speak(core)
     assert core.elections.is_barred != has_echo
 
