@@ -24,6 +24,7 @@ from actors.gateway.loop import GatewayLoop
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Log, Send
+from actors.runtime.scheduler import Scheduler, Share
 from actors.snapshot_export import PIECE_BYTES
 from config.cluster import ClusterConfig, LimitsConfig
 from config.node import NodeConfig
@@ -64,7 +65,7 @@ class SingleNodeCore(Gateway):
         """The number of exports."""
         self._unexported: dict[str, bytes] = {}
         self._store = store
-        self._event_publisher = EventPublisher()
+        self._event_publisher = EventPublisher(Share(Scheduler()))
         self._event_publisher.store_opened(store)
         self.held: list[Message] = []
         self._view = elect_own_node(self, identity)

@@ -360,7 +360,7 @@ def _print_overload(console: Console, reports: list[Report]) -> None:
         capacity = statistics.mean(report.capacity_per_s for report in runs)
         backlogs = list(runs[0].stages[0].backlogs_s)
         table = Table(box=None, padding=(0, 0, 0, 1))
-        for heading in ("load", "goodput", "refused", "late", "median", "turn", "open", *backlogs):
+        for heading in ("load", "goodput", "refused", "late", "median", "modest", "turn", *backlogs):
             table.add_column(heading, justify="right")
         for stages in zip(*(report.stages for report in runs), strict=True):
             rates = zip(*((each.goodput_per_s, each.refused_per_s, each.late_per_s) for each in stages), strict=True)
@@ -369,17 +369,12 @@ def _print_overload(console: Console, reports: list[Report]) -> None:
                 f"{stages[0].load}x",
                 *(f"{statistics.mean(per_s) / capacity:.0%}" for per_s in rates),
                 f"{statistics.mean(medians_ms):.0f} ms" if medians_ms else "-",
+                f"{max(each.modest_ms for each in stages):.0f} ms",
                 f"{max(each.longest_turn_ms for each in stages) / 1000:.2f} s",
-                f"{max(each.open_calls for each in stages)}",
                 *(f"{max(each.backlogs_s[who] for each in stages):.1f} s" for who in backlogs),
             )
         console.print(f"[bold]{workload}[/]: {len(runs)} seeds, capacity of {capacity:.0f} writes/s = 100%")
         console.print(table)
-        for rule in sorted({rule for report in runs for rule in report.known_failures}):
-            seeds = [report for report in runs if rule in report.known_failures]
-            example = f"seed {seeds[0].seed}: {seeds[0].known_failures[rule]}"
-            text = f"known failure in {len(seeds)} of {len(runs)} seeds: {rule} ({example})"
-            console.print(text, style="yellow", markup=False, soft_wrap=True)
 
 
 def _print_counts(console: Console, title: str, counts: dict[str, int]) -> None:

@@ -63,14 +63,16 @@ def _whole_screen(text: str) -> Iterator[None]:
 def _print_top(report: Top, rows: int) -> None:
     def row(kind: str, name: str, load: Load) -> list[str]:
         sizes = [size_text(load.in_bytes_per_s), size_text(load.out_bytes_per_s)]
-        rates = [f"{rate:,.0f}" for rate in (load.time_ms_per_s, load.events_per_s, load.errors_per_s)]
+        rates = [
+            f"{rate:,.0f}" for rate in (load.time_ms_per_s, load.events_per_s, load.errors_per_s, load.refused_per_s)
+        ]
         return [kind, name, f"{load.requests_per_s:,.0f}", *sizes, *rates]
 
     lines = [row("all", "", report.total)]
     for kind, table in TABLES.items():
         loads = getattr(report, table)[:rows]
         lines += [row("" if at else kind, load.name or "(none)", load) for at, load in enumerate(loads)]
-    print_table(("by", "each second", ">requests", ">in", ">out", ">ms", ">events", ">errors"), lines)
+    print_table(("by", "each second", ">requests", ">in", ">out", ">ms", ">events", ">errors", ">refused"), lines)
     remarks = ["the numbers are estimates from a sample"] * report.is_sampled + [RESTRICTED] * report.is_restricted
     for remark in (*remarks, *(f"{name} is left out: {reason}" for name, reason in report.unreachable.items())):
         print_line(f"({remark})")

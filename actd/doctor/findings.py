@@ -38,7 +38,7 @@ FLOOD_OPEN_REQUESTS: Final = 100
 FLOOD_BYTES_PER_S: Final = 10 << 20
 """With `FLOOD_OPEN_REQUESTS` the limits of one connection. Those of a host are `HOST_CONNECTIONS` times as high."""
 HOST_CONNECTIONS: Final = 5
-ROOT_ONLY_KINDS: Final = frozenset({"flood", "stalled_watcher"})
+ROOT_ONLY_KINDS: Final = frozenset({"flood", "overload", "stalled_watcher"})
 """The findings that name clients and keys."""
 _COMPACT: Final = "etcdctl compaction --physical $(actdctl status --json | grep -o '\"revision\": [0-9]*' | cut -c13-)"
 _DEFRAG: Final = "etcdctl defrag --cluster"
@@ -709,6 +709,15 @@ def _floods(load: Load, connections: int) -> bool:
 def _flood(member: MemberReading) -> Iterator[Finding]:
     top = member.load
     if top is None:
+        return
+    if top.total.refused_per_s:
+        most = [max(rows, key=lambda load: load.refused_per_s) for rows in (top.addresses, top.users, top.methods)]
+        evidence = (
+            f"It refuses {top.total.refused_per_s:,.0f} of {top.total.requests_per_s:,.0f} requests a second, most "
+            f"of them of {', '.join(load.name for load in most if load.name)}."
+        )
+        remedy = "Slow that program down, and let it pause before a retry. To see its load:"
+        yield Finding("overload", "warn", f"{member.name} is overloaded", evidence, remedy, ("actdctl top",))
         return
     flooding = [load for load in top.connections if _floods(load, 1)]
     for load in (flooding or [load for load in top.addresses if _floods(load, HOST_CONNECTIONS)])[:1]:

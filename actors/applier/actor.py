@@ -3,6 +3,8 @@
 It owns the open engine, and replaces it by a snapshot. Entries from raft are committed and durable in this node's log.
 A damaged block fails the reads that meet it. Damage that a write meets closes the store, until a snapshot replaces it.
 
+Entries, small reads and each kind of bulk work are tasks of the scheduler, so none waits for the backlog of another.
+
 Invariants: entries are applied in order, each in one engine write; the engine is not replaced or closed while a
 background job uses it.
 """
@@ -17,24 +19,26 @@ from zlib import crc32
 
 from actors.applier.damage import DIFFERS_FILE, UNREADABLE_FILE, OwnDamage
 from actors.applier.events import EventPublisher, EventRequest
+from actors.applier.inbox import Inbox
 from actors.applier.lessor import LeaseRequests, Lessor
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
-from actors.applier.pace import BulkWork, Pace
 from actors.applier.reads import ReadQueue, answered
+from actors.applier.reports import AppliedReports, auth_update
 from actors.applier.scrub import Scrub
+from actors.applier.throttle import Throttle
 from actors.applier.v2_waits import V2Waits
 from actors.runtime.actor import ActorMetrics, Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
-from config.cluster import ClusterConfig, RaftConfig
+from actors.runtime.scheduler import Scheduler, Share, Task, Timer
+from config.cluster import ClusterConfig
 from protocol.commands import decode_batch
 from protocol.damage import Damage
 from protocol.entries import Entry, without_time
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, StoreDamaged
 from protocol.message import LocalMessage, Message
 from protocol.messages.gateway_applier import (
-    AuthChanged,
     BeginV2Wait,
     CommandsApplied,
     DropCalls,
@@ -46,7 +50,6 @@ from protocol.messages.gateway_applier import (
     ReadsServed,
     ResumeCall,
     StoreCompared,
-    StoreProgressed,
     SubscribeEvents,
     TableDefragmented,
     UnsubscribeEvents,
@@ -59,7 +62,7 @@ from protocol.messages.raft_applier import (
     CheckpointDamaged,
     CompactionFlushed,
     CopyCompared,
-    EntriesApplied,
+    EntriesDelayed,
     FlushStore,
     InstallSnapshot,
     OpenStore,
@@ -73,7 +76,6 @@ from protocol.messages.raft_applier import (
     StoreOpened,
     UpkeepRefused,
 )
-from protocol.messages.raft_backup import PointApplied
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.timeline import NO_TIMELINE, may_be_same, timeline_text
@@ -90,14 +92,6 @@ from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_sta
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
 
-GATEWAY_INTERVAL_MS: Final = 1000
-"""Time between progress updates to the gateway."""
-REPORT_ENTRIES: Final = 64
-REPORT_BYTES: Final = 4 * 1024 * 1024
-REPORT_DELAY_MS: Final = 100
-"""The applier reports to raft after this many entries or bytes, or after this delay. raft needs the report only for
-its limits, and one wake-up of raft per entry would be the largest cost of a single put."""
-
 COMPACTION_SLICES_PER_FLUSH: Final = 5000
 """A crash loses this much of a compaction: a few seconds. Its deletions are so small that they fill no memtable."""
 
@@ -107,7 +101,7 @@ _ALARM: Final = "etcd_debugging_server_alarms{"
 
 BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, CompactionFlushed, TableDefragmented, StoreJobFailed)
 """Results of background jobs; other messages may wait for them."""
-DROPPED_WITHOUT_STORE: Final = (ApplyEntries, FlushStore, OwnLeadershipChanged, ServeLeaseRequests)
+DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ServeLeaseRequests)
 """Raft sends these until it has heard of the damage."""
 
 
@@ -180,98 +174,12 @@ class StoreOpener:
                 engine.close()
 
 
-class AppliedReports:
-    """What was reported last, and when the next report is due."""
-
-    def __init__(self, raft: RaftConfig, *, has_backup: bool) -> None:
-        self._has_backup = has_backup
-        # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
-        self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
-        self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
-        self.unreported_bytes = 0
-        """Bytes of the entries applied since the last report to raft."""
-        self.opened_at = Index(0)
-        """The last entry that the store had when it was opened or installed."""
-        self.raft_knows = Index(0)
-        self._raft_due = Millis(0)
-        self._gateway_knows = Index(0)
-        self._gateway_due = Millis(0)
-        self._alarm_changes_reported = 0
-
-    def start(self, now: Millis) -> None:
-        """Begin to count the interval of the gateway's updates."""
-        self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
-
-    def deadline(self, applied: Index) -> Millis | None:
-        """Return when `end_turn` has something to report."""
-        due = self._gateway_due if applied != self._gateway_knows else None
-        return self._raft_due if applied != self.raft_knows and (due is None or self._raft_due < due) else due
-
-    def end_turn(self, store: MvccStore, now: Millis, effects: list[Effect]) -> None:
-        applied = store.applied
-        if applied != self.raft_knows and (
-            now >= self._raft_due
-            or applied - self.raft_knows >= self._entries_max
-            or self.unreported_bytes >= self._bytes_max
-        ):
-            self.raft_knows = applied
-            self._raft_due = Millis(now + REPORT_DELAY_MS)
-            self.unreported_bytes = 0
-            effects.append(Send("raft", EntriesApplied.make(applied=applied)))
-            if self._has_backup:
-                point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
-                effects.append(Send("raft", PointApplied.make(point=point, highest_ms=store.highest_ms)))
-        if applied != self._gateway_knows and now >= self._gateway_due:
-            effects.append(self.update_gateway(store, now))
-
-    def update_gateway(self, store: MvccStore, now: Millis) -> Effect:
-        """Return the store's progress for the gateway."""
-        self._gateway_knows = store.applied
-        self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
-        self._alarm_changes_reported = store.alarms.change_count
-        progressed = StoreProgressed(
-            applied=store.applied,
-            revision=Revision(store.revision),
-            compacted=Revision(store.compacted),
-            logical_bytes=store.size,
-            alarms=tuple(store.alarms.raised),
-            v2_expiry_ns=next_expiry(store.engine),
-            copied_at=self.opened_at if store.is_copy else None,
-            last_batch=store.last_batch,
-        )
-        return Send("gateway", progressed)
-
-    def has_new_alarms(self, store: MvccStore) -> bool:
-        """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""
-        return store.alarms.change_count != self._alarm_changes_reported
-
-
 def _check_timeline(store: MvccStore, log: OpenStore) -> None:
     """Raise `StoreDamaged` for the store of another history, such as a fork. One beyond the log shows that as lost."""
     own = store.timeline
     is_ours = any(may_be_same(own, timeline) and store.applied <= end for timeline, end in log.timelines)
     if own != NO_TIMELINE and log.timelines and store.applied <= log.last and not is_ours:
         raise StoreDamaged(f"store and log do not belong together: the store has timeline {timeline_text(own)}")
-
-
-def auth_update(store: MvccStore, *, is_of_entry: bool = False) -> Effect:
-    """Return the message that gives the gateway the authentication state. It precedes answers that depend on it."""
-    auth = store.auth
-    restrictions = auth.take_restrictions()
-    changed = AuthChanged(
-        applied=store.applied,
-        enabled=auth.enabled,
-        revision=auth.revision,
-        root_users=auth.root_users,
-        token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
-        refuses_plain_tokens=store.version >= V0_4,
-        restricted_since=restrictions.since,
-        restricted_users=restrictions.users,
-        password_ids=auth.take_password_ids(of_all=not is_of_entry),
-        has_all_users=not is_of_entry,
-        has_branched=store.has_branched,
-    )
-    return Send("gateway", changed)
 
 
 def measure_store(
@@ -344,6 +252,7 @@ class ApplierActor:
         self.name = "applier"
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
+        self._scheduler = scheduler = Scheduler()
         self._opener = StoreOpener(identity, disk, open_engine, on_progress)
         self._config = config
         self._on_progress = on_progress
@@ -357,11 +266,11 @@ class ApplierActor:
         self._stopped = False
         self._held_until_applied: deque[tuple[Message, Source]] = deque()
         """Gateway messages that follow an early reply whose entry is not applied yet."""
-        self._event_publisher = EventPublisher()
+        self._event_publisher = EventPublisher(Share(scheduler))
         self._v2_waits = V2Waits(self._errors)
         self._hash_checks = HashChecks(identity.member, self._errors)
         self._defragmentation = Defragmentation()
-        self._checkpoints = Checkpoints(self._require_store, disk)
+        self._checkpoints = Checkpoints(self._require_store, disk, scheduler)
         self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
         self._damage_effects: list[Effect] = []
         self._errors.on_corruption = lambda error: self._damage_effects.extend(self._on_unreadable(str(error)))
@@ -371,8 +280,21 @@ class ApplierActor:
         interval_ms = 0 if open_checkpoint is None else config.storage.scrub_interval_ms
         self._unix_ms = unix_ms
         self._open_checkpoint = open_checkpoint or open_engine
-        self._scrub = Scrub(interval_ms, disk, self._checkpoints, self._open_checkpoint, unix_ms)
-        self._pace = Pace(self._bulk_work())
+        self._scrub = Scrub(
+            interval_ms, Timer(scheduler, self._advance_scrub), disk, self._checkpoints, self._open_checkpoint, unix_ms
+        )
+        self._inbox = Inbox()
+        self._unserved: deque[tuple[ServeReads, Millis]] = deque()
+        """Batches of reads, each with the time since which the store has been ready for it."""
+        self._applying = Task(scheduler, self._apply_next)
+        self._throttle = Throttle(scheduler, self._applying)
+        self._serving = Task(scheduler, self._serve_next)
+        self._bulk_work: list[tuple[Callable[[MvccStore], bool], Task]] = []
+        self._add_bulk_work(self._reads.has_work, self._advance_reads)
+        self._add_bulk_work(self._v2_waits.has_work, self._v2_waits.advance)
+        # A compaction waits for the check, which can be one of the whole history.
+        self._add_bulk_work(lambda _store: self._hash_checks.busy, self._hash_checks.advance, _is_compacting)
+        self._add_bulk_work(self._may_compact, self._advance_compaction, self._is_walk_behind)
         self.compaction_slices_per_flush = COMPACTION_SLICES_PER_FLUSH
         self._unflushed_slices = 0
         self._is_walk_blocked = False
@@ -381,24 +303,33 @@ class ApplierActor:
         """The cursor and the revision at the first slice of the running compaction."""
         self._auth_known_to = Incarnation(0)
         """The incarnation of the gateway that has received the authentication state."""
-        self._now = Millis(0)
         self._source = Source("none")
         self._handlers: Handlers[[], list[Effect]] = Handlers()
         self._add_handlers(self._handlers)
 
-    def _bulk_work(self) -> list[BulkWork]:
-        hash_checks = self._hash_checks
-        return [
-            BulkWork(self._reads.has_work, self._advance_reads, is_upkeep=False),
-            BulkWork(self._v2_waits.has_work, self._v2_waits.advance, is_upkeep=False),
-            # A compaction waits for the check, which can be one of the whole history.
-            BulkWork(lambda _store: hash_checks.busy, hash_checks.advance, is_upkeep=True, is_behind=_is_compacting),
-            BulkWork(self._may_compact, self._advance_compaction, is_upkeep=True, is_behind=self._is_walk_behind),
-        ]
+    def _add_bulk_work(
+        self,
+        has_work: Callable[[MvccStore], bool],
+        run_slice: Callable[[MvccStore], list[Effect]],
+        is_behind: Callable[[MvccStore], bool] = lambda _store: False,
+    ) -> None:
+        def step() -> bool:
+            store = self.store
+            if store is not None and not self._stopped and has_work(store):
+                began = self._scheduler.clock()
+                self._emit(run_slice(store))
+                task.note(is_behind=is_behind(store))
+                if self._inbox:
+                    self._throttle.note_work(self._scheduler.clock() - began)
+            return False  # `end_turn` plans it again
+
+        task = Task(self._scheduler, step, is_bulk=True)
+        self._throttle.tasks.append(task)
+        self._bulk_work.append((has_work, task))
 
     def _add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
-        handlers.add(ApplyEntries, self._on_apply_entries)
         handlers.add(ServeReads, self._on_serve_reads)
+        handlers.add(EntriesDelayed, self._throttle.on_delayed)
         handlers.add(AwaitEntry, self._on_await_entry)
         handlers.add(ResumeCall, self._on_resume_call)
         handlers.add(DropCalls, self._on_drop_calls)
@@ -432,13 +363,12 @@ class ApplierActor:
         """The time at which `wake` or `end_turn` has work."""
         store = self.store
         if store is None or self._stopped:
-            return None
-        due = earlier(self._reports.deadline(store.applied), self._leases.deadline)
-        return earlier(earlier(due, self._scrub.due), self._pace.deadline(store, self._now))
+            return None if self._stopped else self._scheduler.deadline
+        return earlier(earlier(self._reports.deadline(store.applied), self._leases.deadline), self._scheduler.deadline)
 
     def start(self, now: Millis) -> list[Effect]:
         """Return no effects: raft sends `OpenStore` later."""
-        self._now = now
+        self._scheduler.now = now
         self._reports.start(now)
         return []
 
@@ -446,52 +376,66 @@ class ApplierActor:
         """Return the effects of one message. A failed disk, or an entry that cannot be applied, halts the node."""
         if self._stopped:
             return []
-        self._now = now
-        self._source = source
-        handler = self._handlers.of(message)
+        self._scheduler.now = now
+        try:
+            self._receive(message, source)
+            self._scheduler.work()
+        except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
+            self._emit(self._on_failure(error))
+        return self._take_effects()
+
+    def _receive(self, message: Message, source: Source) -> None:
         if self._held_for_job and not isinstance(message, BACKGROUND_KINDS):
             if isinstance(message, ActorStarted) and message.actor == "gateway":
                 self._held_for_job = deque([each for each in self._held_for_job if each[1].actor != "gateway"])
             self._held_for_job.append((message, source))
-            return []
-        if self._held_until_applied and source.actor == "gateway":
+        elif self._held_until_applied and source.actor == "gateway":
             self._held_until_applied.append((message, source))
-            return []
-        if self._is_store_lost and isinstance(message, DROPPED_WITHOUT_STORE):
-            return []
-        try:
-            effects = handler(message)
-        except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
-            return self._on_failure(error)
+        elif isinstance(message, ApplyEntries):
+            self._commit = max(self._commit, message.commit)
+            self._inbox.add(message, source, self._scheduler.now)
+            self._applying.plan()
+        elif not self._inbox or not _follows_entries(message, source):
+            self._dispatch(message, source)
+        elif not (isinstance(message, ServeLeaseRequests) and self._renew_ahead(message)):
+            self._inbox.add(message, source, self._scheduler.now)
+
+    def _dispatch(self, message: Message, source: Source) -> None:
+        self._source = source
+        if not (self._stopped or (self._is_store_lost and isinstance(message, DROPPED_WITHOUT_STORE))):
+            self._emit(self._handlers.of(message)(message))
+
+    def _emit(self, effects: list[Effect]) -> None:
+        self._scheduler.effects += effects
+
+    def _take_effects(self) -> list[Effect]:
+        effects, self._scheduler.effects = self._scheduler.effects, []
         return effects
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Run the bulk work of this turn, and the lessor's timers."""
-        if self._stopped or self.store is None:
+        """Run the timers and tasks of this turn."""
+        if self._stopped:
             return []
-        effects: list[Effect] = []
+        self._scheduler.now = now
         try:
-            self._pace.run(self.store, now, effects)
-            if self._reads.defragmentations and not self._defragmentation.is_running:
-                effects.append(self._defragment(self.store))
-            if self._leases.deadline is not None and now >= self._leases.deadline:
-                effects += self._leases.advance(self.store, now)
-            if self._scrub.due is not None and now >= self._scrub.due:
-                effects += self._advance_scrub(now)
+            if self.store is not None and self._leases.deadline is not None and now >= self._leases.deadline:
+                self._emit(self._leases.advance(self.store, now))
+            self._scheduler.wake()
         except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
-            return [*effects, *self._on_failure(error)]
-        return effects
+            self._emit(self._on_failure(error))
+        return self._take_effects()
 
     def end_turn(self, now: Millis) -> list[Effect]:
-        self._now = now
-        store = self.store
-        effects: list[Effect] = []
+        self._scheduler.now = now
+        store, effects = self.store, self._scheduler.end_turn()
         if store is not None and not self._stopped:
-            self._pace.end_turn()
             try:
                 if self._event_publisher.active:
                     effects += self._publish_events(store)
                 self._reports.end_turn(store, now, effects)
+                for has_work, task in self._bulk_work:
+                    if has_work(store):
+                        task.plan()
             except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
                 effects += self._on_failure(error)
         if self._errors.logs:
@@ -549,7 +493,7 @@ class ApplierActor:
         )
         return [
             Send("raft", opened),
-            self._reports.update_gateway(store, self._now),
+            self._reports.update_gateway(store, self._scheduler.now),
             auth_update(store),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
         ]
@@ -566,11 +510,11 @@ class ApplierActor:
         return [Send("raft", StoreOpened(applied=Index(0), revision=Revision(0), damage=damage))]
 
     def _use(self, store: MvccStore) -> None:
-        self.store = store
+        self.store, self._scheduler.clock = store, store.engine.timings.clock
         self._is_store_lost = self._is_store_empty = self._is_walk_blocked = False
         self._walk_began = None
         self._event_publisher.store_opened(store)
-        self._scrub.store_opened(self._now)
+        self._scrub.store_opened(self._scheduler.now)
         self._reports.raft_knows = self._reports.opened_at = store.applied
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> list[Effect]:
@@ -610,7 +554,7 @@ class ApplierActor:
         )
         effects += [
             Send("raft", installed),
-            self._reports.update_gateway(store, self._now),
+            self._reports.update_gateway(store, self._scheduler.now),
             auth_update(store),
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
@@ -642,6 +586,8 @@ class ApplierActor:
         self._leases.on_own_leadership_changed(OwnLeadershipChanged(term=Term(0), leads=False), store)
         effects, self._damage_effects = self._damage_effects, []
         effects += [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.stop()]
+        while self._unserved:  # the next store can be older than they need
+            effects += self._serve(self._unserved.popleft()[0])
         return effects + self._reads.end(ErrorCode.LEADER_CHANGED, None) + self._handle_after_entry()
 
     def _on_store_job_failed(self, message: StoreJobFailed) -> list[Effect]:
@@ -663,62 +609,63 @@ class ApplierActor:
             store.verified()
         log = Log("info", f"copy_{message.result}", {"check": message.number, "missing": len(message.missing)})
         compared = CopyCompared(missing=message.missing)
-        return [Send("raft", compared), self._reports.update_gateway(store, self._now), log]
+        return [Send("raft", compared), self._reports.update_gateway(store, self._scheduler.now), log]
 
-    def _advance_scrub(self, now: Millis) -> list[Effect]:
+    def _advance_scrub(self) -> None:
         try:
-            return self._scrub.advance(now)
+            self._emit(self._scrub.advance(self._scheduler.now))
         except Corruption as error:
-            return self._on_unreadable(str(error))
+            self._emit(self._on_unreadable(str(error)))
 
     # --- entries and reads -----------------------------------------------------------------------
 
-    def _on_apply_entries(self, message: ApplyEntries) -> list[Effect]:
-        store = self._require_store()
-        self._commit = max(self._commit, message.commit)
-        effects: list[Effect] = []
-        leads = self._leases.lessor.leader_term is not None
-        reports, clock = self._reports, store.engine.timings.clock
-        first_began = clock()
-        for entry in message.entries:
-            began = clock()
-            reports.unreported_bytes += len(entry.data)
-            compacted = store.compacted
-            applied = store.apply(entry)
-            self._on_progress()
-            if store.auth.changed:
-                effects.append(auth_update(store, is_of_entry=True))
-            if reports.has_new_alarms(store):
-                effects.append(reports.update_gateway(store, self._now))
-            if leads:
-                self._update_lease_timers(store, entry, effects)
-            if applied is None or not applied.results or entry.index == message.answered:
-                continue
-            origin, results, postponed = applied
-            if postponed:
-                results = self._reads.postpone(store, applied, compacted)
-            effects.append(
-                Send(
-                    "gateway",
-                    CommandsApplied.make(
-                        incarnation=origin.incarnation,
-                        batch_number=origin.batch_number,
-                        results=results,
-                        applied=store.applied,
-                        revision=Revision(store.revision),
-                        took_ms=int(1000 * (clock() - began)),
-                        crc=crc32(without_time(entry.data)),
-                    ),
-                )
+    def _apply_next(self) -> bool:
+        """Apply one entry, or handle the message of raft that has waited for those before it."""
+        inbox = self._inbox
+        if not inbox or self._stopped:
+            return False
+        self._applying.behind_since = inbox.oldest_at
+        message, source, entry = inbox.pop()
+        if not isinstance(message, ApplyEntries):
+            self._dispatch(message, source)
+            if self._held_for_job:
+                self._held_for_job += inbox.take_all()
+        elif entry is not None and not self._is_store_lost:
+            self._apply(self._require_store(), entry, is_answered=entry.index == message.answered)
+        return bool(inbox)
+
+    def _apply(self, store: MvccStore, entry: Entry, *, is_answered: bool) -> None:
+        scheduler, reports = self._scheduler, self._reports
+        effects, began = scheduler.effects, scheduler.clock()
+        reports.unreported_bytes += len(entry.data)
+        compacted = store.compacted
+        applied = store.apply(entry)
+        self._on_progress()
+        if store.auth.changed:
+            effects.append(auth_update(store, is_of_entry=True))
+        if reports.has_new_alarms(store):
+            effects.append(reports.update_gateway(store, scheduler.now))
+        if self._leases.lessor.leader_term is not None:
+            self._update_lease_timers(store, entry, effects)
+        if applied is not None and applied.results and not is_answered:
+            answer = CommandsApplied.make(
+                incarnation=applied.origin.incarnation,
+                batch_number=applied.origin.batch_number,
+                results=self._reads.postpone(store, applied, compacted) if applied.postponed else applied.results,
+                applied=store.applied,
+                revision=Revision(store.revision),
+                took_us=int(1e6 * (scheduler.clock() - began)),
+                waited_ms=self._applying.behind_ms,
+                crc=crc32(without_time(entry.data)),
             )
-        self._pace.served(self._now, clock() - first_began)
+            effects.append(Send("gateway", answer))
+        self._throttle.on_applied(scheduler.clock() - began)
         if self.keeps_backlog:
-            effects += self._checkpoints.backlog.add(message.entries, store.size_in_use)
+            effects += self._checkpoints.backlog.add((entry,), store.size_in_use)
         if store.has_hash_checks:
             effects += self._hash_checks.on_applied(store)
         if self._held_until_applied:
-            effects += self._handle_after_entry()
-        return effects
+            self._emit(self._handle_after_entry())
 
     def _on_await_entry(self, message: AwaitEntry) -> list[Effect]:
         """Queue later messages from the gateway until the entry is applied."""
@@ -731,6 +678,19 @@ class ApplierActor:
         return self._handle_waiting(waiting)
 
     def _on_serve_reads(self, message: ServeReads) -> list[Effect]:
+        if self.store is None:
+            return self._serve(message)
+        self._unserved.append((message, self._scheduler.now))
+        self._serving.plan()
+        return []
+
+    def _serve_next(self) -> bool:
+        if self._unserved and not self._stopped:
+            message, self._serving.behind_since = self._unserved.popleft()
+            self._emit(self._serve(message))
+        return bool(self._unserved) and not self._stopped
+
+    def _serve(self, message: ServeReads) -> list[Effect]:
         origin, commands = decode_batch(message.data)
         store = self.store
         if store is None:
@@ -743,16 +703,14 @@ class ApplierActor:
                 revision=Revision(0),
             )
             return [Send("gateway", nothing)]
-        self._pace.served(self._now, 0.0)
         counters = self.metrics.counters
         counters["etcd_mvcc_range_total"] = counters.get("etcd_mvcc_range_total", 0) + len(commands)
-        effects = [self._reads.serve(store, origin.incarnation, message.batch_number, commands, self._status_fields())]
+        status, waited_ms = self._status_fields(), self._serving.behind_ms
+        effects = [self._reads.serve(store, origin.incarnation, message.batch_number, commands, status, waited_ms)]
         if origin.incarnation != self._auth_known_to:
             self._auth_known_to = origin.incarnation
             effects.insert(0, auth_update(store))
-        if self._reads.defragmentations and not self._defragmentation.is_running:
-            effects.append(self._defragment(store))
-        return effects
+        return effects + self._defragment(store)
 
     def _status_fields(self) -> StatusFields:
         return StatusFields(self._commit, self._config.storage.quota_bytes)
@@ -762,8 +720,7 @@ class ApplierActor:
             return [answered(None, message.ticket, int(ErrorCode.LEADER_CHANGED), b"")]
         store = self._require_store()
         self._reads.resume(store, message, self._status_fields())
-        is_first = self._reads.defragmentations and not self._defragmentation.is_running
-        return [self._defragment(store)] if is_first else []
+        return self._defragment(store)
 
     def _on_drop_calls(self, message: DropCalls) -> list[Effect]:
         self._reads.drop(message.tickets)
@@ -773,7 +730,7 @@ class ApplierActor:
         return self._reads.advance(store, self._status_fields())
 
     def _oldest_needed(self, store: MvccStore) -> int:
-        return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._now))
+        return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._scheduler.now))
 
     def _may_compact(self, store: MvccStore) -> bool:
         if not store.compacting or self._hash_checks.busy or self._is_walk_blocked:
@@ -819,8 +776,10 @@ class ApplierActor:
     def _has_job(self) -> bool:
         return self._checkpoints.flushing > 0 or self._defragmentation.is_running
 
-    def _defragment(self, store: MvccStore) -> Effect:
-        return self._defragmentation.begin(store.engine)
+    def _defragment(self, store: MvccStore) -> list[Effect]:
+        """Begin a defragmentation if one is asked for and none runs."""
+        is_due = self._reads.defragmentations and not self._defragmentation.is_running
+        return [self._defragmentation.begin(store.engine)] if is_due else []
 
     def _on_table_defragmented(self, _message: TableDefragmented) -> list[Effect]:
         if self._is_store_lost:
@@ -833,16 +792,20 @@ class ApplierActor:
         store.defragmented()
         # Report the new size before the answers: a client may write as soon as it has its answer.
         answers = self._reads.defragmented(store, ErrorCode.OK)
-        return [self._reports.update_gateway(store, self._now), *answers, *self._handle_after_background()]
+        return [self._reports.update_gateway(store, self._scheduler.now), *answers, *self._handle_after_background()]
 
     def _handle_after_background(self) -> list[Effect]:
         waiting, self._held_for_job = self._held_for_job, deque()
         return self._handle_waiting(waiting)
 
     def _handle_waiting(self, waiting: deque[tuple[Message, Source]]) -> list[Effect]:
-        effects: list[Effect] = []
+        earlier_effects = self._take_effects()
         for message, source in waiting:
-            effects += self.handle(message, source, self._now)
+            try:
+                self._receive(message, source)
+            except Exception as error:  # noqa: BLE001 - `_fatal_or_raise` raises the others again
+                self._emit(self._on_failure(error))
+        effects, self._scheduler.effects = self._scheduler.effects, earlier_effects
         return effects
 
     # --- events ----------------------------------------------------------------------------------
@@ -860,9 +823,8 @@ class ApplierActor:
         if self._is_store_lost and isinstance(message, ReadEvents):
             return [Send("gateway", EventsUnreadable(read_number=message.read_number))]
         answers: list[LocalMessage]
-        slices = self._pace.take_watcher_slices() if isinstance(message, ReadEvents) else 1
         try:
-            answers = publisher.handle(message, store, slices)
+            answers = publisher.handle(message, store)
         except Exception as error:
             if store is None:
                 raise
@@ -880,7 +842,7 @@ class ApplierActor:
     # --- leases ----------------------------------------------------------------------------------
 
     def _update_lease_timers(self, store: MvccStore, entry: Entry, effects: list[Effect]) -> None:
-        effect = self._leases.on_applied(store, entry, self._now)
+        effect = self._leases.on_applied(store, entry, self._scheduler.now)
         if effect is not None:
             effects.append(effect)
 
@@ -889,10 +851,25 @@ class ApplierActor:
         return []
 
     def _on_serve_lease_requests(self, message: ServeLeaseRequests) -> list[Effect]:
-        return [self._leases.on_serve_calls(message, self._require_store(), self._now)]
+        return [self._leases.on_serve_calls(message, self._require_store(), self._scheduler.now)]
+
+    def _renew_ahead(self, message: ServeLeaseRequests) -> bool:
+        """Renew leases before the entries that wait, or they could expire behind those. Return whether that is all.
+
+        The answer waits if one of them can change it, and so does any answer but a renewal, which has had a round.
+        """
+        if self.store is None:
+            return False
+        lessor, renewed = self._leases.lessor, self._leases.lessor.renewed
+        effects = self._on_serve_lease_requests(message)
+        if message.had_round or self._inbox.can_refuse_renewal():
+            lessor.renewed = renewed
+            return False
+        self._emit(effects)
+        return True
 
     def _on_upkeep_refused(self, message: UpkeepRefused) -> list[Effect]:
-        self._leases.on_upkeep_refused(message, self._now)
+        self._leases.on_upkeep_refused(message, self._scheduler.now)
         return []
 
     # --- flush and snapshot ----------------------------------------------------------------------
@@ -920,7 +897,7 @@ class ApplierActor:
         if self.store is None:
             return effects
         self._reads.gateway_started()
-        return [*effects, self._reports.update_gateway(self.store, self._now), auth_update(self.store)]
+        return [*effects, self._reports.update_gateway(self.store, self._scheduler.now), auth_update(self.store)]
 
     def _on_stop_actor(self, message: StopActor) -> list[Effect]:
         if self._has_job:
@@ -960,6 +937,7 @@ class ApplierActor:
     def _on_failure(self, error: Exception) -> list[Effect]:
         error = self._fatal_or_raise(error)
         if isinstance(error, StoreDamaged) and self.store is not None:
+            self._applying.plan()  # the error may have ended its step
             return self._lose_store(Damage.STORE, str(error))
         self._stopped = True
         reason = f"{type(error).__name__}: {error}"
@@ -968,6 +946,10 @@ class ApplierActor:
             fields["cause"] = "".join(format_exception(error.__cause__))  # a bug: show where
         unusable = Log("critical", "store_unusable", fields)
         return [unusable, Halt(reason, failed=True, fatal=True)]
+
+
+def _follows_entries(message: Message, source: Source) -> bool:
+    return isinstance(message, StopActor) or (source.actor == "raft" and not isinstance(message, EntriesDelayed))
 
 
 def _is_compacting(store: MvccStore) -> bool:

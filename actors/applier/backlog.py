@@ -13,19 +13,20 @@ from typing import Final, NamedTuple
 
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, Send
+from actors.runtime.scheduler import Scheduler, Share
 from protocol.entries import LOG_START, Entry, LogPosition
 from protocol.errors import DiskFailed
 from protocol.messages.raft_applier import BacklogRead, DropBacklog, ReadBacklog
 from protocol.types import Index, MemberId
 from raft.follower import ENTRY_OVERHEAD_BYTES
 from storage.engine.disk import Disk
+from storage.engine.engine import SLICE_BYTES, SLICE_S
 from storage.snapshot_dirs import snapshot_path
 from storage.spool import FREE_BYTES_MIN
 from storage.wal.format import Frame, pack_frame, read_frame, unpack_frame
 
 BLOCK_BYTES: Final = 1 << 20
 READ_BYTES_MAX: Final = 24 << 20
-"""A read has a block, or twice what was written since the follower's last read: long turns would outrun it."""
 LIMIT_BYTES_MIN: Final = 1 << 30
 """Above this, a backlog is at most as large as the store: a follower that is further behind cannot catch up."""
 
@@ -41,7 +42,7 @@ class Block(NamedTuple):
 class Backlog:
     """The one backlog of a node, which all followers share."""
 
-    def __init__(self, disk: Disk, delete: Callable[[str], list[Effect]]) -> None:
+    def __init__(self, disk: Disk, delete: Callable[[str], list[Effect]], scheduler: Scheduler) -> None:
         """`delete` removes a directory among the checkpoints."""
         self.name: str | None = None
         """Its directory; None: no entries are kept."""
@@ -53,8 +54,8 @@ class Backlog:
         self._tail: list[Entry] = []
         """The entries after `_previous`, which are in no file yet."""
         self._tail_bytes = 0
-        self._written_since_read: dict[MemberId, int] = {}
-        """Bytes, by follower."""
+        self._scheduler = scheduler
+        self._shares: dict[MemberId, Share] = {}
 
     def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
         handlers.add(ReadBacklog, self._on_read)
@@ -89,16 +90,14 @@ class Backlog:
         with closing(self._disk.open(self._path(block), create=True)) as file:
             file.write_at(0, data)
         self._blocks.append(block)
-        for follower in self._written_since_read:
-            self._written_since_read[follower] += len(data)
         self._size_bytes += len(data)
         self._previous, self._tail, self._tail_bytes = self._tail[-1].position, [], 0
 
     def _on_read(self, message: ReadBacklog) -> list[Effect]:
         blocks = self._blocks
         effects: list[Effect] = []
-        wanted_bytes = min(2 * self._written_since_read.get(message.follower, 0), READ_BYTES_MAX)
-        self._written_since_read[message.follower] = 0
+        share = self._shares.setdefault(message.follower, Share(self._scheduler))
+        wanted_bytes = min(int(share.take_s() / SLICE_S * SLICE_BYTES), READ_BYTES_MAX)
         try:
             while blocks and blocks[0].last <= message.needed_after:
                 self._disk.remove(self._path(blocks[0]))
@@ -106,6 +105,7 @@ class Backlog:
             previous, entries = self._blocks_after(message.after, wanted_bytes)
         except DiskFailed as error:
             effects, previous, entries = self._give_up(str(error)), LOG_START, ()
+        share.note(is_behind=previous != self._previous)
         kept = entries if previous.index <= message.after else ()
         return [*effects, Send("raft", BacklogRead(follower=message.follower, previous=previous, entries=kept))]
 
@@ -136,5 +136,5 @@ class Backlog:
     def _drop(self) -> list[Effect]:
         name, self.name = self.name, None
         self._blocks, self._size_bytes, self._tail, self._tail_bytes = [], 0, [], 0
-        self._written_since_read = {}
+        self._shares = {}
         return [] if name is None else self._delete(name)

@@ -11,6 +11,7 @@ theirs, unless they are not read within `READER_WAIT_MS_MAX`.
 from collections.abc import Mapping
 from typing import Final
 
+from actors.runtime.scheduler import Share
 from protocol.message import LocalMessage
 from protocol.messages.gateway_applier import (
     EventsApplied,
@@ -23,6 +24,7 @@ from protocol.messages.gateway_applier import (
     UnsubscribeEvents,
 )
 from protocol.types import Incarnation, Millis, Revision
+from storage.engine.engine import SLICE_S
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.history import HistorySlice, previous_pair, ranges_of, read_history
 from storage.mvcc.records import LOG, STUB, WALKED_KEY, trailer
@@ -39,13 +41,17 @@ TURN_BYTES_MAX: Final = 4 * 1024 * 1024
 TURN_EVENTS_MAX: Final = 5000
 """Limits of the events that one turn publishes, with the pairs that they replace, so that turns stay short and
 messages small. The gateway reads further events in slices."""
+READ_SLICES_MAX: Final = 32
+"""What a watch stream takes at once (`actors.gateway.core.streams.BURST_BYTES`)."""
 _LOG_BYTE: Final = LOG[0]
 
 
 class EventPublisher:
     """Publishes events to the running gateway."""
 
-    def __init__(self) -> None:
+    def __init__(self, share: Share) -> None:
+        """`share` is the time for watchers that catch up."""
+        self._share = share
         self.active = False
         self._incarnation = Incarnation(0)
         self._session = 0
@@ -187,12 +193,12 @@ class EventPublisher:
 
     # --- requests of the gateway -------------------------------------------------------------------
 
-    def handle(self, message: EventRequest, store: MvccStore | None, slices: int = 1) -> list[LocalMessage]:
-        """Return the answers to the gateway. A read of the history can take `slices`."""
+    def handle(self, message: EventRequest, store: MvccStore | None) -> list[LocalMessage]:
+        """Return the answers to the gateway."""
         if isinstance(message, SubscribeEvents):
             return self.follow(message, store)
         if isinstance(message, ReadEvents):
-            return [self.read(message, store, slices)]
+            return [self.read(message, store)]
         if message.session != self._session:
             return []
         if isinstance(message, EventsConsumed):
@@ -232,8 +238,8 @@ class EventPublisher:
         if store is not None:
             store.on_commit = None
 
-    def read(self, message: ReadEvents, store: MvccStore | None, slices: int = 1) -> EventsRead:
-        """Return `slices` of the history. It ends at the published revision, where live events continue."""
+    def read(self, message: ReadEvents, store: MvccStore | None) -> EventsRead:
+        """Return a part of the history. It ends at the published revision, where live events continue."""
         if store is None:
             return _read(message, HistorySlice([], [], message.main, message.sub), 0, 0)
         kept_after = self._kept_after(store)
@@ -242,7 +248,9 @@ class EventPublisher:
             return _read(message, HistorySlice([], [], message.main, message.sub), store.compacted, kept_from)
         through = self._published_revision if self.active and self._is_session_confirmed else store.revision
         ranges, begin = ranges_of(message.ranges), (message.main, message.sub)
+        slices = min(1 + int(self._share.take_s() / SLICE_S), READ_SLICES_MAX)
         found = read_history(store.engine, ranges, begin, through, kept_after, previous=message.previous, slices=slices)
+        self._share.note(is_behind=found.next_main <= through)
         return _read(message, found, store.compacted, kept_from)
 
 

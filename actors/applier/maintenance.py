@@ -17,6 +17,7 @@ from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import Scheduler
 from protocol.entries import LogPosition, MemberHash
 from protocol.errors import DiskFailed, StoreDamaged
 from protocol.message import Message
@@ -91,13 +92,13 @@ class Defragmentation:
 class Checkpoints:
     """The flushes and checkpoints in progress."""
 
-    def __init__(self, store: Callable[[], MvccStore], disk: Disk) -> None:
+    def __init__(self, store: Callable[[], MvccStore], disk: Disk, scheduler: Scheduler) -> None:
         """`store` returns the open store, or raises `StoreDamaged`."""
         self.on_scrub_checkpoint: Callable[[str, bool], list[Effect]] = lambda name, _has_failed: self.delete(name)
         self.flushing = 0
         """The number of flushes and checkpoints whose result the applier has not got yet."""
         self.exports = SnapshotExports(self.begin, self.delete)
-        self.backlog = Backlog(disk, self.delete)
+        self.backlog = Backlog(disk, self.delete, scheduler)
         self._disk = disk
         self._store = store
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import WAIT_S_MAX
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import CallAnswered, ReadsServed, ResumeCall, Ticket
 from protocol.types import Incarnation, Index, Revision
@@ -29,9 +30,8 @@ EAGER_JOBS_MAX: Final = 2
 """While fewer jobs run, a new one does not wait for the gateway, so that a lone client loses no time."""
 LARGE_BYTES_MIN: Final = 64 * 1024
 BATCH_SLICES_MAX: Final = 4
-BATCH_S_MAX: Final = 0.05
 """A read must be tried to find out whether it is short. When the long reads of a batch and its large responses add up
-to this many slices, or after this time, only gets are tried."""
+to this many slices, or after the time for which others can wait, only gets are tried."""
 _PENDING: Final = int(ErrorCode.PENDING)
 _QUEUED: Final = int(ErrorCode.QUEUED)
 
@@ -84,6 +84,7 @@ class ReadQueue:
         batch_number: int,
         commands: Sequence[tuple[int, bytes]],
         status: StatusFields,
+        waited_ms: int,
     ) -> Effect:
         """Return the results of a batch of reads."""
         results: list[Result] = []
@@ -94,7 +95,7 @@ class ReadQueue:
         begin = choose_begin_read(store, is_corrupt=store.is_corrupt)
         for position, (kind, body) in enumerate(commands):
             code = _QUEUED
-            has_time = bulk_bytes < BATCH_SLICES_MAX * SLICE_BYTES and timings.clock() - began < BATCH_S_MAX
+            has_time = bulk_bytes < BATCH_SLICES_MAX * SLICE_BYTES and timings.clock() - began < WAIT_S_MAX
             if (has_time or plain_key(body)) and size <= ROOM_BYTES:
                 result = self._first_slice(begin, store, kind, body, header, status)
                 if not isinstance(result, ReadJob) and len(result[1]) <= IN_MEMORY_BYTES_MAX:
@@ -121,7 +122,8 @@ class ReadQueue:
             results=tuple(results),
             applied=store.applied,
             revision=Revision(store.revision),
-            took_ms=int(1000 * took_s),
+            took_us=int(1e6 * took_s),
+            waited_ms=waited_ms,
         )
         return Send("gateway", served)
 

@@ -9,6 +9,7 @@ from typing import Final
 from actors.applier.damage import UNREADABLE_FILE
 from actors.applier.maintenance import Checkpoints
 from actors.runtime.effects import Effect, Log
+from actors.runtime.scheduler import Timer
 from protocol.errors import DiskFailed
 from protocol.types import Millis
 from storage.engine.disk import Disk, read_file, write_file
@@ -29,12 +30,14 @@ class Scrub:
     def __init__(
         self,
         interval_ms: int,
+        timer: Timer,
         disk: Disk,
         checkpoints: Checkpoints,
         open_checkpoint: Callable[[str], Engine],
         unix_ms: Callable[[], int],
     ) -> None:
-        self.due: Millis | None = None
+        """`timer` calls `advance`."""
+        self._timer = timer
         self.finished_unix_ms = 0
         """When this store was last read to its end without damage; 0: never."""
         self._interval_ms = interval_ms
@@ -59,11 +62,11 @@ class Scrub:
         self._plan(now, self.finished_unix_ms + self._interval_ms - unix_ms if self.finished_unix_ms else 0)
 
     def _plan(self, now: Millis, wait_ms: int) -> None:
-        self.due = Millis(now + max(wait_ms, min(DELAY_MS, self._interval_ms))) if self._interval_ms else None
+        self._timer.set(Millis(now + max(wait_ms, min(DELAY_MS, self._interval_ms))) if self._interval_ms else None)
 
     def stop(self) -> list[Effect]:
         """Begin no further scrub of this store, and end the running one."""
-        self.due = None
+        self._timer.set(None)
         slices, self._slices, name, self._name = self._slices, None, self._name, ""
         if slices is None:
             return []
@@ -75,9 +78,9 @@ class Scrub:
         self._now = now
         if self._slices is None:
             self._count += 1
-            self.due, self._name = None, f"{SCRUB_PREFIX}{self._count}"
+            self._name = f"{SCRUB_PREFIX}{self._count}"
             return [Log("info", "scrub_started", {}), *self._checkpoints.begin(self._name)]
-        self.due = Millis(now + SLICE_PERIOD_MS)
+        self._timer.set(Millis(now + SLICE_PERIOD_MS))
         try:
             if next(self._slices, True) is None:
                 return []
@@ -94,7 +97,8 @@ class Scrub:
 
     def _on_checkpoint(self, name: str, has_failed: bool) -> list[Effect]:
         if name == self._name and not has_failed:
-            self._slices, self.due = scrub_slices(self._open_checkpoint, snapshot_path(name)), self._now
+            self._slices = scrub_slices(self._open_checkpoint, snapshot_path(name))
+            self._timer.set(self._now)
             return []
         if name == self._name:
             self._plan(self._now, 0)

@@ -233,6 +233,7 @@ class RaftActor(ActorEffects):
     def _add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(raft_wal.EntriesPersisted, self._on_persisted)
         handlers.add(raft_applier.EntriesApplied, self._on_applied)
+        handlers.add(raft_applier.EntriesDelayed, self._on_delayed)
         handlers.add(raft_applier.StoreDamageFound, self._on_store_damage_found)
         handlers.add(raft_applier.CopyCompared, self._on_copy_compared)
         handlers.add(raft_applier.LeaseRequestsServed, self._on_lease_requests_served)
@@ -447,6 +448,10 @@ class RaftActor(ActorEffects):
 
     def _on_applied(self, message: raft_applier.EntriesApplied, core: Raft, now: Millis) -> None:
         core.applied_to(message.applied, now)
+
+    def _on_delayed(self, message: raft_applier.EntriesDelayed, core: Raft, _now: Millis) -> None:
+        for member in sorted(core.configuration.members.keys() - {core.member}):
+            self.send_peer(member, peer.ApplierBehind(behind_ms=message.behind_ms))
 
     def _on_store_damage_found(self, message: raft_applier.StoreDamageFound, core: Raft, now: Millis) -> None:
         self._on_damage(message.damage, core, now, is_starting=False)

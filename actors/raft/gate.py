@@ -30,6 +30,7 @@ from actors.runtime.dispatch import Handlers
 from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.message import Message
 from protocol.messages import peer
+from protocol.messages.raft_applier import EntriesDelayed
 from protocol.timeline import is_named
 from protocol.types import NO_STORE, Millis
 from protocol.versions import OLDEST
@@ -83,6 +84,7 @@ class PeerGate:
     def _add_routes(self) -> None:
         self._add(Trust.LISTED, self._on_ping, peer.Ping, peer.DamagedPing)
         self._add(Trust.LISTED, self._on_ping, peer.PingReply)
+        self._add(Trust.LISTED, self._on_behind, peer.ApplierBehind)
         self._add(Trust.ADMITTED, self._step, peer.RequestVote, peer.RequestVoteReply, peer.TimeoutNow)
         self._add(Trust.ADMITTED, self._step, peer.AppendEntriesReply, peer.VotersChanged)
         self._add(Trust.ADMITTED, self._step, peer.HeartbeatReply, peer.UnverifiedHeartbeatReply)
@@ -198,6 +200,9 @@ class PeerGate:
 
     def _on_ping(self, message: peer.Ping | peer.PingReply, source: Source, _core: Raft, now: Millis) -> None:
         self._probes.on_probe(source.member, message, now)
+
+    def _on_behind(self, message: peer.ApplierBehind, _source: Source, _core: Raft, _now: Millis) -> None:
+        self._actor.scheduler.send("applier", EntriesDelayed(behind_ms=message.behind_ms))
 
     def _on_description(self, message: peer.ClusterDescription, source: Source, core: Raft, _now: Millis) -> None:
         self._addresses.on_described(core, source.member, message)

@@ -58,6 +58,8 @@ class Load(Document):
     requests_per_s: float = 0
     errors_per_s: float = 0
     """Requests that were refused or have failed."""
+    refused_per_s: float = 0
+    """Those of the errors that were "too many requests"."""
     in_bytes_per_s: float = 0
     out_bytes_per_s: float = 0
     time_ms_per_s: float = 0

@@ -22,7 +22,8 @@ class CommandsApplied(LocalMessage):
 
     `code` is an `ErrorCode`. With OK, `body` is the complete protobuf response with its header, otherwise empty.
     With `PENDING` or `QUEUED`, the response follows in `CallAnswered`.
-    `applied` and `revision` are those of the store after the batch, on which it has worked for `took_ms`.
+    `applied` and `revision` are those of the store after the batch, on which it has worked for `took_us`.
+    Before that, the batch has waited in the applier for `waited_ms`.
     """
 
     incarnation: Incarnation
@@ -30,7 +31,8 @@ class CommandsApplied(LocalMessage):
     results: tuple[tuple[int, bytes], ...]
     applied: Index
     revision: Revision
-    took_ms: int = 0
+    took_us: int = 0
+    waited_ms: int = 0
     crc: int | None = None
     """The CRC-32 of the batch. A machine that resumes with its memory gives another batch the same number."""
 
@@ -74,7 +76,8 @@ class ReadsServed(LocalMessage):
     results: tuple[tuple[int, bytes], ...]
     applied: Index
     revision: Revision
-    took_ms: int = 0
+    took_us: int = 0
+    waited_ms: int = 0
 
 
 class StoreProgressed(LocalMessage):

@@ -276,6 +276,12 @@ class PingReply(Message):
     unix_ms: Count
 
 
+class ApplierBehind(Message):
+    """Entries wait `behind_ms` in the sender's applier, so the others should slow down (`actors.applier.throttle`)."""
+
+    behind_ms: Count
+
+
 class JoinRequest(Message):
     """A node without data asks for its cluster and its id; its packet header has zeros for both.
 
@@ -481,7 +487,7 @@ PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
     | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
-    | {"Announcement", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
+    | {"Announcement", "ApplierBehind", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""
 HELPER_KINDS: Final = {

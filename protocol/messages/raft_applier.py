@@ -144,6 +144,12 @@ class EntriesApplied(LocalMessage):
     applied: Index
 
 
+class EntriesDelayed(LocalMessage):
+    """Entries wait for `behind_ms`: to raft in this member's applier, to the applier in that of another member."""
+
+    behind_ms: int
+
+
 class FlushStore(LocalMessage):
     """Make everything that is applied durable, in the background; answered by `StoreFlushed`."""
 

@@ -1,6 +1,7 @@
 """The rules of `doctor` at their thresholds, and for what takes days or other programs to happen."""
 
 import asyncio
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -9,6 +10,7 @@ from actd import Member, Metrics
 from actd.ctl.health import _role, _story, _summary
 from actd.doctor import Doctor, MemberReading, Reading, doctor
 from actd.doctor.findings import DAY_S, diagnose
+from protocol.documents.usage import Load, Top
 
 NOW = 1_800_000_000
 HEALTHY = f"""
@@ -267,3 +269,11 @@ def test_scrub_is_overdue_after_two_intervals(interval_s: int, age_s: int, expec
 def test_a_jump_of_the_time_is_reported_also_without_a_write() -> None:
     jumped = "actd_time_jumped_timestamp_seconds 4000000000"
     assert kinds(*(member(each, jumped) for each in (1, 2, 3))) == ["doubtful_time"]
+
+
+def test_overload_names_the_client_that_is_refused() -> None:
+    rows = (Load(name="busy", requests_per_s=900), Load(name="flood", requests_per_s=100, refused_per_s=80))
+    top = Top(seconds=1, total=Load.sum("", rows), addresses=rows, users=(Load(),), methods=(Load(name="KV.Txn"),))
+    members = (replace(member(1), load=top), member(2), member(3))
+    (found,) = diagnose(Reading(NOW - 3, members), Reading(NOW, members), lambda _name: None)
+    assert found.evidence == "It refuses 80 of 1,000 requests a second, most of them of flood, KV.Txn."

@@ -1,7 +1,7 @@
 """Planted bugs under overload: each takes out the repair of a defect that the product has had.
 
-The mode needs small limits, and so a process of its own. `plants_overload.py DEFECT` is that process: it offers one
-member too many large puts, and prints the report as JSON.
+The mode needs small limits, and so a process of its own. `plants_overload.py WORKLOAD [DEFECT]` is that process, and
+prints the report as JSON.
 """
 
 import sys
@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from actors.applier import backlog, pace
-from actors.gateway.core import batches, streams
-from testing.simulator.runs.options import Options
+from actors.applier import throttle
+from actors.gateway.core import admission
+from actors.runtime import scheduler
 from testing.simulator.runs.overload import WORKLOADS, run_overload_seed
 
 LOADS: Final = (2, 2, 2)
@@ -32,43 +32,38 @@ class Defect(NamedTuple):
     bug: str
     rule: str
     plant: Plant
+    workload: str
 
 
 DEFECTS: Final[dict[str, Defect]] = {}
 
 
-def planted(bug: str, rule: str) -> Callable[[Plant], Plant]:
+def planted(bug: str, rule: str, workload: str = "costly txns") -> Callable[[Plant], Plant]:
     def register(plant: Plant) -> Plant:
-        DEFECTS[plant.__name__] = Defect(bug, rule, plant)
+        DEFECTS[plant.__name__] = Defect(bug, rule, plant, workload)
         return plant
 
     return register
 
 
-@planted("a compaction that gets 20 ms of a turn, however long its writes have taken", "compaction keeps up")
+@planted("a scheduler that gives bulk work only the time that requests leave", "compaction keeps up")
 def starves_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    slices_s = pace.Pace._slices_s
-    monkeypatch.setattr(pace.Pace, "_slices_s", lambda self, store: min(slices_s(self, store), pace.TURN_S_MAX))
+    monkeypatch.setattr(
+        scheduler.Scheduler, "_earliest", lambda self, _: min(self.tasks, key=lambda each: each.is_bulk)
+    )
 
 
 @planted("a gateway that proposes writes whose time is nearly over", "goodput holds")
 def admits_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batches, "FULL_STALL_MS", batches.BATCH_STALL_MS)
-    monkeypatch.setattr(batches.Batcher, "_can_refuse", lambda _batcher, _call: False)
+    monkeypatch.setattr(admission.Admission, "on_answer", lambda *_: None)
 
 
-@planted("a watcher that reads four slices in a turn, into a stream without bursts", "watcher keeps up")
-def feeds_watcher_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pace, "WATCHER_SLICES_MAX", 4)
-    monkeypatch.setattr(streams, "BURST_BYTES", streams.HIGH_WATER_BYTES)
-
-
-@planted("a new member that gets one block of the backlog for each turn of the leader", "joiner keeps up")
-def feeds_joiner_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog, "READ_BYTES_MAX", 0)
+@planted("members that ignore a slower one", "applier keeps up", "costly txns beside a slower follower")
+def outruns_follower(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(throttle, "PAUSE_RATIO", 0)
 
 
 if __name__ == "__main__":
-    if sys.argv[1] != "none":
-        DEFECTS[sys.argv[1]].plant(pytest.MonkeyPatch())
-    print(run_overload_seed(list(WORKLOADS).index("large puts"), Options(nodes=1), loads=LOADS).to_json())
+    if sys.argv[2:]:
+        DEFECTS[sys.argv[2]].plant(pytest.MonkeyPatch())
+    print(run_overload_seed(list(WORKLOADS).index(sys.argv[1]), loads=LOADS).to_json())

@@ -13,7 +13,7 @@ from actors.runtime.actor import Actor
 from actors.runtime.effects import Effect, Send
 from protocol.commands import plain_put
 from protocol.messages.gateway_raft import ProposeBatch
-from protocol.messages.raft_applier import ApplyEntries, OpenStore
+from protocol.messages.raft_applier import OpenStore
 from protocol.node import NodeIdentity
 from protocol.types import Index, Millis
 from storage import dedup
@@ -237,12 +237,12 @@ class _LateCompactingApplier(ApplierActor):
         rested = Millis(self._applied_at + REST_MS)
         return rested if due is None or rested < due else due
 
-    def _on_apply_entries(self, message: ApplyEntries) -> list[Effect]:
-        self._applied_at = self._now
-        return super()._on_apply_entries(message)
+    def _apply_next(self) -> bool:
+        self._applied_at = self._scheduler.now
+        return super()._apply_next()
 
     def _may_compact(self, store: MvccStore) -> bool:
-        return self._now >= self._applied_at + REST_MS and super()._may_compact(store)
+        return self._scheduler.now >= self._applied_at + REST_MS and super()._may_compact(store)
 
 
 class _CompactsLate(ProductionActorFactory):

@@ -31,11 +31,11 @@ from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKA
 
 COMPILED_MODULES: Final = {
     "actors": ("wal"),
-    "actors/applier": ("actor events lessor maintenance pace reads"),
+    "actors/applier": ("actor events inbox lessor maintenance reads reports throttle"),
     "actors/gateway": ("actor loop"),
     "actors/gateway/apis": ("rpc"),
     "actors/gateway/core": (
-        "authorization batches calls dispatcher early_replies late_answers meter methods quota reads router "
+        "admission authorization batches calls dispatcher early_replies late_answers meter methods quota reads router "
         "sharing streams watermark writes"
     ),
     "actors/gateway/services": ("lease"),

@@ -2,16 +2,15 @@
 
 Calls that fit into one batch travel in the order of their arrival. If more wait, their clients take turns.
 
-Under overload the writes wait here, not in the log, and those that have lost half of their time are refused. Otherwise
-the member would apply only writes whose clients have given up.
+Under overload calls wait here, where they can still be refused, and not in the log (`actors.gateway.core.admission`).
 """
 
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from actors.gateway.core.calls import Call, Calls
-from actors.gateway.core.sharing import FairQueue
+from actors.gateway.core.admission import STANDING_MS, TURN_US, Admission
+from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Calls
 from actors.runtime.effects import SendOperator
 from actors.runtime.scheduler import Scheduler, Timer, TurnHook
 from protocol.caller import encode_with_identity
@@ -23,9 +22,8 @@ from protocol.node import NodeIdentity
 from protocol.types import Incarnation, Index, Millis
 
 BATCH_STALL_MS: Final = 50
-"""A full batcher sends again when it has received no answer for this time, because its batches may be lost."""
-FULL_STALL_MS: Final = 1000
-"""The same if it has as much in the log as full batches would hold: more would only time out behind a slow applier."""
+"""A small batch waits for an answer to the others for at most this time, because they may be lost."""
+INFLIGHT_BYTES_MAX: Final = 8 * BATCH_BYTES_MAX
 UNANSWERED_BATCHES_MAX: Final = 128
 """A stalled batcher sends no more than this many batches without an answer: the receiver may only be slow."""
 RETRY_MS: Final = 20
@@ -40,10 +38,14 @@ class Batch:
         self.number = origin.batch_number
         self.calls = calls
         self.size = 0
+        self.cost_us = 0.0
         for call in calls:
             self.size += len(call.request)
+            self.cost_us += call.cost.us
             call.sent_at = now
         self.sent_at = now
+        self.depth = 1.0
+        """How many times its work was in flight when it had been sent."""
         self.floor = Index(0)
         """For reads: `Watermark.floor` when they were sent."""
         self.crc = 0
@@ -51,11 +53,9 @@ class Batch:
         self.is_in_doubt = False
         """For commands: an earlier leader may have put it into the log, so a refusal does not tell its outcome."""
 
-    def note_work(self, took_ms: int) -> None:
-        """Note how long the applier has worked on the batch."""
-        if took_ms:
-            for call in self.calls:
-                call.store_ms += took_ms
+    @property
+    def is_abandoned(self) -> bool:
+        return not any(call.is_open for call in self.calls)
 
     def kinds_and_bodies(self) -> list[int | bytes]:
         flat: list[int | bytes] = []
@@ -92,7 +92,7 @@ class BatchNumbers:
 class Batcher:
     """A queue of calls, and its batches that are in flight.
 
-    The number of batches in flight is limited: meanwhile calls queue up, and the next batch is larger.
+    The window limits the work in flight. Within it, few small batches are in flight, so that the next one is larger.
     """
 
     def __init__(
@@ -106,6 +106,7 @@ class Batcher:
         as_user: int | None,
         calls_max: int = COMMANDS_PER_BATCH_MAX,
         is_for_log: bool = False,
+        is_urgent: bool = False,
     ) -> None:
         """Create an empty queue.
 
@@ -114,12 +115,12 @@ class Batcher:
             numbers: the same for all batchers.
             send: sends a batch; called at the end of a turn.
             is_ready: returns whether batches can be sent now.
-            inflight_max: batches in flight.
+            inflight_max: with so many batches in flight, only full ones are sent.
             as_user: the kind that wraps a request with the identity of its user, if the receiver checks permissions.
             calls_max: calls in one batch.
             is_for_log: the batches are log entries. Each costs every process of every node a turn, so nothing is sent
-                while fewer calls wait than are in flight; a single client never waits. And they can get lost, so those
-                without an open call are forgotten.
+                while fewer calls wait than are in flight; a single client never waits. And they can get lost.
+            is_urgent: the calls are cheap, and are neither held back nor refused for load.
         """
         self.inflight: dict[int, Batch] = {}
         self.unanswered = 0
@@ -134,13 +135,15 @@ class Batcher:
         self._as_user = as_user
         self._calls_max = calls_max
         self._is_for_log = is_for_log
+        self._is_urgent = is_urgent
+        self._inflight_us = 0.0
         self._queue: deque[Call] = deque()
         """The calls that have arrived since the last batch."""
-        self._backlog: FairQueue[Call] = FairQueue()
+        self._queue_us = 0.0
+        self.admission = Admission(calls.config)
+        self._backlog = self.admission.backlog
         """The calls that did not fit into the last batch."""
         self._progress_at = Millis(0)
-        self._full_at = Millis(0)
-        """When calls last had to wait because too many batches were in flight."""
         self._scheduler = calls.scheduler
         self._hook = TurnHook(calls.scheduler, self._send_batches)
         self._timer = Timer(calls.scheduler)
@@ -151,17 +154,39 @@ class Batcher:
         return len(self._queue) + len(self._backlog)
 
     def add(self, call: Call, kind: int, body: bytes) -> None:
-        """Queue the next step of an open call."""
+        """Queue the next step of an open call, or refuse it."""
+        now = call.queued_at = self._scheduler.now
+        if not self._is_urgent:
+            call.cost = self.admission.cost_of(call, now)
+        if self.admission.is_standing and call.can_be_refused and self.admission.refuses(call, now):
+            self._calls.refuse(call)
+            return
         if call.identity.revision and self._as_user is not None:
             kind, body = self._as_user, encode_with_identity(call.identity, kind, body)
         call.kind, call.request = kind, body
-        self._queue.append(call)
+        if self._backlog and not self._queue:
+            self.admission.hold(call)
+        else:
+            self._queue.append(call)
+            self._queue_us += call.cost.us
         self._hook.plan()
 
     def put_back(self, calls: list[Call]) -> None:
         """Let calls whose batch is done travel again, before all others."""
+        self._queue.extendleft(self._release_backlog()[::-1])
         self._queue.extendleft([call for call in reversed(calls) if call.is_open])
         self._hook.plan()
+
+    def _release_backlog(self) -> list[Call]:
+        calls = list(self._backlog)
+        for call in calls:
+            self.admission.drop(call)
+        return calls
+
+    def leader_changed(self) -> None:
+        """Send as soon as there is a leader, and refuse nothing for the wait."""
+        self.paused_until = Millis(0)
+        self.admission.forget_queue()
 
     def pause(self) -> None:
         """Send nothing for `RETRY_MS`, because a batch was refused."""
@@ -178,68 +203,86 @@ class Batcher:
         """Send what can be sent; return when to try again without an answer."""
         if now < self.paused_until:
             return self.paused_until
-        if self._is_for_log and self.inflight:
-            self.forget_abandoned()
         # Decided once a turn, so that a second batch can follow a full one.
         is_delaying = self._is_for_log and self.waiting < self.unanswered
+        if self._is_for_log and len(self.inflight) >= UNANSWERED_BATCHES_MAX:
+            self.forget_abandoned()
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
-            stalls_at = Millis(self._progress_at + self._stall_ms())
-            is_full = len(self.inflight) >= self._inflight_max
-            if now < stalls_at and (is_delaying or is_full):
-                self._full_at = now if is_full else self._full_at
+            is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes >= INFLIGHT_BYTES_MAX
+            can_grow = not self._backlog and self._queue_us < TURN_US
+            stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
+            stalls_at = Millis(self._progress_at + stall_ms)
+            if now < stalls_at and (
+                is_full or (can_grow and (is_delaying or len(self.inflight) >= self._inflight_max))
+            ):
+                if is_full:
+                    self._hold_arrived()
                 return stalls_at
-            calls = self._take()
+            calls = self._take(now)
             if calls:
                 batch = self._numbers.new_batch(calls, now)
                 self.inflight[batch.number] = batch
                 self.unanswered += len(calls)
                 self.unanswered_bytes += batch.size
+                self._inflight_us += batch.cost_us
+                batch.depth = self._inflight_us / max(batch.cost_us, 1.0)
                 self._progress_at, is_delaying = now, False
                 self._send(batch)
         return None
 
-    def _stall_ms(self) -> int:
-        full_batches = max(self.unanswered_bytes // BATCH_BYTES_MAX, self.unanswered // self._calls_max)
-        return FULL_STALL_MS if self._is_for_log and full_batches >= self._inflight_max else BATCH_STALL_MS
-
-    def _can_refuse(self, call: Call) -> bool:
-        """Not the gateway's own calls, which clean up, nor those whose repetition would overtake later ones."""
-        is_unsent_write = self._is_for_log and call.is_open and not call.can_take_effect
-        return is_unsent_write and call.id is not None and not call.credentials.holder.has_one_queue
-
-    def _take(self) -> list[Call]:
-        arrived: list[Call] = []
-        size = 0
+    def _hold_arrived(self) -> None:
         for call in self._queue:
             if call.is_open:
-                arrived.append(call)
-                size += len(call.request)
+                self.admission.hold(call)
         self._queue.clear()
-        backlog = self._backlog
-        if not backlog and len(arrived) <= self._calls_max and size <= BATCH_BYTES_MAX:
-            return arrived
-        for call in arrived:
-            backlog.append(call.credentials.holder.path, call)
-        chosen: list[Call] = []
-        size = 0
+
+    def _take(self, now: Millis) -> list[Call]:
+        admission, backlog = self.admission, self._backlog
+        chosen = [call for call in self._queue if call.is_open]
+        size, cost_us, are_in_time, self._queue_us = 0, 0.0, True, 0.0
+        for call in chosen:
+            size += len(call.request)
+            cost_us += call.cost.us
+            are_in_time = are_in_time and now < call.due
+        fits = len(chosen) <= self._calls_max and size <= BATCH_BYTES_MAX and cost_us <= TURN_US
+        if fits and are_in_time and not backlog:
+            self._queue.clear()
+            return chosen
+        self._hold_arrived()
+        chosen, size, cost_us = [], 0, 0.0
         while backlog and len(chosen) < self._calls_max:
-            if chosen and size + len(backlog.peek().request) > BATCH_BYTES_MAX:
+            call = backlog.peek()
+            if not call.is_open or admission.is_too_late(call, now):
+                admission.drop(call)
+                if call.is_open:
+                    self._calls.refuse(call)
+                continue
+            size += len(call.request)
+            cost_us += call.cost.us
+            if chosen and (size > BATCH_BYTES_MAX or cost_us > TURN_US):
                 break
-            call = backlog.popleft()
-            if call.half_time < self._full_at and self._can_refuse(call):
-                self._calls.evict(call)
-            if call.is_open:
-                chosen.append(call)
-                size += len(call.request)
+            admission.take(call)
+            chosen.append(call)
         return chosen
 
     # --- answers -----------------------------------------------------------------------------------
+
+    def measure(self, batch: Batch, took_us: int, waited_ms: int) -> None:
+        """Note what the applier reports about a batch, before its calls are answered."""
+        now = self._scheduler.now
+        for call in batch.calls if took_us >= 1000 else ():
+            call.store_ms += took_us // 1000
+        self.admission.measure(batch.calls, took_us, now)
+        if not batch.is_in_doubt:
+            self.admission.on_answer(batch.depth, took_us, waited_ms, now - batch.sent_at, now)
 
     def answered(self, batch_number: int) -> Batch | None:
         """As `done`, for a batch whose answer has arrived."""
         batch = self.done(batch_number)
         if batch is not None:
             self._progress_at = self._scheduler.now
+            if self._is_for_log and self.inflight:
+                self._forget_overtaken(batch_number)
         return batch
 
     def done(self, batch_number: int) -> Batch | None:
@@ -248,6 +291,7 @@ class Batcher:
         if batch is not None:
             self.unanswered -= len(batch.calls)
             self.unanswered_bytes -= batch.size
+            self._inflight_us = self._inflight_us - batch.cost_us if self.inflight else 0.0
         return batch
 
     def fail(self, batch_number: int, code: int) -> None:
@@ -274,8 +318,8 @@ class Batcher:
     def take_lost(self, restart: Incarnation, twice: ErrorCode) -> list[Call]:
         """Remove all calls after a restart of their receiver; return those for `put_back`, as `survivors` does."""
         sent = [call for batch in self.inflight.values() for call in batch.calls]
-        unsent = [*self._backlog, *self._queue]
-        self.inflight, self.unanswered, self.unanswered_bytes, self._backlog = {}, 0, 0, FairQueue()
+        unsent = [*self._release_backlog(), *self._queue]
+        self.inflight, self.unanswered, self.unanswered_bytes, self._inflight_us = {}, 0, 0, 0.0
         self._queue.clear()
         calls = self._calls
         return survivors(calls, sent, restart, twice) + survivors(calls, unsent, restart, ErrorCode.UNHEALTHY)
@@ -289,14 +333,22 @@ class Batcher:
     def drop_closed(self) -> None:
         self._queue = deque([call for call in self._queue if call.is_open])
         for call in [call for call in self._backlog if not call.is_open]:
-            self._backlog.discard(call)
-        if self._is_for_log:
-            self.forget_abandoned()
+            self.admission.drop(call)
 
     def forget_abandoned(self) -> None:
-        """Remove the batches without an open call: they may be lost, and would count against the limits for ever."""
+        """Remove the batches without an open call, when they are probably lost.
+
+        Until then they count, because they take the applier's time: clients that give up early would fill the log.
+        """
         for batch in list(self.inflight.values()):
-            if not any(call.is_open for call in batch.calls):
+            if batch.is_abandoned:
+                self.done(batch.number)
+
+    def _forget_overtaken(self, answered: int) -> None:
+        for batch in [batch for batch in self.inflight.values() if batch.number < answered]:
+            self._inflight_us -= batch.cost_us
+            batch.cost_us = 0.0
+            if batch.is_abandoned:
                 self.done(batch.number)
 
 

@@ -20,6 +20,7 @@ from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.scheduler import Scheduler, Timer
 from config.cluster import ClusterConfig
 from protocol.caller import NO_IDENTITY
+from protocol.documents.usage import OTHERS
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Incarnation, Millis
 from storage.spool import Body, whole
@@ -32,11 +33,27 @@ BUCKET_MS: Final = 100
 """Deadlines are grouped in buckets of this width, so a timeout is up to this late."""
 SWEEP_MS: Final = 100
 """The queues drop a call within this time after it was cancelled or has expired."""
+REFUSED_CLIENTS_MAX: Final = 100
+"""Addresses with a count of their own."""
+_REFUSED: Final = int(ErrorCode.TOO_MANY_REQUESTS)
 
 OnAnswer = Callable[[int, bytes], None]
 """Receives the error code and, if that is OK, the whole response."""
 Steps = Generator[None, Body, Body]
 """The steps of a call: it opens the call and yields, gets the answer or a `ClientError`, and returns the response."""
+
+
+class Cost:
+    """The time that the applier needs for each of some similar calls (`actors.gateway.core.admission`)."""
+
+    def __init__(self, us: float) -> None:
+        self.us = us
+        self.measured_at = Millis(0)
+        self.waiting = 0
+        """How many of them are in a backlog."""
+
+
+_NO_COST: Final = Cost(0.0)
 
 
 class Call:
@@ -63,8 +80,11 @@ class Call:
         self.is_open = False
         self.is_finished = False
         self.bucket = 0
-        self.half_time = 0
-        """When half of the time for its current step is over."""
+        self.due = 0
+        """When its current step expires."""
+        self.cost = _NO_COST
+        self.queued_at = now
+        """When it has entered its queue, or has got its place among the long reads."""
         self.steps: Steps | None = None
         """Gets the answer to the current step, instead of the caller."""
         self.begin_again: Callable[[Call], None] | None = None
@@ -88,6 +108,11 @@ class Call:
         self.late_since: Millis | None = None
         """When the applier has said that it answers later (`LateAnswers`)."""
 
+    @property
+    def can_be_refused(self) -> bool:
+        """Not the gateway's own calls, which clean up or check health, nor those whose retry would overtake others."""
+        return self.id is not None and not self.credentials.is_node and not self.credentials.holder.has_one_queue
+
 
 class WaitingRoom(Protocol):
     """A queue in which open calls wait. Without a sweep, the calls of clients that are gone would accumulate."""
@@ -107,12 +132,14 @@ class Calls:
         self.errors = InternalErrors(metrics)
         self.meter = Meter(self.errors)
         self.rooms: list[WaitingRoom] = []
+        self.config = config
         self._metrics = metrics
         self._timeout_ms = TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
         self._calls_max = config.limits.max_pending_requests
         self._bytes_max = config.limits.max_pending_bytes
         self._limit: SharedLimit[Call] = SharedLimit(self._calls_max * self._bytes_max, self.evict)
         """A call counts with its part of the calls or of the bytes, whichever is larger."""
+        self._refused: set[str] = set()
         self._of_clients: dict[int, Call] = {}
         self._buckets: dict[int, dict[Call, ErrorCode]] = {}
         """The open calls by the time at which they expire, with their error then."""
@@ -150,7 +177,7 @@ class Calls:
             self._expire_at(call, now + timeout_ms, ErrorCode.TIMEOUT)
 
     def _expire_at(self, call: Call, due: int, code: ErrorCode) -> None:
-        call.half_time = (self.scheduler.now + due) // 2
+        call.due = due
         call.bucket = bucket = -(-due // BUCKET_MS)
         waiting = self._buckets.get(bucket)
         if waiting is None:
@@ -220,6 +247,8 @@ class Calls:
             holder, 1, len(call.body), len(response), self.scheduler.now - call.began_at
         ):
             self.meter.report(self._activity(call, code, response))
+        if code == _REFUSED:
+            self._count_refusal(holder.address)
         self.close(call)
         call.is_finished = True
         if call.steps is not None:
@@ -232,6 +261,14 @@ class Calls:
             self._of_clients.pop(call.id, None)
         if call.is_unapplied:
             self._metrics.count("etcd_server_proposals_failed_total")
+
+    def _count_refusal(self, address: str) -> None:
+        """By address and not by user, because metrics need no login."""
+        if len(self._refused) < REFUSED_CLIENTS_MAX:
+            self._refused.add(address)
+        self._metrics.count(
+            f'actd_requests_refused_total{{client="{address if address in self._refused else OTHERS}"}}'
+        )
 
     def _activity(self, call: Call, code: int, response: Body) -> Activity:
         holder, now = call.credentials.holder, self.scheduler.now
@@ -258,6 +295,13 @@ class Calls:
         """
         self.close(call)
         self._expire_at(call, 0, ErrorCode.TIMEOUT if call.can_take_effect else ErrorCode.TOO_MANY_REQUESTS)
+
+    def refuse(self, call: Call) -> None:
+        """As `evict`, for an open call that has not begun. One that must not be repeated gets its timeout."""
+        is_refused = call.can_be_refused and self.scheduler.now < call.due
+        code = ErrorCode.TOO_MANY_REQUESTS if is_refused else self._buckets[call.bucket][call]
+        self.close(call)
+        self._expire_at(call, 0, code)
 
     def _expire(self) -> None:
         now = self.scheduler.now

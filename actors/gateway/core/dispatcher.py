@@ -7,7 +7,7 @@ written to, so that each connection writes once, however many answers it gets.
 Invariants:
 * the callback of a call runs exactly once, unless the call is cancelled before, and never within `submit`;
 * an exception in a step of `run_core` ends the gateway, and any other only its call or connection;
-* a step that takes longer than `SLICE_MS_MAX` continues in the next iteration, after other sockets;
+* input beyond `TURN_S`, and output beyond one step, is left to tasks of the core's scheduler;
 * of the connections that have much to write, one writes in each turn, after all that have little.
 """
 
@@ -25,14 +25,12 @@ from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.streams import Pieces, StreamHead, StreamTable
 from actors.runtime.actor import Actor
 from actors.runtime.connection_errors import Abortable, report_error
+from actors.runtime.scheduler import TURN_S, Scheduler, Task
 from protocol.errors import ErrorCode
 from protocol.types import Millis
 from storage.spool import Body
 
-SLICE_MS_MAX: Final = 10
-"""Longest work between two looks at other sockets; clients send pings and take a late answer for a failure."""
-ANSWERS_PER_SLICE: Final = 256
-"""Callbacks that run between two looks at the clock."""
+CALLBACKS_PER_STEP: Final = 256
 OnAnswer = Callable[[int, Body], None]
 """Receives the `ErrorCode` and, if that is OK, the whole response."""
 OnStream = Callable[[list[Pieces], ErrorCode | None], int]
@@ -44,6 +42,7 @@ class CoreInterface(Actor, Protocol):
     """See `actors.gateway.core.router.Core`."""
 
     answers: list[tuple[int, int, Body]]
+    scheduler: Scheduler
     streams: StreamTable
     spools: ClientSpools
 
@@ -84,8 +83,10 @@ class Dispatcher:
         self.core = core
         self.loop = loop
         self.has_core_failed = False
-        self.slice_clock: Callable[[], float] = time.monotonic
-        """Seconds that advance within an iteration, which those of the loop do not. The simulator replaces it."""
+        self._scheduler = core.scheduler
+        self._scheduler.clock = time.monotonic
+        self._receiving = Task(core.scheduler, self._receive_piece)
+        self._delivering = Task(core.scheduler, self._deliver_some)
         self._end_turn = end_turn
         self._time = loop.time
         self._last_call_id = 0
@@ -97,7 +98,7 @@ class Dispatcher:
         self._receivers: FairQueue[Receiver] = FairQueue()
         self._is_turn_planned = False
         self._slice_ends: float | None = None
-        """End of this turn's time slice on `slice_clock`; it begins with the first use of `overdue`."""
+        """End of this turn's time for input, on the scheduler's clock; it begins with the first use of `overdue`."""
 
     # --- calls and streams ------------------------------------------------------------------------
 
@@ -196,11 +197,11 @@ class Dispatcher:
 
     @property
     def overdue(self) -> bool:
-        """Whether `SLICE_MS_MAX` have passed since this was first read in this turn."""
-        now = self.slice_clock()
+        """Whether `TURN_S` has passed since this was first read in this turn."""
+        now = self._scheduler.clock()
         if self._slice_ends is not None:
             return now > self._slice_ends
-        self._slice_ends = now + SLICE_MS_MAX / 1000
+        self._slice_ends = now + TURN_S
         self.plan_turn()
         return False
 
@@ -213,25 +214,20 @@ class Dispatcher:
             while not self.overdue:
                 if not connection.receive_piece():
                     return True
-            self.loop.call_soon(self._receive_pieces)
+            self._receiving.plan()
+            self.plan_turn()
         self._receivers.append(connection.holder.path, connection)
         return False
 
-    def _receive_pieces(self) -> None:
-        receivers = self._receivers
-        overdue = self.overdue  # even then, handle one piece
-        while receivers:
-            connection = receivers.popleft()
-            try:
-                if connection.receive_piece():
-                    receivers.append(connection.holder.path, connection)
-            except Exception as error:  # noqa: BLE001 - only this connection fails
-                report_error(error, "connection")
-                connection.abort()
-            if overdue or self.overdue:
-                break
-        if receivers:
-            self.loop.call_soon(self._receive_pieces)
+    def _receive_piece(self) -> bool:
+        connection = self._receivers.popleft()
+        try:
+            if connection.receive_piece():
+                self._receivers.append(connection.holder.path, connection)
+        except Exception as error:  # noqa: BLE001 - only this connection fails
+            report_error(error, "connection")
+            connection.abort()
+        return bool(self._receivers)
 
     def mark_dirty(self, connection: Flushable, *, is_bulk: bool = False) -> None:
         """Schedule one call of `connection.flush()`: for the end of this turn, or if `is_bulk` for its turn."""
@@ -244,44 +240,39 @@ class Dispatcher:
     # --- the end of a turn ------------------------------------------------------------------------
 
     def deliver(self) -> None:
-        """Pass the core's answers and messages to their callbacks; what exceeds a time slice follows in later turns."""
-        if self.core.answers or self._answers:
+        """Pass the core's answers and messages to their callbacks; what exceeds a step follows in later turns."""
+        if self._deliver_some():
+            self._delivering.plan()
+            self.plan_turn()
+
+    def _deliver_some(self) -> bool:
+        core = self.core
+        if core.answers or self._answers:
             self._deliver_answers()
-        if self.core.streams.dirty:
+        if core.streams.dirty:
             self._deliver_stream_messages()
+        has_more = bool(self._answers or core.streams.dirty)
+        self._delivering.note(is_behind=has_more)
+        return has_more
 
     def _deliver_answers(self) -> None:
-        """Call the callbacks of answered calls, for at most one time slice."""
         waiting = self._answers
         waiting += self.core.answers
         self.core.answers = []
-        calls = self._calls
-        until = self.slice_clock() + SLICE_MS_MAX / 1000
-        while waiting:
-            for _ in range(min(ANSWERS_PER_SLICE, len(waiting))):
-                call_id, code, body = waiting.popleft()
-                on_answer = calls.pop(call_id, None)
-                if on_answer is not None:
-                    try:
-                        on_answer(code, body)
-                    except Exception as error:  # noqa: BLE001 - only this call fails
-                        self._fail_call(error, partial(on_answer, ErrorCode.INTERNAL, b""))
-            if self.slice_clock() > until:
-                break
-        if waiting:
-            self.plan_turn()
+        for _ in range(min(CALLBACKS_PER_STEP, len(waiting))):
+            call_id, code, body = waiting.popleft()
+            on_answer = self._calls.pop(call_id, None)
+            if on_answer is not None:
+                try:
+                    on_answer(code, body)
+                except Exception as error:  # noqa: BLE001 - only this call fails
+                    self._fail_call(error, partial(on_answer, ErrorCode.INTERNAL, b""))
 
     def _deliver_stream_messages(self) -> None:
-        """Pass the messages of streams to their connections, for at most one time slice."""
-        table = self.core.streams
-        dirty, table.dirty = table.dirty, []
-        now = self.now_ms()
-        until = self.slice_clock() + SLICE_MS_MAX / 1000
-        for position, stream in enumerate(dirty):
-            if position & 63 == 63 and self.slice_clock() > until:
-                table.dirty += dirty[position:]
-                self.plan_turn()
-                break
+        table, now = self.core.streams, self.now_ms()
+        dirty = table.dirty[:CALLBACKS_PER_STEP]
+        del table.dirty[:CALLBACKS_PER_STEP]
+        for stream in dirty:
             messages, outcome = table.take(stream)
             call_id = stream.call_id
             on_stream = self._streams.get(call_id) if outcome is None else self._streams.pop(call_id, None)
@@ -292,8 +283,6 @@ class Dispatcher:
             except Exception as error:  # noqa: BLE001 - only this stream fails
                 self.cancel(call_id)
                 self._fail_call(error, partial(on_stream, [], ErrorCode.INTERNAL))
-        if table.dirty:
-            self.plan_turn()
 
     def _fail_call(self, error: Exception, tell_client: Callable[[], object]) -> None:
         report_error(error, "response")

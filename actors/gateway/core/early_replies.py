@@ -9,6 +9,7 @@ Invariant: an early reply equals the applier's response, byte for byte.
 
 from typing import Final
 
+from actors.gateway.core.admission import TURN_US
 from actors.gateway.core.authorization import Authorization
 from actors.gateway.core.batches import Batch
 from actors.gateway.core.watermark import Watermark
@@ -28,6 +29,8 @@ class EarlyReplies:
     def __init__(self, identity: NodeIdentity, watermark: Watermark, access: Authorization) -> None:
         self.has_no_alarms = False
         """Whether the applier has reported that no alarm is raised."""
+        self.unmeasured_us = 0.0
+        """The work that was answered early since the applier's last answer, and may still wait for it."""
         self._prefix = header_prefix(identity.cluster, identity.member)
         self._watermark = watermark
         self._access = access
@@ -39,6 +42,7 @@ class EarlyReplies:
         watermark = self._watermark
         if (
             is_alone  # another batch in flight would come between
+            and self.unmeasured_us + batch.cost_us < TURN_US
             and watermark.applied
             and not self._access.must_authorize  # permissions can refuse a put
             and self.has_no_alarms  # and so can an alarm
@@ -58,6 +62,7 @@ class EarlyReplies:
         if number != batch.number or message.index != applied + 1:
             return None
         revision = Revision(before + len(batch.calls))
+        self.unmeasured_us += batch.cost_us
         self._watermark.reply_early(message.index, revision)
         return early_put_results(self._prefix, revision, message.term, len(batch.calls))
 

@@ -47,6 +47,8 @@ class LateAnswers:
         self._turns: FairQueue[Holder] = FairQueue()
         """The keys of `_queued`."""
         self._resumed: dict[Ticket, Holder] = {}
+        self._took_ms = 0
+        """How long the last call with an answer has had its place."""
         self._dropped: list[Ticket] = []
         self._hook = TurnHook(calls.scheduler, self._tell_applier)
         calls.rooms.append(self)
@@ -89,6 +91,8 @@ class LateAnswers:
     def on_answered(self, message: CallAnswered) -> None:
         """Answer a call if it still waits; take its spool in any case."""
         is_read = message.ticket in self._reads
+        if message.ticket in self._resumed:
+            self._took_ms = self._calls.scheduler.now - self._waiting[message.ticket].queued_at
         call = self._forget(message.ticket)
         code = message.code
         try:
@@ -114,13 +118,18 @@ class LateAnswers:
             if any(taken[branch] >= PLACES_MAX[len(branch)] for branch in _branches(holder)):
                 skipped.append(holder)
                 continue
-            taken.update(_branches(holder))
             ticket = next(iter(self._queued[holder]))
             self._unqueue(holder, ticket)
             if holder in self._queued:
                 self._turns.append(holder.path, holder)
-            self._resumed[ticket] = holder
             call = self._waiting[ticket]
+            # Or under overload each read would begin just before its deadline, and none would end.
+            is_late = call.due - scheduler.now < min(2 * self._took_ms, scheduler.now - call.queued_at)
+            if is_late and ticket in self._reads and call.is_open:
+                self._calls.refuse(call)
+                continue
+            taken.update(_branches(holder))
+            self._resumed[ticket], call.queued_at = holder, scheduler.now
             read = (call.kind, call.request) if ticket in self._reads else None
             scheduler.send("applier", ResumeCall.make(ticket=ticket, read=read))
         for holder in skipped:

@@ -82,7 +82,7 @@ class Reads:
             return
         self._watermark.advance(message.applied, message.revision)
         batcher.answered(batch.number)
-        batch.note_work(message.took_ms)
+        batcher.measure(batch, message.took_us, message.waited_ms)
         self._late.answer_batch(batch, message.results, is_read=True)
         if batcher is self.linearizable and self._scheduler.now - batch.sent_at > SLOW_READ_MS:
             self._metrics.count("etcd_server_slow_read_indexes_total", len(batch.calls))

@@ -370,7 +370,7 @@ class Core:
             self._election_timer.set(Millis(now + self.config.raft.election_timeout_ms))
         if (message.term, message.leader) != (self.term, self.leader):
             self.term, self.leader, self.leader_since = message.term, message.leader, now
-            self.reads.linearizable.paused_until = Millis(0)
+            self.reads.linearizable.leader_changed()
             self.writes.on_leader_changed()
 
     def _on_cut_off(self) -> None:

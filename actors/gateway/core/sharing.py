@@ -282,6 +282,17 @@ class FairQueue(Generic[Item]):
             branch.move_to_end(part, last=False)
             branch = branch[part]
 
+    def standing_of(self, path: Path) -> tuple[int, int]:
+        """Return the number of items with a path, and of how many turns that path gets one."""
+        branch: Any = self._root
+        rivals = 1
+        for part in path:
+            below = branch.get(part)
+            if below is None:
+                return 0, rivals * (len(branch) + 1)
+            branch, rivals = below, rivals * len(branch)
+        return len(branch), rivals
+
     def peek(self) -> Item:
         """Return the item that `popleft` would return."""
         branch: Any = self._root

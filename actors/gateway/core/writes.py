@@ -18,7 +18,7 @@ from protocol.commands import CommandKind
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import CommandsApplied
 from protocol.messages.gateway_raft import BatchCommitted, ProposalRefused, ProposeBatch
-from protocol.types import Index, Millis
+from protocol.types import Index
 
 
 class Writes:
@@ -81,7 +81,8 @@ class Writes:
         batch = self.batcher.inflight.get(message.batch_number)
         # A restarted applier replays batches of an earlier gateway, with the same numbers.
         if batch is not None and message.incarnation == batch.origin.incarnation and message.crc in (None, batch.crc):
-            batch.note_work(message.took_ms)
+            self.batcher.measure(batch, message.took_us, message.waited_ms)
+            self._early.unmeasured_us = 0.0
             self._answer(batch, message.results)
         else:
             self._numbers.skip(message.incarnation, message.batch_number)
@@ -112,7 +113,7 @@ class Writes:
             if batch.number not in self._to_repeat:
                 batch.is_in_doubt = True
                 self._to_repeat.add(batch.number)
-        self.batcher.paused_until = Millis(0)
+        self.batcher.leader_changed()
         self._retry_hook.plan()
 
     def _propose_again(self) -> bool:

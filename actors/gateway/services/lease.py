@@ -92,6 +92,7 @@ class LeaseService:
             self._send,
             is_ready=lambda: core.has_leader() and core.watermark.is_caught_up,
             inflight_max=2,
+            is_urgent=True,
             as_user=int(ReadKind.AS_USER),
         )
         core.serve(GRANT, self._grant)

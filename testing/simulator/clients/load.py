@@ -19,7 +19,6 @@ from testing.simulator.cluster.cluster import SimCluster
 from testing.simulator.cluster.node import SimNode
 
 DEADLINE_MS: Final = 1000
-ATTEMPTS: Final = 2
 BACKOFF_US_MAX: Final = 100_000
 CONNECTIONS: Final = 6
 KEYS: Final = 40
@@ -34,6 +33,11 @@ OnEnd = Callable[[int], None]
 def large_put(rng: random.Random, number: bytes) -> Request:
     """Return a put of which two fill a batch, so that a few calls reach every limit of bytes."""
     put = rpc.PutRequest(key=_key(rng.randrange(KEYS)), value=number.ljust(BATCH_BYTES_MAX * 9 // 20, b"."))
+    return Request("put", put, put.SerializeToString(), writes=True)
+
+
+def small_put(rng: random.Random, number: bytes) -> Request:
+    put = rpc.PutRequest(key=_key(rng.randrange(KEYS)), value=number)
     return Request("put", put, put.SerializeToString(), writes=True)
 
 
@@ -72,9 +76,9 @@ class Callers:
         self._nodes = nodes
         self._last_id = 0
 
-    def call(self, client: int, request: Request, timeout_ms: int, on_end: OnEnd) -> None:
+    def call(self, client: int, request: Request, timeout_ms: int, on_end: OnEnd, node: SimNode | None = None) -> None:
         """Send a request on the connection of `client`; `on_end` runs in a later event."""
-        world, node = self._world, self._nodes[client % len(self._nodes)]
+        world, node = self._world, node or self._nodes[client % len(self._nodes)]
         gateway = node.processes.get("gateway")
         if gateway is None or not gateway.alive:
             world.at(world.now_us + TRAVEL_US, on_end, ErrorCode.NO_LEADER)
@@ -106,6 +110,7 @@ class Load:
         self._world = world
         self._callers = callers
         self._write = write
+        self.retries = 1
         self._rng = world.rng("open loop")
 
     def saturate(self, calls: int, until_us: int) -> None:
@@ -125,7 +130,7 @@ class Load:
             self._world.at(at_us, self._arrive, per_s, until_us)
 
     def _arrive(self, per_s: float, until_us: int) -> None:
-        self._try(ATTEMPTS)
+        self._try(1 + self.retries)
         self.offer(per_s, until_us)
 
     def _try(self, attempts_left: int) -> None:

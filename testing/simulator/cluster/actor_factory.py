@@ -92,8 +92,11 @@ class ProductionActorFactory:
         return None if store is None else (store.applied, store.revision)
 
     def is_idle(self, applier: Any) -> bool:
-        """Return whether the store is open and no compaction runs."""
-        return applier.store is not None and not applier.store.compacting
+        """Return whether the store is open, no compaction runs and no entry waits."""
+        return applier.store is not None and not applier.store.compacting and not self.has_entries(applier)
+
+    def has_entries(self, applier: Any) -> bool:
+        return bool(applier._inbox)
 
     def is_reading(self, applier: Any) -> bool:
         """Return whether a long read or a hash check runs. Their slices have no effects."""

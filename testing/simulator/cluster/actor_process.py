@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol, cast
 
-from actors.gateway.core.dispatcher import SLICE_MS_MAX, CoreInterface
+from actors.gateway.core.dispatcher import CoreInterface
 from actors.links.peers import Addresses, merge_addresses
 from actors.runtime.actor import Actor, Source
 from actors.runtime.effects import (
@@ -30,6 +30,7 @@ from actors.runtime.effects import (
     UpdatePeers,
     UpdateTimeline,
 )
+from actors.runtime.scheduler import TURN_S
 from protocol.codec import MESSAGE_BYTES_MAX, decode, encode
 from protocol.errors import DiskFailed, PeerFault
 from protocol.message import Message
@@ -308,7 +309,7 @@ class Process:
             if _halts(effects):
                 return effects
         if node.read_bug.reads_left is not None and self.name == "applier":
-            node.read_bug.begin_slices(is_compacting=not self._actor_factory.is_idle(actor))
+            node.read_bug.begin_slices(is_writing=not self._actor_factory.is_idle(actor))
         deadline = actor.deadline
         if deadline is not None and deadline <= now:
             effects += actor.wake(now)
@@ -346,7 +347,7 @@ class Process:
         world.trace.note(world.now_us, node.name, actor.name, message.kind, item.body)
         self.observer.observe_handled(self, item.source, message)
         if node.read_bug.reads_left is not None and self.name == "applier":
-            node.read_bug.begin(message.kind)
+            node.read_bug.begin(message.kind, is_writing=self._actor_factory.has_entries(actor))
         # Entries in a backlog go to followers, so they must stay as they are.
         if world.fault_plan.skipped_fast_paths and not getattr(actor, "keeps_backlog", False):
             received, message = message, skip_fast_paths(message, self._rng, world.fault_plan.skipped_fast_paths)
@@ -401,7 +402,7 @@ class Process:
         world, node = self.world, self.node
         work_us = (5 + int(self._rng.random() * self._turn_us_max)) * max(self.slowdown_factor, node.cpu.factor)
         work_us += self._work_us
-        if work_us > SLICE_MS_MAX * 1000:
+        if work_us > TURN_S * 1e6:
             self._overworked_until_us = world.now_us + work_us
         waited_us = node.faulty_disk.take_waited_us()
         if waited_us > LONG_WAIT_US or self.slow_entries_us:

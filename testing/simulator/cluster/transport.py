@@ -12,11 +12,12 @@ from functools import partial
 from typing import Any
 
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
-from actors.gateway.core.dispatcher import SLICE_MS_MAX, CoreInterface, Dispatcher
+from actors.gateway.core.dispatcher import CoreInterface, Dispatcher
 from actors.gateway.core.methods import Method, StreamMethod
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Pieces, StreamHead
 from actors.runtime.effects import Effect
+from actors.runtime.scheduler import TURN_S
 from protocol.errors import ErrorCode
 from protocol.types import Millis
 from storage.spool import Body, SpoolUnreadable, part_of
@@ -57,7 +58,7 @@ class Transport:
         self._core = core
         self._loop: _EventLoop = _EventLoop()  # type: ignore[abstract]
         self.dispatcher = Dispatcher(core, self._loop, self._end_turn)
-        self.dispatcher.slice_clock = cpu.clock
+        core.scheduler.clock = cpu.clock
         self._connections: dict[int, Connection] = {}
         self._effects: list[Effect] = []
 
@@ -87,7 +88,7 @@ class Transport:
                 self.cpu.charge(MESSAGE_US)
                 for callback, arguments in ready:
                     callback(*arguments)
-                if self.cpu.spent_us > SLICE_MS_MAX * 1000:
+                if self.cpu.spent_us > TURN_S * 1e6:
                     break
         finally:
             asyncio._set_running_loop(outer)

@@ -27,13 +27,13 @@ class ReadBug:
         self._tables: tuple[bytes, ...] = ()
         """The prefixes of the rows at which the bug can strike now."""
 
-    def begin(self, kind: str) -> None:
-        """Note that the applier handles a message."""
-        self._tables = (b"",) if kind in READING_KINDS else ()
+    def begin(self, kind: str, *, is_writing: bool) -> None:
+        """Note that the applier handles a message, after which it applies entries if `is_writing`."""
+        self._tables = (b"",) if kind in READING_KINDS and not is_writing else ()
 
-    def begin_slices(self, *, is_compacting: bool) -> None:
+    def begin_slices(self, *, is_writing: bool) -> None:
         """Note that the applier continues its long tasks, and ends its turn."""
-        self._tables = () if is_compacting else _TABLES_OF_KEYS
+        self._tables = () if is_writing else _TABLES_OF_KEYS
 
     def end(self) -> None:
         self._tables = ()

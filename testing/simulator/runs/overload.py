@@ -4,6 +4,7 @@ It needs the limits of `testing.small_limits`: what fails under overload are lim
 run with the real ones would move gigabytes. The store is slow instead, so the capacity is some hundred calls a second.
 """
 
+import math
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
@@ -16,7 +17,16 @@ from protocol.node import InitialMember
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER
 from testing.simulator.clients.kv_workload import PREFIX, PREFIX_END, Request
-from testing.simulator.clients.load import CONNECTIONS, NUMBER_BYTES, Callers, Load, costly_txn, large_put
+from testing.simulator.clients.load import (
+    CONNECTIONS,
+    DEADLINE_MS,
+    NUMBER_BYTES,
+    Callers,
+    Load,
+    costly_txn,
+    large_put,
+    small_put,
+)
 from testing.simulator.clients.membership_administrator import machine_peer_urls, make_request
 from testing.simulator.clients.streams import StreamActorFactory, StreamClients
 from testing.simulator.clients.watches import WatchClient
@@ -42,9 +52,14 @@ TRANSFER_FACTOR: Final = 200
 COMPACTION_INTERVAL_US: Final = 1_000_000
 OPERATOR: Final = CONNECTIONS
 OPERATOR_TIMEOUT_MS: Final = 5000
+MODEST_PAUSE_US: Final = 500_000
+MODEST_TTL_S: Final = 3
+HOPELESS_FACTOR: Final = 1.5
+"""The others do not wait for a member that is so much slower, so it has no modest client, and falls behind."""
 SAMPLE_US: Final = 50_000
 GOODPUT_MIN: Final = 0.5
 """The share of the capacity below which the goodput has collapsed."""
+APPLIER_S_MAX: Final = 1.0
 BACKLOG_S_MAX: Final = 4.0
 """The age of the oldest work that is not done at the end of the load."""
 
@@ -57,18 +72,20 @@ class Workload(NamedTuple):
     """The capacity is the goodput of so many calls at a time, beside the compactions and the watcher."""
     is_spread: bool = False
     """The writes come through all of three members, instead of one member of one or three."""
-    is_known_to_fail: bool = False
-    """The rules about goodput and backlogs are broken today; that is reported, but does not fail the run."""
+    follower_factor: float = 1
+    """The store of one follower of three members takes so many times as long."""
 
 
 WORKLOADS: Final = {
     "large puts": Workload(large_put, 32),
-    # Each gateway has a window of its own, so a turn has more events than a watcher can read in it.
-    "large puts through all members": Workload(large_put, 32, is_spread=True, is_known_to_fail=True),
-    # The limits count calls and bytes, not time: the log admits more of these than can be applied before a deadline.
-    "costly txns": Workload(costly_txn, 12, is_known_to_fail=True),
+    "large puts through all members": Workload(large_put, 32, is_spread=True),
+    "costly txns": Workload(costly_txn, 8),
+    "costly txns through all members": Workload(costly_txn, 8, is_spread=True),
+    "small puts": Workload(small_put, 32),
+    "costly txns beside a slower follower": Workload(costly_txn, 8, follower_factor=1.25),
+    "large puts beside a very slow follower": Workload(large_put, 32, follower_factor=10),
 }
-"""Seeds take these in turn."""
+"""Seeds take these in turn, first with retries and then without."""
 
 
 class _Watcher(WatchClient):
@@ -125,9 +142,12 @@ class Scenario:
 
     def __init__(self, world: _TimedWorld, workload: Workload, watchers: StreamClients[_Watcher]) -> None:
         self.world = world
+        self.workload = workload
         self.node = world.rng("loaded member").choice(world.nodes)
-        others = [node for node in world.nodes if node is not self.node]
-        self.callers = Callers(world, [self.node, *others] if workload.is_spread else [self.node])
+        self._members = [self.node, *(node for node in world.nodes if node is not self.node)]
+        """The voters that can keep up."""
+        self.callers = Callers(world, list(self._members) if workload.is_spread else [self.node])
+        self._modest_ms = 0.0
         self.load = Load(world, self.callers, workload.write)
         self.is_loaded = True
         world.known_nodes = [self.node]
@@ -149,6 +169,31 @@ class Scenario:
         if not world.run_until(limit_us, lambda: self.watcher.settled and world.logs.committed.last > 1):
             raise SimulationFailed("every watcher is served", "the cluster has not started")
         self._compact(0)
+        for node in [node for node in self._members[1:] if _core(node).leading is None][:1]:
+            node.cpu.store_factor = int(STORE_FACTOR * self.workload.follower_factor)
+            if self.workload.follower_factor > HOPELESS_FACTOR:
+                self._members.remove(node)
+        for number, node in enumerate(self._members, OPERATOR + 1):
+            grant = make_request("grant", rpc.LeaseGrantRequest(ID=number, TTL=MODEST_TTL_S))
+            self._call_modestly(number, node, grant)
+
+    def _call_modestly(self, number: int, node: SimNode, request: Request) -> None:
+        """Renew a lease and put a key with it in turn, so that a lost lease fails a put."""
+        world, began_us = self.world, self.world.now_us
+        put = make_request("put", rpc.PutRequest(key=b"modest", lease=number))
+        renewal = make_request("keep_alive", rpc.LeaseKeepAliveRequest(ID=number))
+
+        def on_end(code: int) -> None:
+            self._modest_ms = max(self._modest_ms, math.inf if code else (world.now_us - began_us) / 1000)
+            if self.is_loaded:
+                following = renewal if request.method == "put" else put
+                world.at(world.now_us + MODEST_PAUSE_US, self._call_modestly, number, node, following)
+
+        self.callers.call(number, request, 2 * DEADLINE_MS, on_end, node)
+
+    @property
+    def term(self) -> int:
+        return int(_core(self.node).term)
 
     def measure_capacity(self, calls: int) -> float:
         """Return the goodput of a closed loop, after the first compactions have begun."""
@@ -166,7 +211,7 @@ class Scenario:
 
     def _run_stage(self, load: int) -> Stage:
         world, began_us = self.world, self.world.now_us
-        world.longest_turn_us = 0
+        world.longest_turn_us, self._modest_ms = 0, 0.0
         world.run_until(began_us + STAGE_US)
         ended = [attempt for attempt in self.load.attempts if attempt.end_us > began_us]
         latencies_us = sorted(attempt.end_us - attempt.begin_us for attempt in ended if attempt.is_good)
@@ -178,8 +223,8 @@ class Scenario:
             refused_per_s=refused * per_s,
             late_per_s=(len(ended) - len(latencies_us) - refused) * per_s,
             median_ms=latencies_us[len(latencies_us) // 2] / 1000 if latencies_us else None,
+            modest_ms=self._modest_ms,
             longest_turn_ms=world.longest_turn_us / 1000,
-            open_calls=len(self.callers.open),
             backlogs_s=self.backlogs_s(),
         )
 
@@ -197,7 +242,7 @@ class Scenario:
     def backlogs_s(self) -> dict[str, float]:
         """Return the age of the oldest work that is not done, by who has to do it. Each can hold up the next."""
         now_us = self.world.now_us
-        voters = [_store(node) for node in self.world.nodes if node is not self._joiner]
+        voters = [_store(node) for node in self._members]
         stores = [store for store in voters if store is not None]
         joiner = _store(self._joiner) if self._joiner is not None else None
         joiner_s = self._commits.age_s(joiner.applied if joiner is not None else 0, now_us)
@@ -246,6 +291,8 @@ class Scenario:
         world, began_us = self.world, self.world.now_us
         self.is_loaded = False
         repair(world)
+        for node in world.nodes:
+            node.cpu.store_factor = min(node.cpu.store_factor, STORE_FACTOR if node in self._members else 1)
         while True:
             world.run_until(world.now_us + 4 * SAMPLE_US)
             if not self.callers.open and not any(self.backlogs_s().values()):
@@ -272,6 +319,11 @@ def _store(node: SimNode) -> Any:
     return None if applier is None else applier.actor.store
 
 
+def _core(node: SimNode) -> Any:
+    raft: Any = node.processes["raft"]
+    return raft.actor.core
+
+
 def _walked(store: Any) -> int:
     """Return the revision up to which a store is freed. A compaction that is requested meanwhile extends its walk."""
     return int(store.cursor - 1 if store.compacting else store.compacted)
@@ -285,7 +337,7 @@ def broken_rules(stages: list[Stage], capacity: float) -> list[SimulationFailed]
     return broken + [
         SimulationFailed(f"{who} keeps up", f"it is {age_s:.1f} s behind at {stages[-1].load} times the capacity")
         for who, age_s in stages[-1].backlogs_s.items()
-        if age_s > BACKLOG_S_MAX
+        if age_s > (APPLIER_S_MAX if who == "applier" else BACKLOG_S_MAX)
     ]
 
 
@@ -296,7 +348,11 @@ def run_overload_seed(
     assert BATCH_BYTES_MAX < 10_000, "this mode needs testing.small_limits"
     options = options or Options()
     name = list(WORKLOADS)[seed % len(WORKLOADS)]
-    nodes = 3 if WORKLOADS[name].is_spread else random.Random(f"{seed}/setting").choice((1, 3))
+    nodes = (
+        3
+        if WORKLOADS[name].is_spread or WORKLOADS[name].follower_factor > 1
+        else random.Random(f"{seed}/setting").choice((1, 3))
+    )
     config = options.config or plain_config(options.nodes or nodes)
     options = replace(options, faults=options.faults or frozenset(), config=config)
     watchers = StreamClients(_Watcher, 1)
@@ -306,16 +362,21 @@ def run_overload_seed(
     report = new_report(world, options)
     report.workload = name
     scenario = Scenario(world, WORKLOADS[name], watchers)
+    scenario.load.retries = 1 - seed // len(WORKLOADS) % 2
     with reporting(world, report):
         scenario.start()
         report.capacity_per_s = capacity = scenario.measure_capacity(WORKLOADS[name].saturating_calls)
+        term = scenario.term
         world.faults.begin()
         scenario.add_learner()
         report.stages = [scenario.run_stage(load, capacity) for load in loads]
         broken = broken_rules(report.stages, capacity)
-        if broken and not WORKLOADS[name].is_known_to_fail:
+        if not options.faults and any(each.modest_ms == math.inf for each in report.stages):
+            broken.append(SimulationFailed("a modest client is served", "one of its calls has failed"))
+        if not options.faults and scenario.term != term:
+            broken.append(SimulationFailed("load causes no election", f"term {scenario.term} follows {term}"))
+        if broken:
             raise SimulationFailed(broken[0].rule, "; ".join([broken[0].text, *map(str, broken[1:])]))
-        report.known_failures = {each.rule: each.text for each in broken}
         scenario.recover(report)
         converge(world, report)
         scenario.check_outcomes()

@@ -25,8 +25,9 @@ class Stage(NamedTuple):
     """Writes that have failed otherwise, or have succeeded too late."""
     median_ms: float | None
     """The latency of the goodput, if there is any."""
+    modest_ms: float
+    """The longest call of the modest clients; infinite if one has failed."""
     longest_turn_ms: float
-    open_calls: int
     backlogs_s: dict[str, float]
     """At the end of the stage: the age of the oldest work that is not done, by who has to do it."""
 
@@ -58,11 +59,9 @@ class Report:
     failure: SimulationFailed | None = None
     last_events: list[str] = field(default_factory=list)
     workload: str = ""
-    """With the next three fields: the results of a run under overload."""
+    """With the next two fields: the results of a run under overload."""
     capacity_per_s: float = 0.0
     stages: list[Stage] = field(default_factory=list)
-    known_failures: dict[str, str] = field(default_factory=dict)
-    """By rule: violations that the product is known to have, and that do not fail the run."""
 
     def to_json(self) -> str:
         fields = dict(self.__dict__)

@@ -12,9 +12,9 @@ from zlib import crc32
 
 import pytest
 
-from actors.applier.actor import REPORT_DELAY_MS, REPORT_ENTRIES, ApplierActor
+from actors.applier.actor import ApplierActor
 from actors.applier.maintenance import BACKGROUND_ATTEMPTS
-from actors.applier.pace import BUSY_MS
+from actors.applier.reports import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SpawnHelper
 from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
@@ -145,9 +145,7 @@ class Node:
         return self.turn(self.background.pop(0).job())
 
     def work(self) -> list[Effect]:
-        """Call `wake` until its deadline is in the future. The time passes in which upkeep would rest."""
-        if (store := self.actor.store) is not None and store.compacting:
-            self.now = Millis(self.now + BUSY_MS)
+        """Call `wake` until its deadline is in the future."""
         effects: list[Effect] = []
         for _ in range(100_000):
             if self.actor.deadline is None or self.actor.deadline > self.now:
@@ -327,14 +325,13 @@ def test_read_before_the_store_is_open_returns_unhealthy(tmp_path: Path) -> None
 
 def test_long_read_returns_a_consistent_snapshot_while_writes_go_on(node: Node) -> None:
     """A range over several slices does not contain later writes, and short reads are answered before it."""
-    keys = [b"%06d" % number for number in range(3 * SLICE_ROWS)]
+    keys = [b"%06d" % number for number in range(8 * SLICE_ROWS)]
     node.apply(node.puts(*keys[:1000]), node.puts(*keys[1000:]))
     (served,) = sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed)
     assert served.results == ((ErrorCode.PENDING, b""),)
-    assert node.actor.deadline == node.now
+    assert node.actor.deadline <= node.now
     node.apply(node.puts(b"000000a", b"zzz"))
-    assert sent(node.read(ReadKind.RANGE, range_of(b"zzz")), ReadsServed)
-    (late,) = sent(node.work(), CallAnswered)
+    _, late = sent(node.read(ReadKind.RANGE, range_of(b"zzz")) + node.work(), ReadsServed | CallAnswered)
     response = RangeResponse.FromString(late.body)
     assert [pair.key for pair in response.kvs] == keys
     assert (response.count, response.header.revision) == (len(keys), len(keys) + 1)
@@ -367,7 +364,7 @@ def test_physical_compaction_is_answered_after_the_last_slice(node: Node) -> Non
     body = CompactionRequest(revision=1200, physical=True).SerializeToString()
     (answer,) = sent(node.apply(node.commands(CommandKind.COMPACT, body)), CommandsApplied)
     assert answer.results == ((ErrorCode.PENDING, b""),)
-    assert node.actor.deadline == node.now
+    assert node.actor.deadline <= node.now
     (late,) = sent(node.work(), CallAnswered)
     assert (late.ticket, late.code) == ((GATEWAY, 4, 0), ErrorCode.OK)
     assert CompactionResponse.FromString(late.body).header.revision == 1501
@@ -507,6 +504,7 @@ def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path
     assert sent(effects, SnapshotInstalled) == [SnapshotInstalled(index=index, revision=6)]
     assert sent(effects, StoreProgressed)[0].applied == index
     assert not (node.root / "stage" / "t9").exists()
+    node.work()
     (served,) = sent(node.read(ReadKind.RANGE, range_of(b"\x00", b"\x00")), ReadsServed)
     assert RangeResponse.FromString(served.results[0][1]).count == 5
 

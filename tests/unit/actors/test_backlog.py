@@ -4,6 +4,7 @@ from random import Random
 
 from actors.applier.backlog import BLOCK_BYTES, Backlog
 from actors.runtime.effects import Send
+from actors.runtime.scheduler import Scheduler
 from protocol.entries import LOG_START, Entry, EntryKind
 from protocol.messages.raft_applier import BacklogRead, ReadBacklog
 from protocol.types import Index, MemberId, Term
@@ -11,13 +12,15 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 
 
 def test_followers_that_read_once_in_each_long_turn_catch_up() -> None:
-    backlog, data = Backlog(SimDisk(Random(1)), lambda _name: []), bytes(BLOCK_BYTES)
+    scheduler = Scheduler()
+    backlog, data = Backlog(SimDisk(Random(1)), lambda _name: [], scheduler), bytes(BLOCK_BYTES)
     backlog.begin("snapshot", LOG_START)
     applied, reached = 0, dict.fromkeys((MemberId(2), MemberId(3)), Index(0))
     for blocks in (20, 6, 6, 6, 6):
         entries = [Entry(Term(1), Index(applied + 1 + number), EntryKind.COMMANDS, data) for number in range(blocks)]
         assert backlog.add(tuple(entries), 0) == []
         applied += blocks
+        scheduler.virtual_s += blocks * 0.0075
         for follower, after in reached.items():
             (sent,) = backlog._on_read(ReadBacklog(follower=follower, after=after, needed_after=min(reached.values())))
             assert isinstance(sent, Send)

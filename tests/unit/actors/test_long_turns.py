@@ -20,7 +20,7 @@ from protocol.entries import Entry, EntryKind, LogMark, encode_hash_check
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.gateway_applier import BeginV2Wait, CallAnswered, EventsRead, ReadEvents, ReadsServed
-from protocol.messages.raft_applier import ApplyEntries, OpenStore, ServeReads
+from protocol.messages.raft_applier import ApplyEntries, OpenStore, OwnLeadershipChanged, ServeLeaseRequests, ServeReads
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
@@ -118,9 +118,13 @@ class Applier:
             self.turn()
 
     def write(self, kind: CommandKind, *requests: Any) -> int:
+        """Return the engine's work until the entry is applied."""
         index = Index(self.store.applied + 1)
         data = encode_batch(Origin(IDENTITY.member, Incarnation(1), index), _flat(kind, requests))
-        return self.turn(ApplyEntries(entries=(Entry(Term(1), index, EntryKind.COMMANDS, data),), commit=index))
+        took_us = self.turn(ApplyEntries(entries=(Entry(Term(1), index, EntryKind.COMMANDS, data),), commit=index))
+        while self.store.applied < index:
+            took_us += self.turn()
+        return took_us
 
     def read(self, kind: ReadKind, *requests: Any) -> int:
         data = encode_batch(Origin(IDENTITY.member, Incarnation(1), 1), _flat(kind, requests))
@@ -345,26 +349,38 @@ def test_answer_leaves_before_the_next_slice_and_requests_do_not_starve_a_list(i
     applier = opened(images["small values"])
     applier.read(ReadKind.RANGE, rpc.RangeRequest(**ALL))
     applier.turn()
-    turns_us = [applier.read(ReadKind.RANGE, rpc.RangeRequest(key=b"/0001")) for _ in range(20)]
-    assert turns_us[::2] == [LOOKUP_US] * 10
-    assert any(isinstance(message, CallAnswered) for message in applier.sent)
+    while not any(isinstance(message, CallAnswered) for message in applier.sent):
+        applier.sent = []
+        took_us = applier.read(ReadKind.RANGE, *[rpc.RangeRequest(key=b"/0001")] * 10)
+        served = sum(isinstance(message, ReadsServed) for message in applier.sent)
+        assert served <= 2, "a read waits for one slice"
+        assert not served or took_us == served * 10 * LOOKUP_US
 
 
-def test_compaction_takes_a_quarter_of_the_time_beside_requests_and_all_without_them(images: dict[str, Any]) -> None:
-    applier = opened(images["small values"])
-    applier.compact()
-    began_us = applier.engine.work_us
-    for now in range(16):
-        applier.now = Millis(now)
-        applier.read(ReadKind.RANGE, rpc.RangeRequest(key=b"/0001"))
-        for _ in range(3):
-            applier.turn()
-    assert 3000 < applier.engine.work_us - began_us < 8000
-    applier.now = Millis(1000)
-    while applier.store.compacting:
-        assert applier.actor.deadline is not None
-        assert applier.actor.deadline <= applier.now
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_keep_alive_and_serializable_read_pass_a_backlog_of_entries_unless_it_revokes(*, is_revoked: bool) -> None:
+    applier = Applier(SimDisk(Random(1)))
+    applier.turn(OwnLeadershipChanged(term=Term(1), leads=True))
+    applier.write(CommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=LEASE, TTL=5))
+    applier.engine.read_factor = 10_000
+
+    def batch(number: int, kind: int, request: Any) -> bytes:
+        return encode_batch(Origin(IDENTITY.member, Incarnation(1), number), _flat(kind, [request]))
+
+    batches = [batch(number, CommandKind.PUT, rpc.PutRequest(key=b"%d" % number)) for number in range(2, 22)]
+    batches += [batch(22, CommandKind.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=LEASE))] * is_revoked
+    entries = tuple(Entry(Term(1), Index(index), EntryKind.COMMANDS, data) for index, data in enumerate(batches, 2))
+    renewal = batch(30, ReadKind.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=LEASE))
+    read = ServeReads(batch_number=31, data=batch(31, ReadKind.RANGE, rpc.RangeRequest(key=b"2")))
+    renew = ServeLeaseRequests(requester=None, context=30, data=renewal, confirmed_at=Millis(0), had_round=False)
+    applier.turn(ApplyEntries(entries=entries, commit=entries[-1].index), renew, read)
+    assert applier.store.applied == 2
+    assert any(each.kind == "LeaseRequestsAnswered" for each in applier.sent) != is_revoked
+    assert applier.actor.handle(read, Source("gateway"), applier.now)[-1].message.applied == 2
+    while applier.actor.deadline == 0:
         applier.turn()
+    assert [each.applied for each in applier.sent if isinstance(each, ReadsServed)] == [entries[-1].index]
+    assert any(each.kind == "ConfirmLeaseRequests" for each in applier.sent) == is_revoked
 
 
 def test_compaction_keeps_pace_with_writes_that_overload_the_member(images: dict[str, Any]) -> None:
@@ -385,6 +401,7 @@ def test_compaction_that_is_behind_adds_little_to_a_turn_with_few_writes(images:
     applier.turn()
     applier.write(CommandKind.PUT, *[rpc.PutRequest(key=b"other")] * 2000)
     applier.turn()
+    applier.write(CommandKind.PUT, rpc.PutRequest(key=b"other"))
     assert max(applier.write(CommandKind.PUT, rpc.PutRequest(key=b"other")) for _ in range(4)) <= TURN_US_MAX
 
 
@@ -394,7 +411,11 @@ def test_compaction_that_is_behind_does_not_multiply_a_long_turn(images: dict[st
     applier.engine.read_factor = COLD_FACTOR
     applier.compact()
     applier.turn()
-    alone_us, *_, with_slices_us = sorted(applier.write(CommandKind.PUT, *puts) for puts in entries)
+    took_us = []
+    for puts in entries:
+        took_us.append(applier.write(CommandKind.PUT, *puts))
+        applier.now = Millis(applier.now + 1000)
+    alone_us, *_, with_slices_us = sorted(took_us)
     assert 2 * alone_us < with_slices_us <= 2 * alone_us + 100_000 + 3 * TURN_US_MAX
 
 
@@ -404,10 +425,13 @@ def test_watcher_catches_up_with_many_writes_but_takes_little_beside_few(
     applier = opened(images["pods"])
     main, puts = Revision(2), [rpc.PutRequest(key=b"/%04d" % number, value=bytes(6000)) for number in range(400)]
     read = partial(ReadEvents, read_number=1, sub=0, ranges=((b"/", b"0"),), previous=True)
-    for _ in range(8):
+    for _ in range(12):
         applier.write(CommandKind.PUT, *puts)
+        applier.now = Millis(applier.now + 100)
         applier.turn(read(main=main))
         main = [each for each in applier.sent if isinstance(each, EventsRead)][-1].next_main
+        if main > applier.store.revision:
+            break
     assert main > applier.store.revision
     for put in puts:
         applier.write(CommandKind.PUT, put)

@@ -33,6 +33,7 @@ def make_core(
     watch: WatchConfig | None = None,
     authenticator: Authenticator | None = None,
     caught_up: bool = True,
+    unknown_cost_us: float = 1.0,
     **limits: int,
 ) -> Gateway:
     """Return a gateway without a leader; with `caught_up` it has caught up, and authentication is disabled."""
@@ -48,6 +49,8 @@ def make_core(
     core = Gateway(
         NodeIdentity(ClusterId(1), ME, "n", StoreId(3), INCARNATION, ()), config, SimDisk(Random(1)), authenticator
     )
+    for batcher in (core.writes.batcher, core.reads.linearizable, core.reads.serializable):
+        batcher.admission.unknown_cost_us = unknown_cost_us
     if caught_up:
         core.handle(auth_disabled(), Source("applier"), Millis(0))
         mark_caught_up(core)

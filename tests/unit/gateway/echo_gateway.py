@@ -70,14 +70,15 @@ class EchoCore:
         self.answer_after_ms = 0
         """The delay of every response."""
         self._later: list[tuple[Millis, tuple[int, int, bytes]]] = []
-        self.streams = StreamTable(100, 1000, InternalErrors(self.metrics), Scheduler())
+        self.scheduler = Scheduler()
+        self.streams = StreamTable(100, 1000, InternalErrors(self.metrics), self.scheduler)
         self.spools = ClientSpools(SpoolDirectory(SimDisk(Random(1)), "gateway"), 1 << 30)
         self.streams.require_leader.on_leader_changed(self.leader, Millis(0))
 
     @property
     def deadline(self) -> Millis | None:
         """The next deadline of a held call, or the time of the next delayed response."""
-        due = [due for due in self.held.values() if due is not None]
+        due = [due for due in (*self.held.values(), self.scheduler.deadline) if due is not None]
         return min([*due, *(due for due, _ in self._later[:1])], default=None)
 
     def start(self, now: Millis) -> list[Effect]:
@@ -123,6 +124,7 @@ class EchoCore:
 
     def wake(self, now: Millis) -> list[Effect]:
         """End held calls at their deadline, and answer delayed calls."""
+        self.scheduler.wake()
         while self._later and self._later[0][0] <= now:
             self.answers.append(self._later.pop(0)[1])
         for call_id in [call_id for call_id, due in self.held.items() if due is not None and due <= now]:
@@ -131,7 +133,7 @@ class EchoCore:
         return []
 
     def end_turn(self, now: Millis) -> list[Effect]:
-        return []
+        return self.scheduler.end_turn()
 
     def measure(self) -> None:
         """Do nothing."""

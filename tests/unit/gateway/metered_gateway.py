@@ -247,8 +247,8 @@ class Client:
 @contextmanager
 def metered_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[MeteredGateway]:
     made = MeteredGateway()
-    made.gateway.dispatcher.slice_clock = lambda: 1 + made.calls * CALL_S
-    monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=made.gateway.dispatcher.slice_clock))
+    made.gateway.core.scheduler.clock = lambda: 1 + made.calls * CALL_S
+    monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=made.gateway.core.scheduler.clock))
     asyncio.set_event_loop(made.loop)
     made.client_port.start()
     made.zmq_endpoint.start()

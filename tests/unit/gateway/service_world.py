@@ -120,8 +120,9 @@ class ServiceWorld:
         """Run turns until nothing changes."""
         core = self.core
         for _ in range(1000):
+            core.scheduler.work(with_bulk=True)
             core.end_turn(self.now)
-            moved = bool(core.answers or core.streams.dirty)
+            moved = bool(core.answers or core.scheduler.tasks or core.streams.dirty)
             for call_id, code, body in core.answers:
                 response = self._forms[call_id].FromString(whole(body)) if not code else None
                 self.answers[call_id] = (ErrorCode(code), response)

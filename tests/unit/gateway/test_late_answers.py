@@ -211,3 +211,18 @@ def test_lessors_answer_to_the_previous_gateway_is_ignored(gateway: Gateway) -> 
         )
         tell(gateway, "applier", answer)
         assert len(gateway.answers) == answers
+
+
+@pytest.mark.parametrize(("deadline", "is_refused"), [(1500, True), (2500, False)])
+def test_long_read_that_has_lost_the_time_it_needs_does_not_begin(
+    gateway: Gateway, deadline: int, *, is_refused: bool
+) -> None:
+    count = PLACES_MAX[-1] + 1
+    for call_id in range(count):
+        gateway.submit(call_id, method("Range"), get(), Millis(0), Millis(deadline), Credentials(holder=FIRST))
+    tell(gateway, "applier", served(only_turn(gateway).batch_number, *[(ErrorCode.QUEUED, b"")] * count))
+    ticket = sent(gateway, ResumeCall)[0].ticket
+    fields = {"code": 0, "body": b"", "spool": None, "applied": Index(9), "revision": Revision(9)}
+    tell(gateway, "applier", CallAnswered(ticket=ticket, **fields), 1000)
+    assert len(sent(gateway, ResumeCall, 1000) + sent(gateway, ResumeCall, 1000)) != is_refused
+    assert gateway.answers[1:] == [(count - 1, ErrorCode.TOO_MANY_REQUESTS, b"")] * is_refused

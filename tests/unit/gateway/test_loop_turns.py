@@ -11,7 +11,7 @@ from echo_gateway import HOLD, EchoCore, echo_gateway
 from structlog.testing import capture_logs
 from zmq_sockets import arrives
 
-from actors.gateway.core.dispatcher import ANSWERS_PER_SLICE
+from actors.gateway.core.dispatcher import CALLBACKS_PER_STEP
 from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.kv.methods import PUT
 from actors.gateway.transports.http2 import frames as wire
@@ -174,7 +174,7 @@ def test_connection_is_flushed_once_after_all_answers_of_a_turn(node: Node) -> N
 
 
 def test_many_answers_do_not_block_other_events(node: Node) -> None:
-    total = 12 * ANSWERS_PER_SLICE
+    total = 12 * CALLBACKS_PER_STEP
     answered = 0
     seen_between: list[int] = []
     busy = threading.Event()
@@ -182,7 +182,7 @@ def test_many_answers_do_not_block_other_events(node: Node) -> None:
     def on_answer(_code: int, _body: bytes) -> None:
         nonlocal answered
         answered += 1
-        if answered % ANSWERS_PER_SLICE == 0:
+        if answered % CALLBACKS_PER_STEP == 0:
             busy.wait(0.012)  # longer than a slice
         if answered == total:
             node.loop.stop()

@@ -1,8 +1,6 @@
 """Batches of the gateway: size, order, limits in flight, refusals and losses."""
 
-from collections import Counter, deque
 from collections.abc import Iterator
-from itertools import count
 from pathlib import Path
 
 import pytest
@@ -25,15 +23,14 @@ from core_parts import (
 )
 
 from actors.gateway.actor import Gateway
-from actors.gateway.core.batches import BATCH_STALL_MS, FULL_STALL_MS, UNANSWERED_BATCHES_MAX
-from actors.gateway.core.sharing import NODE
+from actors.gateway.core.batches import BATCH_STALL_MS, UNANSWERED_BATCHES_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, ReadKind, decode_batch
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.messages import gateway_raft, raft_applier, raft_wal
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import NO_MEMBER, Incarnation, Millis
+from protocol.types import Incarnation, Millis
 
 
 @pytest.fixture
@@ -121,58 +118,6 @@ def test_full_batcher_sends_again_after_stall_time(gateway: Gateway) -> None:
     assert len(turn(gateway, 60)) == 1
 
 
-def test_batcher_that_has_lost_full_batches_sends_again_after_a_second(gateway: Gateway) -> None:
-    for call_id in range(9):
-        ask(gateway, call_id, "Put", put(b"large", bytes(BATCH_BYTES_MAX)))
-    assert len(turn(gateway)) == 8
-    assert turn(gateway, FULL_STALL_MS - 1) == []
-    assert len(turn(gateway, FULL_STALL_MS)) == 1
-
-
-@pytest.mark.parametrize(("value_bytes", "offered", "capacity"), [(16_000, 1000, 300), (10, 5000, 2500)])
-@pytest.mark.parametrize("turn_ms", [100, 700])
-@pytest.mark.slow
-def test_overloaded_member_answers_what_it_applies(
-    gateway: Gateway, value_bytes: int, offered: int, capacity: int, turn_ms: int
-) -> None:
-    """More writes arrive each second than the applier's capacity. The others are refused; none times out."""
-    log: deque[tuple[int, int]] = deque()
-    body, ids, seconds, credit = put(b"key", bytes(value_bytes)), count(), 20, 0
-    for now in range(0, 1000 * seconds, 50):
-        for _ in range(offered // 20):
-            ask(gateway, next(ids), "Put", body, now=now)
-        credit += capacity // 20
-        while now % turn_ms == 0 and log and log[0][1] <= credit:
-            number, calls = log.popleft()
-            credit -= calls
-            gateway.handle(applied(number, *[0] * calls), Source("applier"), Millis(now))
-        log += [(sent.batch_number, len(decode_batch(sent.data).commands)) for sent in turn(gateway, now)]
-    codes = Counter(code for _, code, _ in gateway.answers)
-    assert set(codes) == {ErrorCode.OK, ErrorCode.TOO_MANY_REQUESTS}
-    assert codes[ErrorCode.OK] > 0.9 * capacity * seconds
-
-
-def test_writes_that_have_only_waited_for_a_leader_are_not_refused(gateway: Gateway) -> None:
-    lead(gateway, 2, NO_MEMBER)
-    for call_id in range(3):
-        ask(gateway, call_id, "Put", put(b"large", bytes(BATCH_BYTES_MAX)))
-    assert turn(gateway, 4000) == []
-    lead(gateway, 3)
-    assert len(turn(gateway, 4000)) == 3
-
-
-@pytest.mark.parametrize("has_one_queue", [False, True])
-def test_late_write_is_refused_unless_its_order_matters(
-    gateway: Gateway, monkeypatch: pytest.MonkeyPatch, *, has_one_queue: bool
-) -> None:
-    monkeypatch.setattr(NODE, "has_one_queue", has_one_queue)
-    for call_id in range(10):
-        ask(gateway, call_id, "Put", put(b"large", bytes(BATCH_BYTES_MAX)))
-    for batch in turn(gateway) + turn(gateway, 4000):
-        gateway.handle(applied(batch.batch_number, 0), Source("applier"), Millis(4000))
-    assert len(turn(gateway, 4000)) == has_one_queue
-
-
 @pytest.mark.parametrize("serializable", [False, True])
 def test_reads_to_a_stalled_applier_are_limited(gateway: Gateway, *, serializable: bool) -> None:
     """At most `UNANSWERED_BATCHES_MAX` batches are sent; calls that are still open follow after its answers."""
@@ -193,25 +138,15 @@ def test_reads_to_a_stalled_applier_are_limited(gateway: Gateway, *, serializabl
     assert len(decode_batch(waiting.data).commands) == 20
 
 
-def test_expired_proposals_free_the_batcher(gateway: Gateway) -> None:
+def test_expired_proposals_are_forgotten_when_a_later_one_is_answered(gateway: Gateway) -> None:
     lead(gateway, 2, OTHER)
     calls = fill_batcher(gateway, until=200)
     assert turn(gateway, 300) == []
     assert [code for _, code, _ in gateway.answers] == [ErrorCode.DEADLINE_EXCEEDED] * calls
     ask(gateway, calls, "Put", put(), now=300)
-    assert len(turn(gateway, 300)) == 1
+    tell(gateway, "applier", applied(only_turn(gateway, 300).batch_number, 0), 300)
     gateway.measure()
-    assert gateway.metrics.gauges["etcd_server_proposals_pending"] == 1
-
-
-def test_cancelled_proposals_free_the_batcher(gateway: Gateway) -> None:
-    """They do not count against the limit of batches in flight."""
-    for call_id in range(8):
-        ask(gateway, call_id, "Put", put())
-        only_turn(gateway)
-        gateway.cancel(call_id)
-    ask(gateway, 9, "Put", put())
-    assert len(turn(gateway)) == 1
+    assert gateway.metrics.gauges["etcd_server_proposals_pending"] == 0
 
 
 def test_answer_postpones_the_stall_of_the_other_batches(gateway: Gateway) -> None:

@@ -327,7 +327,7 @@ def test_slow_log_tells_where_the_time_went() -> None:
     node.submit("Range", rpc.RangeRequest(key=b"a/", range_end=b"a0").SerializeToString(), client(user="alice"))
     node.now += 20
     (batch,) = node.batches()
-    pending = served(batch.batch_number, (ErrorCode.PENDING, b"")).model_copy(update={"took_ms": 5})
+    pending = served(batch.batch_number, (ErrorCode.PENDING, b"")).model_copy(update={"took_us": 5000})
     tell(node.core, "applier", pending, node.now + 45)
     ticket, at = (node.core.identity.incarnation, batch.batch_number, 0), {"applied": Index(9), "revision": Revision(9)}
     tell(node.core, "applier", CallAnswered(ticket=ticket, code=0, body=b"secret", spool=None, **at), node.now + 145)

@@ -573,7 +573,7 @@ def test_many_calls_are_processed_over_several_turns(
     node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The time slice is 0 ms here, and all calls still get their replies."""
-    monkeypatch.setattr(endpoint, "SLICE_MS_MAX", 0)
+    monkeypatch.setattr(endpoint, "TURN_S", 0)
     for start in range(0, 200, 2):
         peer.send(batch((start, PUT, put(b"%d" % start)), (start + 1, RANGE, get(b"0"))))
     other = make_peer()

@@ -16,6 +16,7 @@ from actors.gateway.core.sharing import NODE, Holder
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.watch.service import WATCH
 from actors.runtime.effects import Send
+from actors.runtime.scheduler import Scheduler, Share
 from config.cluster import WatchConfig
 from protocol import codec
 from protocol.message import LocalMessage
@@ -184,7 +185,7 @@ class WatchWorld:
         self.disk = SimDisk(random.Random(1))
         # With 0, each deletion is written and published separately, which watchers must not notice.
         self.driver = StoreDriver(lambda: SimEngine(self.disk, "store"), pending_bytes_max=0)
-        self.feed = EventPublisher()
+        self.feed = EventPublisher(Share(Scheduler()))
         self.store_open = True
         self.to_applier: deque[bytes] = deque()
         self.to_gateway: deque[bytes] = deque()
@@ -264,9 +265,10 @@ class WatchWorld:
     def end_gateway_turn(self) -> None:
         """Handle waiting requests, and send what the turn has collected."""
         self.core.wake(self.now)
+        effects = self.core.end_turn(self.now)
         while self.core.watch._resuming:
-            self.core.wake(self.now)
-        for effect in self.core.end_turn(self.now):
+            effects += self.core.wake(self.now) + self.core.end_turn(self.now)
+        for effect in effects:
             assert isinstance(effect, Send), effect
             self.to_applier += [codec.encode(effect.message)] if effect.to == "applier" else []
         dirty, self.table.dirty = self.table.dirty, []
@@ -303,7 +305,7 @@ class WatchWorld:
         """Replace the applier and lose its messages; the store is not open yet."""
         self.to_applier.clear()
         self.to_gateway.clear()
-        self.feed = EventPublisher()
+        self.feed = EventPublisher(Share(Scheduler()))
         self.store_open = False
         self.hub.applier_started()
         self.end_gateway_turn()

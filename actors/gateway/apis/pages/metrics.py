@@ -116,6 +116,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "etcd_server_healthcheck": Description(_G, "Result of the last check of each kind.", from_start=False),
     "etcd_server_healthchecks_total": Description(_C, "Health checks by kind and result.", from_start=False),
     "etcd_server_quota_backend_bytes": Description(_G, "The logical size at which writes are refused."),
+    "actd_requests_refused_total": Description(
+        _C, "Requests that were refused as too many, by the address of their `client`.", from_start=False
+    ),
     "actd_internal_errors_total": Description(
         _C, "Requests and connections that failed because of a bug in actd. The log has the tracebacks."
     ),

@@ -4,10 +4,7 @@ Most large txns have large values and few operations, and need one step only. So
 more steps are checked one after the other; in both queues, clients take turns. Only one txn is kept parsed, because
 that takes up to thirty times its bytes; the others are parsed again. After the check the core handles a txn like any
 other request.
-Invariant: a turn starts no step after `STEPS_PER_TURN`.
 """
-
-from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -17,14 +14,8 @@ from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import FairQueue
 from actors.gateway.services.kv.methods import TXN, check_txn_in_steps
 from actors.gateway.services.kv.validation import Steps
-from actors.runtime.scheduler import Timer, TurnHook
+from actors.runtime.scheduler import Task
 from protocol.errors import ClientError, ErrorCode
-from protocol.types import Millis
-
-STEPS_PER_TURN: Final = 3
-"""Each step takes one or two milliseconds."""
-BYTES_PER_STEP: Final = 64 * 1024
-"""Parsing this number of bytes counts as one step."""
 
 
 class LargeTxns:
@@ -37,39 +28,32 @@ class LargeTxns:
         self._long: FairQueue[Call] = FairQueue()
         self._parsed: tuple[Call, Steps[Route]] | None = None
         """The one txn that is kept parsed, and its check; it is in neither queue."""
-        self._hook = TurnHook(core.scheduler, self._work, adds_calls=True)
-        self._timer = Timer(core.scheduler)
+        self._task = Task(core.scheduler, self._work, is_bulk=True)
         core.calls.rooms.append(self)
         core.serve(TXN, self._add)
 
     def _add(self, call: Call) -> None:
         self._core.open(call)
         self._new.append(call.credentials.holder.path, call)
-        self._hook.plan()
+        self._task.plan()
 
     def _has_work(self) -> bool:
         return bool(self._new or self._long or self._parsed)
 
     def _work(self) -> bool:
-        steps_left = STEPS_PER_TURN
-        while steps_left > 0 and self._has_work():
-            is_new = bool(self._new)
-            if is_new or self._parsed is None:
-                call = (self._new if is_new else self._long).popleft()
-                steps = check_txn_in_steps(call.body, self._core.config.limits.max_txn_ops)
-                steps_left -= len(call.body) // BYTES_PER_STEP if call.is_open else 0
-            else:
-                (call, steps), self._parsed = self._parsed, None
-            if not call.is_open:
-                continue
-            steps_left -= 1
-            if self._step(call, steps):
-                continue
+        if not self._has_work():
+            return False
+        is_new = bool(self._new)
+        if is_new or self._parsed is None:
+            call = (self._new if is_new else self._long).popleft()
+            steps = check_txn_in_steps(call.body, self._core.config.limits.max_txn_ops)
+        else:
+            (call, steps), self._parsed = self._parsed, None
+        if call.is_open and not self._step(call, steps):
             if self._parsed is None and not (is_new and self._long):
                 self._parsed = (call, steps)
             else:
                 self._long.append(call.credentials.holder.path, call)
-        self._timer.set(Millis(self._core.scheduler.now + 1) if self._has_work() else None)
         return self._has_work()
 
     def _step(self, call: Call, steps: Steps[Route]) -> bool:

@@ -176,9 +176,10 @@ class TopService:
             self._gap = 2 * gap or 1
         self._plan_sample()
         has_failed = activity.result not in ("", "OK")
+        is_refused = activity.result == ErrorCode.TOO_MANY_REQUESTS.name
         weight = 1 + activity.total_ms + activity.events + (activity.in_bytes + activity.out_bytes) / BYTES_PER_REQUEST
         sizes = (activity.in_bytes, activity.out_bytes, activity.total_ms, activity.events, weight)
-        counts: Counts = [times * count for count in (activity.requests, has_failed, *sizes)]
+        counts: Counts = [times * count for count in (activity.requests, has_failed, is_refused, *sizes)]
         keys = keys_of(activity)
         for window in self._windows:
             window.is_sampled |= gap > 0

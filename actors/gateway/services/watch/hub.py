@@ -61,7 +61,7 @@ WATCHER_COST: Final = 5
 KEY_BYTES_PER_WATCHER: Final = 256
 """A watcher counts once more against the limit for each this many bytes of its keys."""
 
-Task = Iterator[int]
+Steps = Iterator[int]
 
 
 class WatcherState(Enum):
@@ -169,7 +169,7 @@ class WatchHub:
         self.limit: SharedLimit[Watcher] = SharedLimit(
             max_watchers, lambda watcher: watcher.owner.cancel(watcher, ErrorCode.TOO_MANY_REQUESTS)
         )
-        self.tasks: deque[Task] = deque()
+        self.tasks: deque[Steps] = deque()
         """While there are any, `work` must be called in each turn."""
         self.on_work: Callable[[], None] = lambda: None
         """Called when a task is left for later turns, or a session begins."""
@@ -320,7 +320,7 @@ class WatchHub:
         if owner.behind:
             self.run(self._enqueue_behind(owner))
 
-    def _enqueue_behind(self, owner: Owner) -> Task:
+    def _enqueue_behind(self, owner: Owner) -> Steps:
         for watcher in list(owner.behind):
             if not owner.stream.can_send():
                 return
@@ -331,7 +331,7 @@ class WatchHub:
 
     # --- tasks -------------------------------------------------------------------------------------
 
-    def run(self, task: Task) -> None:
+    def run(self, task: Steps) -> None:
         """Run a task after the others; within this call if there are none, as far as this turn has time."""
         self._published = []
         self.tasks.append(task)
@@ -400,7 +400,7 @@ class WatchHub:
         """Handle the applier's confirmation: it publishes all events after `message.revision`."""
         self.run(self._confirm(message))
 
-    def _confirm(self, message: EventsSubscribed) -> Task:
+    def _confirm(self, message: EventsSubscribed) -> Steps:
         if message.session != self._session or self._requested_previous is None:
             return
         self._confirmed_previous = message.previous
@@ -422,7 +422,7 @@ class WatchHub:
         if messages:
             self._published = messages
 
-    def _publish(self, waiting: list[EventsApplied]) -> Task:
+    def _publish(self, waiting: list[EventsApplied]) -> Steps:
         """Deliver all messages that have come while other tasks ran at once, so that the hub does not fall behind."""
         messages = waiting.copy()
         waiting.clear()
@@ -451,7 +451,7 @@ class WatchHub:
             self.outbox.append(EventsConsumed(session=self._session, size=self._unreported_bytes))
             self._unreported_bytes = 0
 
-    def _report_progress(self) -> Task:
+    def _report_progress(self) -> Steps:
         for owner in list(self._pending):
             owner.on_progress()
             yield WATCHER_COST
@@ -460,7 +460,7 @@ class WatchHub:
         """Send a slice of the log to the watchers of the current job."""
         self.run(self._take_slice(message))
 
-    def _take_slice(self, message: EventsRead) -> Task:
+    def _take_slice(self, message: EventsRead) -> Steps:
         job = self._job
         if job is None or message.read_number != job.read_number:
             return
@@ -522,7 +522,7 @@ class WatchHub:
         self._unfinished.clear()
         self._job = None
 
-    def _skip(self, revision: int) -> Task:
+    def _skip(self, revision: int) -> Steps:
         """Make synced watchers read the log, because events up to `revision` were not published to this hub."""
         if revision <= self.live:
             return
@@ -539,7 +539,7 @@ class WatchHub:
 
     # --- live --------------------------------------------------------------------------------------
 
-    def _send_live(self, events: list[Event], through: int) -> Task:
+    def _send_live(self, events: list[Event], through: int) -> Steps:
         # `live` comes first: a watcher that is added between two steps must read these revisions from the log.
         self.live, self._is_delivering = through, True
         try:
@@ -549,7 +549,7 @@ class WatchHub:
 
     def _deliver(
         self, index: KeyRanges[dict[Watcher, None]], events: list[Event], through: int, state: WatcherState
-    ) -> Task:
+    ) -> Steps:
         """Send events to the watchers in `index` that are in `state`."""
         if not events:
             return
@@ -656,7 +656,7 @@ class WatchHub:
             )
         )
 
-    def _send_read(self, job: _Job, watchers: list[Watcher], message: EventsRead) -> Task:
+    def _send_read(self, job: _Job, watchers: list[Watcher], message: EventsRead) -> Steps:
         events = _events_of(message.records, message.previous)
         incomplete_revision = job.incomplete_revision
         if isinstance(incomplete_revision, list):
@@ -687,7 +687,7 @@ class WatchHub:
         revision.add_events(events)
         return revision
 
-    def _send_large(self, revision: LargeRevision[Watcher]) -> Task:
+    def _send_large(self, revision: LargeRevision[Watcher]) -> Steps:
         for response in revision.responses:
             failure = ErrorCode.OK
             try:

@@ -19,7 +19,7 @@ from actors.gateway.core.methods import AtLearner, StreamMethod, internal, seria
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import FairQueue
 from actors.gateway.core.streams import Stream, StreamHandler
-from actors.gateway.services.watch.hub import WATCHER_COST, Task, Watcher, WatcherState, WatchHub
+from actors.gateway.services.watch.hub import WATCHER_COST, Steps, Watcher, WatcherState, WatchHub
 from actors.gateway.services.watch.responses import (
     CREATED,
     INVALID_WATCH_ID,
@@ -32,7 +32,7 @@ from actors.gateway.services.watch.responses import (
     watch_id_field,
 )
 from actors.runtime.actor import earlier
-from actors.runtime.scheduler import Timer, TurnHook
+from actors.runtime.scheduler import Task, Timer, TurnHook
 from protocol.commands import ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.gateway_applier import EventsApplied, EventsRead, EventsSubscribed, EventsUnreadable
@@ -104,7 +104,7 @@ class ProgressNotifications:
                 stream, watchers = self._streams[call_id]
                 self._hub.run(self._notify(stream, watchers, now))
 
-    def _notify(self, stream: Stream, watchers: dict[int, Watcher], now: Millis) -> Task:
+    def _notify(self, stream: Stream, watchers: dict[int, Watcher], now: Millis) -> Steps:
         """Send the current revision to each watcher with `progress_notify` that got no events since the last call."""
         hub = self._hub
         for watcher in list(watchers.values()):
@@ -146,7 +146,8 @@ class WatchService:
         self._streams = 0
         self._resuming: FairQueue[WatchStream] = FairQueue()
         """Streams with waiting requests that can be handled now."""
-        self._timer = Timer(core.scheduler, self._wake)
+        self._timer = Timer(core.scheduler, lambda: self.notifications.send_due(core.scheduler.now))
+        self._task = Task(core.scheduler, self._work, is_bulk=True)
         self._hook = TurnHook(core.scheduler, self._end_turn)
         hub.on_work = self._on_work
         core.streams.serve(WATCH, self._open)
@@ -174,16 +175,18 @@ class WatchService:
     def _on_work(self) -> None:
         self._hook.plan()
         if self.hub.tasks or self._resuming:
-            self._timer.set(Millis(0))
+            self._task.plan()
 
-    def _wake(self) -> None:
-        """Continue the hub's tasks and the waiting requests of one stream; send the notifications that are due."""
+    def _work(self) -> bool:
+        """Continue the hub's tasks and the waiting requests of one stream."""
         if self.hub.tasks:
             self._guard(self.hub.work, None)
         if self._resuming:
             resumed = self._resuming.popleft()
             resumed.stream.run(resumed.resume)
-        self.notifications.send_due(self.core.scheduler.now)
+        self._hook.plan()
+        self._task.note(is_behind=bool(self.hub.tasks))
+        return bool(self.hub.tasks or self._resuming)
 
     def _end_turn(self) -> bool:
         core, hub = self.core, self.hub
@@ -193,7 +196,7 @@ class WatchService:
         due = core.reads.report_readers() if hub.watchers else None
         if self.notifications.due:
             due = earlier(due, self.notifications.due[0][0])
-        self._timer.set(Millis(0) if hub.tasks or self._resuming else due)
+        self._timer.set(due)
         return not hub.is_idle or self._timer.due is not None
 
     def _on_restart(self, message: ActorStarted) -> None:
@@ -292,7 +295,7 @@ class WatchStream:
         if self._watchers:
             self._service.hub.run(self._remove_watchers())
 
-    def _remove_watchers(self) -> Task:
+    def _remove_watchers(self) -> Steps:
         while self._watchers:
             self._service.hub.remove(self._watchers.popitem()[1])
             yield WATCHER_COST

@@ -1,7 +1,7 @@
 """The ZeroMQ endpoint: a ROUTER socket on which clients of `actd` send batches of calls.
 
 Invalid messages are refused or dropped, counted, and logged at most once a second. No turn takes much longer than
-`SLICE_MS_MAX`: a message with many calls is handled in steps.
+`TURN_S`: a message with many calls is handled in steps.
 """
 
 import time
@@ -12,7 +12,7 @@ import structlog
 import zmq
 
 from actors.gateway.core.credentials import Credentials
-from actors.gateway.core.dispatcher import SLICE_MS_MAX, Dispatcher
+from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.core.sharing import Holder, SharedLimit
 from actors.gateway.services.clients import ClientConnection
 from actors.gateway.transports.zmq.client import CALLS_OPEN_MAX, ClientTooSlow, ZmqClient
@@ -20,6 +20,7 @@ from actors.gateway.transports.zmq.curve import Curve
 from actors.gateway.transports.zmq.traffic import PortSocket, TrafficTable
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.connection_errors import report_error
+from actors.runtime.scheduler import TURN_S
 from config.cluster import ClusterConfig
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode, InvariantViolation, PeerFault
@@ -207,7 +208,7 @@ class ZmqEndpoint:
         if socket is None:
             return
         now = time.monotonic()
-        until = now + SLICE_MS_MAX / 1000
+        until = now + TURN_S
         while True:
             steps, self._steps = self._steps, None
             received: list[zmq.Frame] = []

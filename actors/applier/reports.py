@@ -1,0 +1,112 @@
+"""What the applier tells raft and the gateway about its store, and when."""
+
+from typing import Final
+
+from actors.runtime.effects import Effect, Send
+from config.cluster import RaftConfig
+from protocol.messages.gateway_applier import (
+    AuthChanged,
+    StoreProgressed,
+)
+from protocol.messages.raft_applier import (
+    EntriesApplied,
+)
+from protocol.messages.raft_backup import PointApplied
+from protocol.types import Index, Millis, Revision
+from protocol.versions import V0_4
+from storage.mvcc.store import MvccStore
+from storage.v2.records import next_expiry
+
+GATEWAY_INTERVAL_MS: Final = 1000
+"""Time between progress updates to the gateway."""
+REPORT_ENTRIES: Final = 64
+REPORT_BYTES: Final = 4 * 1024 * 1024
+REPORT_DELAY_MS: Final = 100
+"""The applier reports to raft after this many entries or bytes, or after this delay. raft needs the report only for
+its limits, and one wake-up of raft per entry would be the largest cost of a single put."""
+
+
+class AppliedReports:
+    """What was reported last, and when the next report is due."""
+
+    def __init__(self, raft: RaftConfig, *, has_backup: bool) -> None:
+        self._has_backup = has_backup
+        # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
+        self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
+        self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
+        self.unreported_bytes = 0
+        """Bytes of the entries applied since the last report to raft."""
+        self.opened_at = Index(0)
+        """The last entry that the store had when it was opened or installed."""
+        self.raft_knows = Index(0)
+        self._raft_due = Millis(0)
+        self._gateway_knows = Index(0)
+        self._gateway_due = Millis(0)
+        self._alarm_changes_reported = 0
+
+    def start(self, now: Millis) -> None:
+        """Begin to count the interval of the gateway's updates."""
+        self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
+
+    def deadline(self, applied: Index) -> Millis | None:
+        """Return when `end_turn` has something to report."""
+        due = self._gateway_due if applied != self._gateway_knows else None
+        return self._raft_due if applied != self.raft_knows and (due is None or self._raft_due < due) else due
+
+    def end_turn(self, store: MvccStore, now: Millis, effects: list[Effect]) -> None:
+        applied = store.applied
+        if applied != self.raft_knows and (
+            now >= self._raft_due
+            or applied - self.raft_knows >= self._entries_max
+            or self.unreported_bytes >= self._bytes_max
+        ):
+            self.raft_knows = applied
+            self._raft_due = Millis(now + REPORT_DELAY_MS)
+            self.unreported_bytes = 0
+            effects.append(Send("raft", EntriesApplied.make(applied=applied)))
+            if self._has_backup:
+                point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
+                effects.append(Send("raft", PointApplied.make(point=point, highest_ms=store.highest_ms)))
+        if applied != self._gateway_knows and now >= self._gateway_due:
+            effects.append(self.update_gateway(store, now))
+
+    def update_gateway(self, store: MvccStore, now: Millis) -> Effect:
+        """Return the store's progress for the gateway."""
+        self._gateway_knows = store.applied
+        self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
+        self._alarm_changes_reported = store.alarms.change_count
+        progressed = StoreProgressed(
+            applied=store.applied,
+            revision=Revision(store.revision),
+            compacted=Revision(store.compacted),
+            logical_bytes=store.size,
+            alarms=tuple(store.alarms.raised),
+            v2_expiry_ns=next_expiry(store.engine),
+            copied_at=self.opened_at if store.is_copy else None,
+            last_batch=store.last_batch,
+        )
+        return Send("gateway", progressed)
+
+    def has_new_alarms(self, store: MvccStore) -> bool:
+        """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""
+        return store.alarms.change_count != self._alarm_changes_reported
+
+
+def auth_update(store: MvccStore, *, is_of_entry: bool = False) -> Effect:
+    """Return the message that gives the gateway the authentication state. It precedes answers that depend on it."""
+    auth = store.auth
+    restrictions = auth.take_restrictions()
+    changed = AuthChanged(
+        applied=store.applied,
+        enabled=auth.enabled,
+        revision=auth.revision,
+        root_users=auth.root_users,
+        token_changes=tuple([(change.user, change.token) for change in auth.take_token_changes()]),
+        refuses_plain_tokens=store.version >= V0_4,
+        restricted_since=restrictions.since,
+        restricted_users=restrictions.users,
+        password_ids=auth.take_password_ids(of_all=not is_of_entry),
+        has_all_users=not is_of_entry,
+        has_branched=store.has_branched,
+    )
+    return Send("gateway", changed)

@@ -1,0 +1,56 @@
+"""Slows this member's entries down while the applier of another member is behind.
+
+A gateway admits what its own applier can do. Under lasting overload, a member that is a little slower, or has the
+watchers, would fall behind without end, and its clients with it. So it tells the others, whose gateways then see a
+slower applier. Invariant: no member takes more than a third of the others' rate, however slow it is.
+"""
+
+from typing import Final
+
+from actors.applier.reports import REPORT_DELAY_MS
+from actors.runtime.effects import Effect
+from actors.runtime.scheduler import Scheduler, Task, Timer
+from protocol.messages.raft_applier import EntriesDelayed
+from protocol.types import Millis
+
+PAUSE_RATIO: Final = 0.5
+"""The pause after work, relative to its duration."""
+
+
+class Throttle:
+    """The pauses of the tasks that apply entries and do bulk work."""
+
+    def __init__(self, scheduler: Scheduler, applying: Task) -> None:
+        self._scheduler = scheduler
+        self._applying = applying
+        self._timer = Timer(scheduler, self._resume)
+        self.tasks = [applying]
+        self._report_at = self._until = 0
+        self._owed_ms = 0.0
+
+    def on_delayed(self, message: EntriesDelayed) -> list[Effect]:
+        if message.behind_ms > 2 * self._applying.behind_ms:  # or members that are all behind would wait for each other
+            self._until = self._scheduler.now + 3 * REPORT_DELAY_MS
+        return []
+
+    def on_applied(self, took_s: float) -> None:
+        now, behind_ms = self._scheduler.now, self._applying.behind_ms
+        if behind_ms > REPORT_DELAY_MS and now >= self._report_at:
+            self._report_at = now + REPORT_DELAY_MS
+            self._scheduler.send("raft", EntriesDelayed(behind_ms=behind_ms))
+        self.note_work(took_s)
+
+    def note_work(self, took_s: float) -> None:
+        """Count an entry, or bulk work for which entries wait. That pauses too, or it would only fill their pauses."""
+        now = self._scheduler.now
+        if now < self._until:
+            self._owed_ms += 1000 * took_s * PAUSE_RATIO
+            if self._owed_ms >= 1:
+                self._timer.set(Millis(now + int(1000 * took_s + min(self._owed_ms, REPORT_DELAY_MS))))
+                self._owed_ms = 0.0
+                for task in self.tasks:
+                    task.pause()
+
+    def _resume(self) -> None:
+        for task in self.tasks:
+            task.resume()

@@ -1,0 +1,156 @@
+"""Admission control: how much work a gateway has in flight, and which calls it refuses (decision 0057).
+
+Everything is counted in the applier's time. It reports what each batch has taken, and a call is expected to cost what
+similar ones have.
+
+The *window* is the work in flight. By Little's law its delay is in proportion to it, so each answer scales the window
+to `DELAY_MS`, whoever else uses the applier. All other calls wait in the gateway, where their holders take turns.
+
+A queue that does not empty although answers arrive is *standing*, as in CoDel (RFC 8289). Only then are calls refused:
+a new one whose turn would come too late, which happens to the largest holders first, and a waiting one whose answer
+would come after its deadline.
+Invariant: without answers nothing is refused, because silence is no evidence of load.
+"""
+
+from collections.abc import Hashable
+from typing import Final
+
+from actors.gateway.core.calls import Call, Cost
+from actors.gateway.core.sharing import FairQueue
+from actors.runtime.scheduler import TURN_S
+from config.cluster import ClusterConfig
+from protocol.types import Millis
+
+DELAY_MS: Final = 50
+"""How long a batch should stay in a busy applier."""
+STANDING_MS: Final = 1000
+"""A queue that empties within this time is a burst. Measurements are good for as long."""
+TURN_US: Final = TURN_S * 1e6
+"""The work of a full batch, which the applier does in one piece, and the smallest window."""
+UNKNOWN_COST_US: Final = 1000.0
+"""Far more than most calls take, so that only a few of an unknown kind are tried at first."""
+COSTS_MAX: Final = 4096
+
+
+class Admission:
+    """The calls that wait for one batcher, and its window."""
+
+    def __init__(self, config: ClusterConfig) -> None:
+        self.backlog: FairQueue[Call] = FairQueue()
+        self.window_us = DELAY_MS * 1000.0
+        self.is_standing = False
+        self.unknown_cost_us = UNKNOWN_COST_US
+        self._queue_ms_max = config.limits.max_queue_delay_ms
+        self._round_trip_ms_max = config.raft.election_timeout_ms / 2
+        """Bounds the window if a disk or a link is what batches wait for."""
+        self._costs: dict[Hashable, Cost] = {}
+        self._backlog_us = 0.0
+        self._queued_since: Millis | None = None
+        """The first of the answers in a row that have found a backlog."""
+        self._answered_at = Millis(0)
+        self._elapsed_ms = 0.0
+        self._worked_us = 1.0
+        """With `_elapsed_ms`, the recent rate at which the backlog has moved."""
+        self._round_trip_ms = 0.0
+        """The longest recent one."""
+        self._waited_ms = 0
+        """The age of the backlog at the last answer."""
+        self._refuses_until = 0
+        """Until then an empty queue is the effect of refusals, and not the end of the overload."""
+        self._quantum_us = 0.0
+        """A holder's turn has as much work as the costliest call of the last turns."""
+        self._taken_us = 0.0
+
+    # --- costs and the window ----------------------------------------------------------------------
+
+    def cost_of(self, call: Call, now: Millis) -> Cost:
+        """Return the cost that a call shares with those of its user, address, method and order of size."""
+        holder = call.credentials.holder
+        key = (holder.user, holder.address, call.method.name, len(call.body).bit_length())
+        cost = self._costs.get(key)
+        if cost is None:
+            if len(self._costs) >= COSTS_MAX:
+                del self._costs[next(iter(self._costs))]
+            cost = self._costs[key] = Cost(self.unknown_cost_us)
+        elif now - cost.measured_at > STANDING_MS and not cost.waiting:
+            cost.us = max(cost.us, self.unknown_cost_us)
+        return cost
+
+    def measure(self, calls: list[Call], took_us: int, now: Millis) -> None:
+        """Divide the time of a batch among its calls as was expected. A single call moves its cost by half."""
+        counts: dict[Cost, int] = {}
+        expected_us = 0.0
+        for call in calls:
+            expected_us += call.cost.us
+            counts[call.cost] = counts.get(call.cost, 0) + 1
+        ratio = took_us / expected_us
+        for cost, count in counts.items():
+            us = max(1.0, cost.us * (ratio if count > 1 else (1 + ratio) / 2))
+            self._backlog_us += (us - cost.us) * cost.waiting
+            cost.us, cost.measured_at = us, now
+
+    def on_answer(self, depth: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
+        """Adapt the window to the delays of a batch, with which `depth` times its work was in flight."""
+        took_us = max(1, took_us)
+        load = max((waited_ms + took_us / 1000) / DELAY_MS, round_trip_ms / self._round_trip_ms_max)
+        fitting_us = depth * took_us / max(load, 0.5)  # it at most doubles in a round trip
+        self.window_us = max(fitting_us, TURN_US if load > 1 else self.window_us)
+        elapsed_ms, self._answered_at = now - self._answered_at, now
+        self._note_empty(now)
+        self._waited_ms = now - next(iter(self.backlog)).queued_at if self.backlog else 0
+        if self._queued_since is not None:
+            kept = STANDING_MS / (STANDING_MS + elapsed_ms)
+            self._elapsed_ms = self._elapsed_ms * kept + min(elapsed_ms, round_trip_ms)
+            self._worked_us = self._worked_us * kept + took_us
+            self._round_trip_ms = max(self._round_trip_ms * kept, float(round_trip_ms))
+            self.is_standing = now - self._queued_since >= STANDING_MS
+        elif self.backlog:
+            self._queued_since, self._elapsed_ms, self._worked_us, self._round_trip_ms = now, 0.0, 1.0, 0.0
+
+    def _note_empty(self, now: Millis) -> None:
+        if not self.backlog and now >= self._refuses_until:
+            self.forget_queue()
+
+    def forget_queue(self) -> None:
+        """Refuse nothing until the queue has stood again: it was empty, or has waited for a leader."""
+        self._queued_since, self.is_standing, self._refuses_until = None, False, 0
+
+    # --- refusals ----------------------------------------------------------------------------------
+
+    def refuses(self, call: Call, now: Millis) -> bool:
+        """Decide whether a new call would wait too long in a standing queue."""
+        cost = call.cost
+        own, rivals = self.backlog.standing_of(call.credentials.holder.path)
+        ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
+        limit_ms = self._queue_ms_max if call.deadline is None else min(self._queue_ms_max, (call.deadline - now) // 2)
+        is_proven = now < self._refuses_until or self._waited_ms > limit_ms // 2  # an estimate alone begins nothing
+        if not is_proven or ahead_us * self._elapsed_ms / self._worked_us <= limit_ms:
+            return False
+        self._refuses_until = now + STANDING_MS
+        return True
+
+    def is_too_late(self, call: Call, now: Millis) -> bool:
+        """Whether the answer to a call that is sent now would come after its deadline. The last one finds out."""
+        return call.due <= now or (self.is_standing and len(self.backlog) > 1 and call.due < now + self._round_trip_ms)
+
+    # --- the backlog -------------------------------------------------------------------------------
+
+    def hold(self, call: Call) -> None:
+        self._note_empty(call.queued_at)
+        self.backlog.append(call.credentials.holder.path, call)
+        call.cost.waiting += 1
+        self._backlog_us += call.cost.us
+
+    def take(self, call: Call) -> None:
+        """Remove the call that `backlog.peek` has returned. Holders get equal times, not equal numbers of calls."""
+        us = call.cost.us
+        self._taken_us += us
+        if self._taken_us + us > self._quantum_us:
+            self._taken_us, self._quantum_us = 0.0, max(min(us, TURN_US), self._quantum_us - us)
+            self.backlog.popleft()
+        self.drop(call)
+
+    def drop(self, call: Call) -> None:
+        self.backlog.discard(call)
+        call.cost.waiting -= 1
+        self._backlog_us = self._backlog_us - call.cost.us if self.backlog else 0.0

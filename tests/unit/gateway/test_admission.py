@@ -1,0 +1,157 @@
+"""Admission control, against an applier that takes as long for a request as its key says."""
+
+from collections import Counter, defaultdict, deque
+
+import pytest
+from core_parts import applied, get, lead, make_core, method, put, served, tell, turn
+
+from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
+from actors.gateway.core.credentials import Credentials
+from actors.gateway.core.sharing import Holder
+from protocol.commands import decode_batch
+from protocol.errors import ErrorCode
+from protocol.messages.gateway_raft import ProposeBatch
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import NO_MEMBER, Millis
+
+OK, REFUSED = ErrorCode.OK, ErrorCode.TOO_MANY_REQUESTS
+STEP_MS = 5
+
+
+class Client:
+    """Makes equal calls on a schedule, and notes their latencies by error code."""
+
+    def __init__(self, name: str, per_s: int, cost_us: int, timeout_ms: int = 3000, call: str = "Put") -> None:
+        self.holder = Holder(name)
+        self.per_s, self.timeout_ms, self.method = per_s, timeout_ms, method(call)
+        self.body = (put if call == "Put" else get)(b"%d" % cost_us)
+        self.latencies_ms: defaultdict[int, list[int]] = defaultdict(list)
+
+    @property
+    def codes(self) -> Counter[int]:
+        return Counter({code: len(each) for code, each in self.latencies_ms.items() if each})
+
+
+class Member:
+    """A gateway in virtual time, whose batches are applied one after the other."""
+
+    def __init__(self, commit_ms: int = 0) -> None:
+        self.gateway = make_core(unknown_cost_us=UNKNOWN_COST_US)
+        lead(self.gateway, 1)
+        self.now, self.commit_ms, self.busy_until = 0, commit_ms, 0.0
+        self.answers: deque = deque()
+        self.calls: list[tuple[Client, int]] = []
+        self.applied = 0
+
+    def call(self, client: Client, times: int = 1) -> None:
+        for _ in range(times):
+            times_ms = Millis(self.now), Millis(self.now + client.timeout_ms)
+            credentials = Credentials(holder=client.holder)
+            self.gateway.submit(len(self.calls), client.method, client.body, *times_ms, credentials)
+            self.calls.append((client, self.now))
+
+    def run(self, duration_ms: int, *clients: Client) -> None:
+        gateway = self.gateway
+        for _ in range(duration_ms // STEP_MS):
+            now = self.now = Millis(self.now + STEP_MS)
+            while self.answers and self.answers[0][0] <= now:
+                tell(gateway, "applier", self.answers.popleft()[1], now)
+            for client in clients:
+                self.call(client, now * client.per_s // 1000 - (now - STEP_MS) * client.per_s // 1000)
+            gateway.wake(now)
+            for effect in gateway.end_turn(now):
+                if hasattr(getattr(effect, "message", None), "data"):
+                    self._apply(effect.message)
+            for call_id, code, _ in gateway.answers:
+                client, began = self.calls[call_id]
+                client.latencies_ms[code].append(now - began)
+            gateway.answers = []
+        gateway.check_invariants()
+
+    def _apply(self, batch: ProposeBatch) -> None:
+        costs_us = [int(rpc.PutRequest.FromString(body).key) for _, body in decode_batch(batch.data).commands]
+        number, count, arrives = batch.batch_number, len(costs_us), self.now + self.commit_ms
+        answer = applied(number, *[0] * count) if type(batch) is ProposeBatch else served(number, *[(0, b"")] * count)
+        times = {"took_us": sum(costs_us), "waited_ms": int(max(0, self.busy_until - arrives))}
+        self.busy_until = max(self.busy_until, arrives) + sum(costs_us) / 1000
+        self.answers.append((self.busy_until, answer.model_copy(update=times)))
+        self.applied += count
+
+
+@pytest.mark.parametrize("call", ["Put", "Range"])
+@pytest.mark.parametrize(("cost_us", "factor"), [(2000, 2), (20_000, 10), (100_000, 5)])
+def test_flood_gets_the_capacity_and_is_refused_at_once_while_a_modest_client_passes(
+    call: str, cost_us: int, factor: int
+) -> None:
+    member, capacity = Member(), 1_000_000 // cost_us
+    flood, modest = Client("flood", factor * capacity, cost_us, call=call), Client("modest", 100, 50, call=call)
+    member.run(5000, flood, modest)
+    assert set(modest.codes) == {OK}
+    flood.latencies_ms.clear()
+    modest.latencies_ms.clear()
+    member.run(3000, flood, modest)
+    assert (set(flood.codes), set(modest.codes)) == ({OK, REFUSED}, {OK})
+    assert flood.codes[OK] > 0.9 * 3 * capacity
+    assert max(flood.latencies_ms[OK]) < 1000
+    assert max(flood.latencies_ms[REFUSED]) == 0
+    assert max(modest.latencies_ms[OK]) < 2 * DELAY_MS + 2 * cost_us / 1000
+    counted = [name for name in member.gateway.metrics.counters if "refused" in name]
+    assert counted == ['actd_requests_refused_total{client="flood"}']
+
+
+@pytest.mark.parametrize("has_one_queue", [False, True])
+def test_what_enters_the_log_is_answered_in_time_and_ordered_writes_are_never_refused(*, has_one_queue: bool) -> None:
+    member, flood = Member(), Client("flood", 500, 10_000, timeout_ms=1500)
+    flood.holder.has_one_queue = has_one_queue
+    member.run(5000, flood)
+    member.run(2000)
+    assert sum(each <= 1500 for each in flood.latencies_ms[OK]) >= member.applied - 1 > 500, "the last one is tried"
+    assert (REFUSED in flood.codes) != has_one_queue
+
+
+def test_clients_that_give_up_early_do_not_fill_the_log() -> None:
+    member = Member()
+    member.run(10_000, Client("hasty", 50, 200_000, timeout_ms=20))
+    assert member.busy_until - member.now <= 400
+
+
+@pytest.mark.parametrize("after_overload", [False, True])
+def test_burst_on_an_idle_member_is_not_refused(*, after_overload: bool) -> None:
+    member, burst = Member(), Client("burst", 20_000, 300, timeout_ms=5000)
+    member.run(3000 * after_overload, Client("burst", 500, 10_000))
+    member.run(4000)
+    member.run(500, burst)
+    member.run(4000)
+    assert burst.codes == {OK: 10_000}
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_calls_that_only_wait_for_a_leader_are_not_refused(*, is_known: bool) -> None:
+    member, client = Member(), Client("steady", 500, 500, timeout_ms=5000)
+    member.run(1000, client)
+    member.run(100)
+    if is_known:
+        lead(member.gateway, 2, NO_MEMBER, member.now)
+    member.busy_until = member.now + 3000
+    member.run(3000, client)
+    if is_known:
+        lead(member.gateway, 3, now=member.now)
+    member.run(3000, client)
+    assert set(client.codes) == {OK}
+
+
+def test_long_link_does_not_limit_the_rate() -> None:
+    member, client = Member(commit_ms=200), Client("steady", 800, 1000)
+    member.run(6000, client)
+    assert set(client.codes) == {OK}
+    assert max(client.latencies_ms[OK][-800:]) < 400
+
+
+def test_full_window_that_is_lost_opens_again() -> None:
+    member, client = Member(), Client("burst", 0, 1000, timeout_ms=5000)
+    member.call(client, 300)
+    assert sum(len(decode_batch(batch.data).commands) for batch in turn(member.gateway)) == DELAY_MS
+    member.run(STANDING_MS)
+    assert not member.applied
+    member.run(STANDING_MS)
+    assert client.codes == {OK: 300 - DELAY_MS}
