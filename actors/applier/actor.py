@@ -255,7 +255,6 @@ class ApplierActor:
         self._scheduler = scheduler = Scheduler()
         self._opener = StoreOpener(identity, disk, open_engine, on_progress)
         self._config = config
-        self._on_progress = on_progress
         self._commit = Index(0)
         self._errors = InternalErrors(self.metrics, self._classify)
         self._leases = LeaseRequests(config, self._errors)
@@ -640,7 +639,6 @@ class ApplierActor:
         reports.unreported_bytes += len(entry.data)
         compacted = store.compacted
         applied = store.apply(entry)
-        self._on_progress()
         if store.auth.changed:
             effects.append(auth_update(store, is_of_entry=True))
         if reports.has_new_alarms(store):

@@ -5,6 +5,7 @@ Invariant: an actor is gone before its next incarnation starts.
 
 import os
 import signal
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -50,6 +51,11 @@ class ActorProcess:
     halted: lifecycle.ActorHalted | None = None
     stalled: bool = False
 
+    @property
+    def needs_more_time(self) -> bool:
+        """Whether it was killed in work that may only be slow, and that its successor cannot skip: an entry."""
+        return self.role == "applier" and self.watchdog.is_out_of_cpu_time
+
 
 class ActorProcesses:
     """The running actors of one node."""
@@ -70,6 +76,8 @@ class ActorProcesses:
         self._directory = directory
         self._roles = roles
         self._launcher = launcher
+        self._slow_kills: Counter[str] = Counter()
+        """By role. A successful start does not reset it: a follower may get the slow entry only after its start."""
         self._start_directory = Path.cwd()
         self._log = structlog.get_logger().bind(node=node.name, actor="supervisor")
 
@@ -110,7 +118,8 @@ class ActorProcesses:
             finally:
                 os._exit(status)
         theirs.close()
-        watchdog = Watchdog(pid, ours.progress, self._config.supervision.watchdog_timeout_ms / 1000)
+        timeout_s = self._config.supervision.watchdog_timeout_ms / 1000
+        watchdog = Watchdog(pid, ours.progress, timeout_s, self._slow_kills[role])
         self.running[pid] = ActorProcess(role, pid, incarnation, ours, watchdog)
 
     def _enter_child(self, role: str) -> None:
@@ -170,6 +179,7 @@ class ActorProcesses:
         if self.running.pop(child.pid, None) is None:
             return
         kill(child.pid, can_hang=child.role == "backup")
+        self._slow_kills[child.role] += child.needs_more_time
         self._read_last_messages(child)
 
     def reap(self, pid: int, *, wait: bool = False) -> tuple[ActorProcess, str] | None:
@@ -208,15 +218,15 @@ class RestartPolicy:
         self._deaths_in_a_row = {"gateway": 0, "raft": 0}
         """Deaths since the last successful start."""
 
-    def pause_after_death(self, role: str, now: float, *, has_started: bool) -> float | None:
+    def pause_after_death(self, role: str, now: float, *, is_new: bool) -> float | None:
         """Return how many seconds to wait before the restart of "gateway" or "raft"; None: the node must stop.
 
-        `has_started`: the start before this death was successful.
+        `is_new`: this death is no repetition, because the start before it was successful or the next gets more time.
         """
         supervision = self._supervision
         self._deaths = [at for at in self._deaths if now - at < supervision.restart_window_ms / 1000]
         self._deaths.append(now)
-        self._deaths_in_a_row[role] = 1 if has_started else self._deaths_in_a_row[role] + 1
+        self._deaths_in_a_row[role] = 1 if is_new else self._deaths_in_a_row[role] + 1
         if self._deaths_in_a_row[role] > supervision.max_restarts:
             return None
         doublings = min(len(self._deaths) - 1, 30)

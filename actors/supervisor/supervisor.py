@@ -563,7 +563,7 @@ class Supervisor:
         role = "gateway" if child.role == "gateway" else "raft"
         starter = child if child.role == role else self._children.find(role)
         has_started = starter is not None and starter.supervisor_link.progress.has_started
-        wait = self._restarts.pause_after_death(role, time.monotonic(), has_started=has_started)
+        wait = self._restarts.pause_after_death(role, time.monotonic(), is_new=has_started or child.needs_more_time)
         if wait is None:
             when = f", after message {message}" if message else ""
             self._give_up(

@@ -2,6 +2,7 @@
 
 An actor hangs if, without progress, it uses CPU time for `watchdog_timeout_ms` (an endless loop), or all its threads
 sleep for that time (a deadlock). An actor that waits for a CPU or for a disk does not hang.
+An endless loop looks like slow work, so the caller can allow more CPU time for work that was killed before.
 The state of a process is read from Linux's `/proc`.
 """
 
@@ -53,8 +54,9 @@ def activity_of(pid: int) -> Activity:
 class Watchdog:
     """Watches one actor. The supervisor calls `look` a few times a second."""
 
-    def __init__(self, pid: int, progress: Progress, timeout_s: float) -> None:
-        """`timeout_s` is the limit of CPU time without progress, and of sleep without progress."""
+    def __init__(self, pid: int, progress: Progress, timeout_s: float, doublings: int = 0) -> None:
+        """`timeout_s` is the limit of sleep without progress, and after its `doublings` that of CPU time."""
+        self.is_out_of_cpu_time = False
         self.no_progress_s = 0.0
         """Time since the last progress."""
         self.busy_s = 0.0
@@ -62,6 +64,7 @@ class Watchdog:
         self._pid = pid
         self._progress = progress
         self._timeout_s = timeout_s
+        self._cpu_s_max = timeout_s * (1 << doublings)
         self._seen = (0, 0)
         self._states = ""
         """The thread states at the last look; empty if there was progress."""
@@ -97,8 +100,9 @@ class Watchdog:
         if self._cpu_from_s is None:
             self._cpu_from_s = activity.cpu_s
         self._asleep_s = 0.0 if BUSY_STATES.intersection(activity.states) else self._asleep_s + elapsed_s
-        if activity.cpu_s - self._cpu_from_s >= self._timeout_s:
-            return f"hangs: used {self._timeout_s:.0f} s of processor time without progress"
+        if activity.cpu_s - self._cpu_from_s >= self._cpu_s_max:
+            self.is_out_of_cpu_time = True
+            return f"hangs: used {self._cpu_s_max:.0f} s of processor time without progress"
         if self._asleep_s >= self._timeout_s:
             return f"hangs: slept for {self._timeout_s:.0f} s without progress"
         return ""

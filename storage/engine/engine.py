@@ -3,9 +3,11 @@
 `RocksEngine` and the simulator's `SimEngine` pass the same contract test. The engine also supplies the clock for
 `Timings`, the durations of the store's operations; that of a simulated engine advances with its work.
 
-Long scans run in slices, between which the applier serves other requests, and report their progress, because a process
-without reports is considered stalled. `SliceBudget` ends a slice by its rows and bytes, which limits its memory and is
-the same in every run, and by the clock, because a row that is not in memory takes a hundred times as long.
+The engine reports its own work as progress, because a process without reports is considered stalled. No caller does.
+
+Long scans run in slices, between which the applier serves other requests. `SliceBudget` ends a slice by its rows and
+bytes, which limits its memory and is the same in every run, and by the clock, because a row that is not in memory takes
+a hundred times as long.
 
 Invariant: after a crash the store has the state after some prefix of the writes, which includes all writes before the
 last `flush`.
@@ -20,8 +22,8 @@ from typing import Any, Final, Protocol, TypeVar
 T = TypeVar("T")
 ProgressCallback = Callable[[], None]
 """Called while work makes progress."""
-PROGRESS_ROWS: Final = 1000
-"""A scan reports progress at its start and after each of this number of rows."""
+PROGRESS_ROWS: Final = 64
+"""A scan reports progress at its start and after each of this number of rows. One can take milliseconds."""
 
 APPLY: Final = 'etcd_server_apply_duration_seconds{version="v3",op="Entry",success="true"}'
 COMMIT: Final = "etcd_disk_backend_commit_duration_seconds"
@@ -86,7 +88,7 @@ class Engine(Protocol):
     """Keys and values are bytes; keys are ordered bytewise."""
 
     on_progress: ProgressCallback
-    """Called by every scan, once per `PROGRESS_ROWS`; set by the owner of the engine."""
+    """Called by every lookup, seek and write, and by scans once per `PROGRESS_ROWS`; set by the engine's owner."""
 
     @property
     def timings(self) -> Timings: ...

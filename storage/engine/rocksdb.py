@@ -161,13 +161,16 @@ class RocksEngine:
             raise _failure(f"{root / path}: cannot be opened", error) from error
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property since 0.3.29
-        self.get: Callable[[bytes], bytes | None] = self._db.get
-        """`get(key)`: RocksDB's own method, to save a Python call on the hottest path."""
+        self._get: Callable[[bytes], bytes | None] = self._db.get
         if not read_only:  # a checkpoint is read once
             self._fit_cache()
 
     def _fit_cache(self) -> None:
         self._cache.set_capacity(max(self._cache_bytes_min, self.disk_bytes() // _DISK_BYTES_PER_CACHE_BYTE))
+
+    def get(self, key: bytes) -> bytes | None:
+        self.on_progress()
+        return self._get(key)
 
     def classify_error(self, error: Exception) -> Exception:
         """Return our error for a bare `Exception`, which is what `get` of rocksdict raises."""
@@ -193,6 +196,7 @@ class RocksEngine:
         iterator, bounds = self._iterator(end)
 
         def first_from(key: bytes) -> tuple[bytes, bytes] | None:
+            self.on_progress()
             iterator.seek(key)
             if iterator.valid():
                 return iterator.key(), iterator.value()
@@ -202,6 +206,7 @@ class RocksEngine:
         return first_from
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
+        self.on_progress()
         batch = WriteBatch(raw_mode=True)
         put = batch.put
         for key, value in changes:

@@ -309,7 +309,6 @@ class CommandHandlers:
             raise ClientError(ErrorCode.NO_SPACE)
         room = self._room if encode else None
         self.revision, answer = self.v2.apply(command, self.revision, Index(self.applied + 1), self.term, room)
-        self.engine.on_progress()
         return self._result(answer) if encode else _OK_WITHOUT_BODY
 
     def _alarm(self, body: bytes, encode: bool) -> Result:

@@ -154,7 +154,6 @@ class Compares:
         Raises:
             ClientError: a compare has no key.
         """
-        self._reader.on_progress()
         for compare in compares:
             if not compare.key:
                 raise ClientError(ErrorCode.EMPTY_KEY)

@@ -279,7 +279,6 @@ class MvccStore(CommandHandlers):
     def _write_early(self) -> None:
         """Write the versions and directories made so far, which limits the memory that one entry needs."""
         changes = self._early_writes.write(self._writer.unwritten, self.applied)
-        self.engine.on_progress()
         if self.on_commit is not None:
             self.on_commit(changes)
 

@@ -113,7 +113,6 @@ class TxnRun:
 
     def run(self, path: TxnPath) -> Encoded:
         """Do the operations in order; return `succeeded` and the responses, without header."""
-        self._writer.unwritten.on_progress()
         responses: list[Encoded] = [b"\x10\x01"] if path.succeeded else []
         for operation, nested in zip(path.operations, path.nested, strict=True):
             name = operation.WhichOneof("request")

@@ -30,10 +30,6 @@ class Reader(Protocol):
         """Return the keys with `start <= key < end`, in order."""
         ...
 
-    def on_progress(self) -> None:
-        """Report progress; called by loops without scans. Scans report it themselves."""
-        ...
-
 
 _ABSENT: Final = object()
 _KEYS_SORTED_PER_INSERTION: Final = 500
@@ -72,9 +68,6 @@ class UnwrittenChanges:
         if reverse:
             pending.reverse()
         return _merge(stored, pending, reverse)
-
-    def on_progress(self) -> None:
-        self.engine.on_progress()
 
     def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """Return the merged keys as of this call."""

@@ -46,6 +46,16 @@ def test_write_applies_all_changes_in_order(engine: Engine) -> None:
     assert list(engine.scan(b"", b"\xff")) == [(b"c", b""), (b"d", b"5")]
 
 
+def test_lookups_seeks_and_writes_report_progress(engine: Engine) -> None:
+    reports = []
+    engine.on_progress = lambda: reports.append(1)
+    seek = engine.seeker(b"z")
+    for work in (lambda: engine.get(b"missing"), lambda: seek(b"a"), lambda: engine.write([(b"a", None)])):
+        reports.clear()
+        work()
+        assert reports
+
+
 def test_scans_report_progress(engine: Engine) -> None:
     engine.write([(b"%05d" % number, b"") for number in range(2 * PROGRESS_ROWS + 1)])
     reports = []

@@ -52,6 +52,7 @@ class SimEngine:
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
         assert not self._closed, "the engine is closed"
+        self.on_progress()
         self._on_read(key)
         value = self._values.get(key)
         self._charge(ROW_LOOKUP_US, key, value)
@@ -88,6 +89,7 @@ class SimEngine:
         pairs = [(key, self._values[key]) for key in self._keys[: bisect_left(self._keys, end)]]
 
         def first_from(key: bytes) -> tuple[bytes, bytes] | None:
+            self.on_progress()
             place = bisect_left(pairs, (key, b""))
             pair = pairs[place] if place < len(pairs) else None
             self._charge(ROW_LOOKUP_US, key, pair[1] if pair else None)
@@ -99,6 +101,7 @@ class SimEngine:
         """Apply `changes` atomically."""
         assert not self._closed, "the engine is closed"
         self._pin_scans()
+        self.on_progress()
         self._writes += 1
         self._cpu.has_written = True
         for key, value in changes:

@@ -330,6 +330,19 @@ def test_actor_that_works_or_waits_for_a_disk_is_left_alone(make_node: MakeNode,
     assert len(node.starts("applier")) == 1
 
 
+@pytest.mark.slow
+def test_slow_applier_gets_more_time_after_each_kill_until_it_finishes(make_node: MakeNode) -> None:
+    """These kills do not count against `max_restarts`."""
+    node = make_node({"applier": "slow"}, max_restarts=1)
+
+    def has_finished() -> bool:
+        assert node.supervisor.poll() is None, node.text
+        return any(line["event"] == "finished" for line in node.journal)
+
+    wait_until(has_finished, 120, "the applier finishes")
+    assert len(node.starts("applier")) > 1
+
+
 def test_successful_start_resets_the_count_of_deaths(make_node: MakeNode) -> None:
     """Only deaths in a row count against `max_restarts`."""
     node = make_node({"raft": "ready"}, max_restarts=1, max_backoff_ms=10)

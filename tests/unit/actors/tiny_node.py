@@ -16,6 +16,7 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.effects import Effect, Halt, Send, SpawnHelper
 from actors.runtime.logs import configure_logs
 from actors.runtime.process import ProcessContext, Role, run_actor_loop
+from actors.supervisor import supervisor, watchdog
 from actors.supervisor.children import HELPERS, RESTART_GROUP
 from actors.supervisor.supervisor import Supervisor
 from config.cluster import ClusterConfig
@@ -27,6 +28,8 @@ SECRET = "correct horse battery staple"
 """A local variable of the functions that fail. No log may contain it."""
 RELEASE = Path("release")
 """Long work and long waits end when this file exists."""
+SLOW_S = 2.0
+"""CPU time of the behaviour "slow", which reports no progress."""
 CLONE = {"x86_64": 56, "aarch64": 220}
 """The number of the system call `clone`, by machine."""
 CLONE_VFORK = 0x4000
@@ -80,6 +83,10 @@ class FakeActor:
             case "loop":
                 while True:
                     pass
+            case "slow":
+                while time.process_time() < SLOW_S:
+                    pass
+                self.note("finished")
             case "work":
                 while not RELEASE.exists():
                     self._context.supervisor_link.progress.step()
@@ -143,6 +150,10 @@ def main() -> int:
     configure_logs("json", "info")
     config = ClusterConfig.model_validate_json(sys.argv[2])
     behaviours: dict[str, str] = json.loads(sys.argv[3])
+    if "slow" in behaviours.values():  # with the shortest times that a user can set, the test would take half a minute
+        vars(watchdog)["NO_PROGRESS_S_MIN"], vars(supervisor)["WATCH_INTERVAL_S"] = 0, 0.02
+        vars(config.supervision)["watchdog_timeout_ms"] = 600
+        vars(watchdog)["BUSY_STATES"] = frozenset("RDS")  # an idle actor reports only once a second
     roles = {name: role(name, behaviours.get(name, "idle")) for name in (*RESTART_GROUP, "gateway", *HELPERS)}
     return Supervisor(config, config.nodes[0], Path(sys.argv[1]), roles, None).run()
 

@@ -23,7 +23,7 @@ from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER
 
-KEYS = 5 * PROGRESS_ROWS
+KEYS = 5000
 LEASE = 7
 EVERYTHING = {"key": b"k", "range_end": b"l"}
 PENDING_BYTES_MAX = 200_000
@@ -169,7 +169,15 @@ def test_long_work_reports_progress_and_writes_in_parts(name: str) -> None:
     store.engine.on_progress()
     assert store.engine.read_rows >= KEYS
     assert store.engine.unreported_max <= 3 * PROGRESS_ROWS
-    assert store.engine.written_max <= ROWS_PER_DELETION * (PENDING_BYTES_MAX // DELETION_BYTES) + PROGRESS_ROWS
+    assert store.engine.written_max <= ROWS_PER_DELETION * (PENDING_BYTES_MAX // DELETION_BYTES) + 1000
+
+
+def test_lookups_before_the_first_write_of_a_txn_report_progress() -> None:
+    """Each put looks for its lease, which takes a millisecond beside a long key."""
+    store = Store()
+    puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"n%d" % number, lease=LEASE)) for number in range(2000)]
+    store.txn(rpc.TxnRequest(success=puts))
+    assert store.engine.unreported_max <= 3 * PROGRESS_ROWS
 
 
 def compares_from_many_keys() -> list[rpc.Compare]:

@@ -191,16 +191,16 @@ def test_name_that_is_no_user_changes_no_lease(world: AuthStoreDriver) -> None:
 def test_txn_checks_keys_of_each_lease_once(world: AuthStoreDriver) -> None:
     """A lease can have as many keys as the user has permissions, and each put of a txn can name it."""
     world.must(rpc.LeaseGrantRequest(ID=7, TTL=60), rpc.PutRequest(key=b"m", lease=7))
-    scans = 0
-
-    def count() -> None:
-        nonlocal scans
-        scans += 1
-
-    world.store.engine.on_progress = count
+    reports = []
+    world.store.engine.on_progress = lambda: reports.append(1)
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"m%d" % number, lease=7)) for number in range(100)]
     assert world.code_as("both", rpc.TxnRequest(success=puts)) == OK
-    assert scans < 20
+    of_user = len(reports)
+    reports.clear()
+    for operation in puts:
+        operation.request_put.key += b"-"
+    assert world.code_as("root", rpc.TxnRequest(success=puts)) == OK
+    assert of_user - len(reports) < 20, "nothing is checked for root"
 
 
 def test_lease_expiry_requires_no_permission(world: AuthStoreDriver) -> None:
