@@ -55,6 +55,12 @@ _COMPACTION_FILES_MAX: Final = 6
 _OPEN_FILES_MAX: Final = 16_384
 """Enough for 256 GB. RocksDB divides them among 64 shards, and a read of a closed file loads its index again."""
 _BLOCK_BYTES: Final = 8 << 10
+_KEYS_PER_BLOCK: Final = 8
+"""The index has a whole key for each block, and a compaction holds several copies of it. With one key in a block,
+140 MB of keys took 4 GB of memory. So blocks grow once the store has a file's worth of keys that are too long."""
+_LONG_KEY_BYTES: Final = _BLOCK_BYTES // _KEYS_PER_BLOCK
+_BLOCK_BYTES_MAX: Final = 256 << 10
+"""Half a shard of the cache. A block that does not fit is read and decompressed again for each lookup."""
 _METADATA_BLOCK_BYTES: Final = 4 << 10
 _BLOOM_BITS_PER_KEY: Final = 10
 _WRITE_BUFFERS_MAX: Final = 3
@@ -162,8 +168,24 @@ class RocksEngine:
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property since 0.3.29
         self._get: Callable[[bytes], bytes | None] = self._db.get
+        self._block_bytes = _BLOCK_BYTES
+        self._long_keys_bytes = 0
         if not read_only:  # a checkpoint is read once
             self._fit_cache()
+            tables = self._db.property_value("rocksdb.aggregated-table-properties") or ""
+            if keys := re.search(r"raw key size=(\d+); raw average key size=(\d+)", tables):
+                self._fit_blocks(int(keys[2]), int(keys[1]))
+
+    def _fit_blocks(self, key_bytes: int, total_bytes: int) -> None:
+        """Count keys of one length, and enlarge the blocks of new files if they need that."""
+        self._long_keys_bytes += total_bytes if key_bytes > _LONG_KEY_BYTES else 0
+        block_bytes = min(1 << (_KEYS_PER_BLOCK * key_bytes - 1).bit_length(), _BLOCK_BYTES_MAX)
+        if self._long_keys_bytes > _FILE_BYTES and block_bytes > self._block_bytes:
+            self._block_bytes = block_bytes
+            try:
+                self._db.set_options({"block_based_table_factory": f"{{block_size={block_bytes};}}"})
+            except Exception as error:
+                raise _failure("options cannot be written", error) from error
 
     def _fit_cache(self) -> None:
         self._cache.set_capacity(max(self._cache_bytes_min, self.disk_bytes() // _DISK_BYTES_PER_CACHE_BYTE))
@@ -210,6 +232,8 @@ class RocksEngine:
         batch = WriteBatch(raw_mode=True)
         put = batch.put
         for key, value in changes:
+            if len(key) > _LONG_KEY_BYTES:
+                self._fit_blocks(len(key), len(key))
             if value is None:
                 batch.delete(key)
             else:

@@ -63,7 +63,7 @@ def check_path(path: TxnPath, writer: KeyWriter, store: StoreView) -> None:
         ClientError: for the first invalid put, otherwise for the first invalid range, which is etcd's order.
     """
     _check_shape(path)
-    _check_puts(path, writer)
+    _check_puts(path, writer, set())
     _check_ranges(path, store)
 
 
@@ -82,13 +82,16 @@ def _check_shape(path: TxnPath) -> None:
             raise ClientError(ErrorCode.EMPTY_KEY)
 
 
-def _check_puts(path: TxnPath, writer: KeyWriter) -> None:
+def _check_puts(path: TxnPath, writer: KeyWriter, checked_leases: set[int]) -> None:
     for operation, nested in zip(path.operations, path.nested, strict=True):
         if nested is not None:
-            _check_puts(nested, writer)
+            _check_puts(nested, writer, checked_leases)
         elif operation.WhichOneof("request") == "request_put":
-            check_put_key(operation.request_put, writer)
-            check_put_lease(operation.request_put, writer)
+            put = operation.request_put
+            check_put_key(put, writer)
+            if put.lease not in checked_leases:
+                check_put_lease(put, writer)
+                checked_leases.add(put.lease)
 
 
 def _check_ranges(path: TxnPath, store: StoreView) -> None:

@@ -44,8 +44,10 @@ from storage.mvcc.records import (
 from storage.mvcc.values import LARGE_BYTES, record_bytes, separate, with_value
 from storage.mvcc.write_batch import UnwrittenChanges
 
-CACHED_VERSIONS_MAX: Final = 16_384
+CACHE_BYTES_MAX: Final = 5 * 1024 * 1024
 """Limit for the newest versions in one generation of the cache; it has two generations."""
+CACHED_VERSION_BYTES: Final = 256
+"""Memory of a version in the cache, without its key."""
 LOG_KEY_BYTES: Final = 17
 PENDING_BYTES_MAX: Final = 4 * 1024 * 1024
 """Limit for the memory of changes that are larger than their request, before they are written.
@@ -90,6 +92,8 @@ class KeyWriter:
         """Size of all versions put since the store was opened."""
         self._size_peak = 0
         self._recent_versions: dict[bytes, Version] = {}
+        self._recent_bytes = 0
+        """At least the size of `_recent_versions`: each miss counts, and no removal does."""
         self._older_versions: dict[bytes, Version] = {}
 
     @property
@@ -200,12 +204,14 @@ class KeyWriter:
 
     def trim_cache(self) -> None:
         """Limit the cache of versions; called between entries."""
-        if len(self._recent_versions) > CACHED_VERSIONS_MAX:
+        if self._recent_bytes > CACHE_BYTES_MAX:
+            self._recent_bytes = 0
             self._older_versions = self._recent_versions
             self._recent_versions = {}
 
     def _newest(self, key: bytes) -> Version | None:
         """Return the live version of `key`, which is not in the new generation of the cache, or None."""
+        self._recent_bytes += CACHED_VERSION_BYTES + len(key)
         known = self._older_versions.get(key)
         if known is not None:
             return known

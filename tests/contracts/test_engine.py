@@ -254,3 +254,14 @@ def test_every_read_of_a_damaged_block_calls_for_a_repair(tmp_path: Path) -> Non
     ours = ValueError("not RocksDB's")
     assert store.classify_error(ours) is ours
     store.close()
+
+
+def test_index_stays_small_with_long_keys_also_after_a_restart(tmp_path: Path) -> None:
+    """RocksDB keeps the index in memory. Neighbours differ only at their end, so it cannot shorten them."""
+    keys = [b"k" * 30_000 + b"%04d" % number for number in range(600)]
+    for written in (keys, keys[::599]):  # two keys, so that the compaction rewrites all
+        with closing(RocksEngine(tmp_path, "store", StorageConfig())) as engine:
+            engine.write([(key, b"") for key in written])
+            engine.compact_range(None, None)
+            tables = engine._db.property_value("rocksdb.aggregated-table-properties") or ""
+            assert int(tables.split("top-level index size=")[1].split(";")[0]) < sum(map(len, keys)) / 8

@@ -175,7 +175,7 @@ def test_rule_06_range_end(store: StoreDriver, key: bytes, range_end: bytes, fou
 @pytest.mark.sources
 def test_versions_continue_after_they_have_left_the_cache(store: StoreDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cache has two generations; after them the version is read from the engine."""
-    monkeypatch.setattr(writer, "CACHED_VERSIONS_MAX", 1)
+    monkeypatch.setattr(writer, "CACHE_BYTES_MAX", 2 * writer.CACHED_VERSION_BYTES)
     for version in range(1, 8):
         store.put(b"a")
         assert store.range(b"a").response.kvs[0].version == version

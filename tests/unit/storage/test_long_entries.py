@@ -18,7 +18,7 @@ from storage.mvcc.apply import Result
 from storage.mvcc.compare import SCANNED_PAIRS_MIN
 from storage.mvcc.postponed import ROOM_BYTES
 from storage.mvcc.store import MvccStore
-from storage.mvcc.writer import DELETION_BYTES
+from storage.mvcc.writer import CACHE_BYTES_MAX, DELETION_BYTES, KeyWriter
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import CLUSTER, MEMBER
@@ -172,8 +172,8 @@ def test_long_work_reports_progress_and_writes_in_parts(name: str) -> None:
     assert store.engine.written_max <= ROWS_PER_DELETION * (PENDING_BYTES_MAX // DELETION_BYTES) + 1000
 
 
-def test_lookups_before_the_first_write_of_a_txn_report_progress() -> None:
-    """Each put looks for its lease, which takes a millisecond beside a long key."""
+def test_lookups_of_a_flat_txn_report_progress() -> None:
+    """Each put looks for its key, which can take a millisecond beside a long key."""
     store = Store()
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"n%d" % number, lease=LEASE)) for number in range(2000)]
     store.txn(rpc.TxnRequest(success=puts))
@@ -250,3 +250,13 @@ def test_repeated_deletion_scans_its_range_once() -> None:
     answer = store.txn(DELETIONS)
     assert [each.response_delete_range.deleted for each in answer.responses] == [KEYS] + [0] * 49
     assert store.engine.read_rows <= KEYS
+
+
+def test_cache_of_versions_counts_the_bytes_of_its_keys() -> None:
+    writer = KeyWriter(WatchedEngine(), lambda: None, PENDING_BYTES_MAX)
+    for revision in range(1, 41):
+        writer.begin(revision)
+        writer.put(b"%d" % revision + bytes(CACHE_BYTES_MAX // 10), b"", 0)
+        writer.unwritten.clear()
+        writer.trim_cache()
+    assert len(writer._recent_versions) + len(writer._older_versions) <= 20
