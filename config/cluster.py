@@ -14,7 +14,7 @@ from config.backup import BackupConfig
 from config.node import NodeConfig
 from protocol.errors import ConfigError
 from protocol.node import InitialCluster, InitialMember, cluster_id_of, member_id_of
-from protocol.types import RESPONSE_BYTES_MAX, ClusterId, MemberId
+from protocol.types import KEY_LIMIT_BYTES_MIN, RESPONSE_BYTES_MAX, ClusterId, MemberId
 from protocol.urls import Address
 from raft.settings import RaftConfig as RaftConfig
 
@@ -44,6 +44,9 @@ class LimitsConfig(BaseModel):
     model_config = _STRICT
 
     max_request_bytes: int = Field(1_572_864, ge=1024, le=32 << 20, description="one request; etcd's max-request-bytes")
+    max_key_bytes: int = Field(
+        KEY_LIMIT_BYTES_MIN, ge=KEY_LIMIT_BYTES_MIN, description="a new key; above it: request is too large"
+    )
     max_response_bytes: int = Field(
         RESPONSE_BYTES_MAX, ge=1 << 20, le=RESPONSE_BYTES_MAX, description="one response; for larger ranges use `limit`"
     )

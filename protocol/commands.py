@@ -109,6 +109,8 @@ class ReadKind(IntEnum):
     REVISION_AT = 152
     """This and `CHANGES` have the documents of `protocol.documents.history`."""
     CHANGES = 153
+    COPIED_BYTES = 154
+    """The size of the pairs that a command would copy, in decimal; the body is the msgpack of a gateway's `Lookup`."""
     V2 = 160
     """A read of a v2 node (`protocol.v2`)."""
     PERMIT_V2_WAIT = 161

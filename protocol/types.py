@@ -36,5 +36,7 @@ NO_MEMBER: Final = MemberId(0)
 NO_STORE: Final = StoreId(0)
 """An unknown data directory."""
 
+KEY_LIMIT_BYTES_MIN: Final = 32 << 10
+"""The lowest value of `limits.max_key_bytes`."""
 RESPONSE_BYTES_MAX: Final = (1 << 31) - 1
 """The largest message that protobuf and gRPC allow, and so the largest response of etcd."""

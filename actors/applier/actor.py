@@ -641,7 +641,7 @@ class ApplierActor:
         applied = store.apply(entry)
         if store.auth.changed:
             effects.append(auth_update(store, is_of_entry=True))
-        if reports.has_new_alarms(store):
+        if reports.has_news(store):
             effects.append(reports.update_gateway(store, scheduler.now))
         if self._leases.lessor.leader_term is not None:
             self._update_lease_timers(store, entry, effects)

@@ -19,6 +19,8 @@ from storage.v2.records import next_expiry
 
 GATEWAY_INTERVAL_MS: Final = 1000
 """Time between progress updates to the gateway."""
+GATEWAY_GROWTH_BYTES: Final = 1024 * 1024
+"""The gateway gets an update at once when the store has grown by this much: requests do not show what they store."""
 REPORT_ENTRIES: Final = 64
 REPORT_BYTES: Final = 4 * 1024 * 1024
 REPORT_DELAY_MS: Final = 100
@@ -43,6 +45,7 @@ class AppliedReports:
         self._gateway_knows = Index(0)
         self._gateway_due = Millis(0)
         self._alarm_changes_reported = 0
+        self._size_reported = 0
 
     def start(self, now: Millis) -> None:
         """Begin to count the interval of the gateway's updates."""
@@ -75,6 +78,7 @@ class AppliedReports:
         self._gateway_knows = store.applied
         self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
         self._alarm_changes_reported = store.alarms.change_count
+        self._size_reported = store.size_in_use
         progressed = StoreProgressed(
             applied=store.applied,
             revision=Revision(store.revision),
@@ -87,9 +91,10 @@ class AppliedReports:
         )
         return Send("gateway", progressed)
 
-    def has_new_alarms(self, store: MvccStore) -> bool:
-        """Return whether an alarm has changed since the last update of the gateway, which must know it immediately."""
-        return store.alarms.change_count != self._alarm_changes_reported
+    def has_news(self, store: MvccStore) -> bool:
+        """Return whether the gateway needs an update immediately: an alarm has changed, or the store has grown."""
+        has_grown = store.size_in_use - self._size_reported >= GATEWAY_GROWTH_BYTES
+        return has_grown or store.alarms.change_count != self._alarm_changes_reported
 
 
 def auth_update(store: MvccStore, *, is_of_entry: bool = False) -> Effect:

@@ -99,6 +99,7 @@ FLAG_PHRASES: Final = {
 FLAG_OF_KEY: Final = {
     **{f"raft.{key}": flag for key, flag in RAFT_FLAGS.items()},
     "limits.max_txn_ops": "max-txn-ops",
+    "limits.max_key_bytes": "max-key-bytes",
     "limits.max_request_bytes": "max-request-bytes",
     "limits.max_concurrent_streams": "max-concurrent-streams",
     "limits.keepalive_idle_ms": "grpc-keepalive-interval",
@@ -480,7 +481,7 @@ def check_support(settings: Settings, *, has_data: bool) -> None:
 
 def limits_table(settings: Settings) -> dict[str, int]:
     """Return the limits. A limit of 0 streams or a timeout of 0 means the default, as in etcd."""
-    table = {"max_txn_ops": settings.number("max-txn-ops")}
+    table = {"max_txn_ops": settings.number("max-txn-ops"), "max_key_bytes": settings.number("max-key-bytes")}
     table["max_request_bytes"] = adjusted(
         settings, "max-request-bytes", settings.number("max-request-bytes"), 1024, REQUEST_BYTES_MAX
     )

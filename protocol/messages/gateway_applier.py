@@ -81,8 +81,8 @@ class ReadsServed(LocalMessage):
 
 
 class StoreProgressed(LocalMessage):
-    """State of the store: sent after it opened, after an installation, and at most once a second while entries are
-    applied.
+    """State of the store: sent after it opened, after an installation, once a second while entries are applied, and
+    whenever it has grown by 1 MiB.
 
     `alarms` are `(AlarmType, member)`; a change of them is sent immediately.
     `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.

@@ -321,6 +321,12 @@ def _sizes(permissions: PermissionChecks, identity: Identity, body: bytes, _read
     permissions.require_read(identity, start, end or b"\0")
 
 
+def _copied_bytes(permissions: PermissionChecks, identity: Identity, body: bytes, _reader: Reader) -> None:
+    for keys in msgpack.unpackb(body):
+        for key in keys:
+            permissions.require_write(identity, key)
+
+
 def _changes(permissions: PermissionChecks, identity: Identity, body: bytes, _reader: Reader) -> None:
     request = decode(ChangesRequest, body)
     permissions.require_read(identity, request.key, request.range_end)
@@ -349,6 +355,7 @@ _READS: Final[dict[int, RequestCheck]] = {
     ReadKind.RANGE_PAGE: _range,
     ReadKind.PERMIT_RANGE: _range,
     ReadKind.SIZES: _sizes,
+    ReadKind.COPIED_BYTES: _copied_bytes,
     ReadKind.CHANGES: _changes,
     ReadKind.REVISION_AT: _any_user,
     ReadKind.READABLE_RANGES: _any_user,

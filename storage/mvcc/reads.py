@@ -39,11 +39,12 @@ from storage.mvcc.apply import Result
 from storage.mvcc.changes import changes_slices
 from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
-from storage.mvcc.records import LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
+from storage.mvcc.records import KV, LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
 from storage.mvcc.sizes import SizesRequest, sizes_slices
 from storage.mvcc.stamps import revisions_at
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
+from storage.mvcc.values import record_bytes
 from storage.v2.reads import v2_response_slices
 
 _ANY_COMPACTION: Final = 1 << 62
@@ -96,6 +97,21 @@ def lease_key_slices(engine: Engine, times: LeaseTimeToLiveResponse, header: byt
         key = attached_key(row_key)
         fields.append(b"\x2a" + varint(len(key)) + key)
     return b"".join(fields)
+
+
+def copied_bytes_slices(engine: Engine, copied_keys: list[bytes], long_keys: list[bytes]) -> Slices:
+    """Add up the pairs of `copied_keys`, without their keys. Refuse the command if one of `long_keys` would be new."""
+    for key in long_keys:
+        if engine.get(KV + key) is None:
+            raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
+    size = 0
+    budget = SliceBudget(engine.timings)
+    for key in copied_keys:
+        row = engine.get(KV + key)
+        size += 0 if row is None else record_bytes(row) - len(key)
+        if budget.is_spent_by(row, lookups=1):
+            yield None
+    return b"%d" % size
 
 
 class ReadJob(NamedTuple):
@@ -236,6 +252,9 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
         return v2_response_slices(store, body), store.revision
     if kind == ReadKind.SIZES:
         return sizes_slices(store, SizesRequest(*msgpack.unpackb(body))), _ANY_COMPACTION
+    if kind == ReadKind.COPIED_BYTES:
+        copied_keys, long_keys = msgpack.unpackb(body)
+        return copied_bytes_slices(store.engine, copied_keys, long_keys), _ANY_COMPACTION
     if kind == ReadKind.CHANGES:
         return changes_slices(store, decode(ChangesRequest, body)), store.compacted
     if kind == ReadKind.LEASES:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 
 from protocol.commands import CommandKind, ReadKind
+from protocol.types import KEY_LIMIT_BYTES_MIN
 
 
 class RequiredAccess(Enum):
@@ -45,6 +46,15 @@ class Queue(Enum):
     """To the applier, immediately."""
 
 
+class Lookup(NamedTuple):
+    """The keys of a command that the store may have to be asked about first (`actors.gateway.core.lookups`)."""
+
+    copied_keys: tuple[bytes, ...] = ()
+    """Those that it puts with `ignore_value`."""
+    long_keys: tuple[bytes, ...] = ()
+    """Those that it puts and that are longer than `KEY_LIMIT_BYTES_MIN`."""
+
+
 class Route(NamedTuple):
     """Where a request goes, and as which `CommandKind` or `ReadKind`."""
 
@@ -56,6 +66,17 @@ class Route(NamedTuple):
     """Whether the store always refuses the request without a user; the gateway then refuses it before the log."""
     is_long: bool = False
     """Whether it reads the whole store, so that the usual timeout does not apply."""
+    lookup: Lookup | None = None
+    copied_bytes: int = 0
+    """What the store has answered for `Lookup.copied_keys`."""
+
+
+def with_key(route: Route, key: bytes, *, is_copied: bool = False) -> Route:
+    """Return the route of a command that puts one key."""
+    is_long = len(key) > KEY_LIMIT_BYTES_MIN
+    if not is_long and not is_copied:
+        return route
+    return route._replace(lookup=Lookup((key,) if is_copied else (), (key,) if is_long else ()))
 
 
 def command(kind: CommandKind, *, grows_store: bool = False, needs_user: bool = False) -> Route:

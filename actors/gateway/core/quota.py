@@ -6,11 +6,12 @@ Invariant: a request over the quota is refused after the alarm is raised, or has
 from collections.abc import Callable
 from typing import Final
 
+from actors.gateway.core.batches import Batch, Batcher
 from actors.gateway.core.calls import Call, Calls, OnAnswer
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import StoreProgressed
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import MemberId
+from protocol.types import Index, MemberId
 
 PUT_OVERHEAD_BYTES: Final = 256
 """Added to key and value when a put is counted against the quota (etcd-semantics, rule 52)."""
@@ -38,6 +39,10 @@ class Quota:
 
         Not what was proposed: while nothing is applied no report comes, and refused puts would add up to an alarm.
         """
+        self._reported = Index(0)
+        self._promised: dict[Call, int] = {}
+        """The most that each copy on its way can store. One whose client is gone can still be applied."""
+        self._promised_bytes = 0
         self._waiting: list[Call] = []
         self._is_raising = False
         calls.rooms.append(self)
@@ -46,17 +51,36 @@ class Quota:
         """Whether `count` further commands of `size` bytes together exceed the quota."""
         return 0 < self._quota_bytes <= self._used_bytes + size + count * PUT_OVERHEAD_BYTES
 
-    def applied(self, size: int, count: int) -> None:
-        self._used_bytes += size + count * PUT_OVERHEAD_BYTES
+    def promise(self, call: Call, size: int) -> bool:
+        """Count `size` bytes that a command may store, until it is applied; return False if they may not fit."""
+        if self.would_exceed(self._promised_bytes + size, 0):
+            return False
+        if size:
+            self._promised[call] = size
+            self._promised_bytes += size
+        return True
+
+    def applied(self, batch: Batch, index: Index, commands: Batcher) -> None:
+        """Count the batch in the entry `index`, unless the store has reported its size since."""
+        if index > self._reported:
+            self._used_bytes += batch.size + len(batch.calls) * PUT_OVERHEAD_BYTES
+        elif commands.waiting and self.would_exceed(0, 0):
+            self._raise()  # those that wait were admitted while there was room
+        if self._promised:
+            for call in batch.calls if commands.unanswered or commands.waiting else list(self._promised):
+                self._promised_bytes -= self._promised.pop(call, 0)
 
     def on_progressed(self, message: StoreProgressed) -> None:
-        self._used_bytes = message.logical_bytes
+        self._used_bytes, self._reported = message.logical_bytes, message.applied
         self.is_raised = (rpc.NOSPACE, self._member) in message.alarms
 
     def refuse_after_alarm(self, call: Call) -> None:
         """Raise the alarm, then refuse an open call, so that its client can find the alarm."""
         self._waiting.append(call)
-        if not self._is_raising:
+        self._raise()
+
+    def _raise(self) -> None:
+        if not self._is_raising and not self.is_raised:
             self._is_raising = True
             self._raise_alarm(rpc.NOSPACE, self._member, self._on_raised)
 

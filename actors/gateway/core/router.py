@@ -16,6 +16,7 @@ from actors.gateway.core.calls import Call, Calls, OnAnswer, Steps
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.early_replies import EarlyReplies
 from actors.gateway.core.late_answers import LateAnswers
+from actors.gateway.core.lookups import Lookups
 from actors.gateway.core.methods import (
     AtLearner,
     Method,
@@ -107,6 +108,7 @@ class Core:
         late = LateAnswers(calls, watermark, self.spools)
         self._early = EarlyReplies(identity, watermark, self.access)
         self._quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
+        self._lookups = Lookups(config.limits, calls, self._quota, self.ask)
         self.writes = Writes(calls, numbers, watermark, late, self._early, self._quota, self.has_leader)
         self.reads = Reads(calls, numbers, watermark, late, self.metrics, election_timeout_ms, self.has_leader)
         self._election_timer = Timer(self.scheduler, self._on_cut_off)
@@ -243,7 +245,7 @@ class Core:
             return
         sent = self.writes.batcher
         is_over_quota = route.grows_store and self._quota.would_exceed(
-            sent.unanswered_bytes + len(body), sent.unanswered + 1
+            sent.unanswered_bytes + len(body) + route.copied_bytes, sent.unanswered + 1
         )
         if is_over_quota and self._quota.is_raised:
             raise ClientError(ErrorCode.NO_SPACE)
@@ -256,7 +258,7 @@ class Core:
         self.open(call)
         if is_over_quota:
             self._quota.refuse_after_alarm(call)
-        else:
+        elif not self._lookups.takes(call, route, body):
             self.writes.add(call, route.kind, body)
 
     def _version_allows(self, call: Call, kind: int, body: bytes) -> bool:

@@ -90,7 +90,7 @@ class Writes:
 
     def _answer(self, batch: Batch, results: tuple[tuple[int, bytes], ...]) -> None:
         self.batcher.answered(batch.number)
-        self._quota.applied(batch.size, len(batch.calls))
+        self._quota.applied(batch, self._watermark.applied, self.batcher)
         for call in batch.calls:
             call.is_unapplied = False
         self._late.answer_batch(batch, results, is_read=False)

@@ -796,6 +796,12 @@ def test_stop_waits_for_one_table_of_a_defragmentation(node: Node) -> None:
     assert any(isinstance(effect, Halt) for effect in effects)
 
 
+def test_growth_of_the_store_is_reported_at_once(node: Node) -> None:
+    node.apply(node.commands(CommandKind.PUT, PutRequest(key=b"k", value=bytes(600_000)).SerializeToString()))
+    effects = node.apply(node.commands(CommandKind.PUT, PutRequest(key=b"k", ignore_value=True).SerializeToString()))
+    assert sent(effects, StoreProgressed)[0].logical_bytes > 1_200_000
+
+
 def test_alarm_and_auth_changes_are_sent_before_the_answer(node: Node) -> None:
     """The gateway needs the new state before it sends early replies for later entries."""
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=MEMBER, alarm=AlarmType.NOSPACE)

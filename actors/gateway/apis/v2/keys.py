@@ -29,7 +29,7 @@ from actors.gateway.apis.rpc import GrpcError
 from actors.gateway.apis.v2.calls import CallRefused, V2Calls
 from actors.gateway.apis.v2.parameters import METHODS, V2_KEYS, V2Request, V2Wait, form_of, parse_v2_request
 from actors.gateway.core.credentials import Credentials
-from actors.gateway.core.methods import Method, command, internal, linearizable, serializable
+from actors.gateway.core.methods import Method, command, internal, linearizable, serializable, with_key
 from actors.gateway.core.streams import Pieces, StreamHead
 from actors.gateway.services.v2 import V2_WAIT, encode_v2_wait
 from protocol.commands import CommandKind, ReadKind
@@ -42,7 +42,8 @@ from storage.v2.json import error_json, without_nodes
 
 _ACTION_BYTES: Final = 64
 """A response names its action within this many bytes."""
-_WRITE: Final = internal("v2.Write", command(CommandKind.V2, grows_store=True))
+_WRITE_ROUTE: Final = command(CommandKind.V2, grows_store=True)
+_WRITE: Final = internal("v2.Write", _WRITE_ROUTE)
 _DELETE: Final = internal("v2.Delete", command(CommandKind.V2))
 _READ: Final = internal("v2.Read", linearizable(ReadKind.V2))
 _READ_LOCAL: Final = internal("v2.Read", serializable(ReadKind.V2))
@@ -57,7 +58,9 @@ def store_call(request: V2Request) -> tuple[Method, bytes]:
     content = request.content
     assert not isinstance(content, V2Wait), "a wait is a stream"
     if isinstance(content, V2Command):
-        return _DELETE if content.action in V2_REMOVALS else _WRITE, encode_v2_command(content)
+        route = with_key(_WRITE_ROUTE, content.path)
+        write = _WRITE if route.lookup is None else internal(_WRITE.name, route)
+        return _DELETE if content.action in V2_REMOVALS else write, encode_v2_command(content)
     return _READ if request.linearizable else _READ_LOCAL, encode_v2_read(content)
 
 

@@ -12,6 +12,7 @@ from actors.gateway.core.methods import (
     linearizable,
     parsed,
     serializable,
+    with_key,
 )
 from actors.gateway.services.kv import validation
 from protocol.commands import CommandKind, ReadKind, plain_put
@@ -35,9 +36,11 @@ def _require(code: ErrorCode) -> None:
 
 
 def _check_put(body: bytes, _operations_max: int) -> Route:
-    if plain_put(body) is None:
-        _require(validation.check_put(rpc.PutRequest.FromString(body)))
-    return _PUT
+    if plain_put(body) is not None:
+        return _PUT
+    request = rpc.PutRequest.FromString(body)
+    _require(validation.check_put(request))
+    return with_key(_PUT, request.key, is_copied=request.ignore_value)
 
 
 def _check_range(body: bytes, _operations_max: int) -> Route:
@@ -62,13 +65,15 @@ def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Rou
     _require(result.code)
     if result.read_only:
         return (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
-    return command(CommandKind.TXN, grows_store=result.has_put, needs_user=result.has_keys)
+    route = command(CommandKind.TXN, grows_store=result.has_put, needs_user=result.has_keys)
+    return route if result.lookup is None else route._replace(lookup=result.lookup)
 
 
 def _check_txn(body: bytes, operations_max: int) -> Route | None:
     """Return the route of a txn that one step of the check decides; leave larger ones to `LargeTxns`."""
-    if operations_max and guarded_put(body) is not None:
-        return _TXN_WITH_PUT
+    guarded = guarded_put(body)
+    if operations_max and guarded is not None:
+        return with_key(_TXN_WITH_PUT, guarded[0])
     if len(body) > TXN_BYTES_AT_ONCE_MAX:
         return None
     try:

@@ -16,8 +16,10 @@ from collections.abc import Generator, Iterable
 from itertools import repeat
 from typing import Final, NamedTuple, TypeVar
 
+from actors.gateway.core.methods import Lookup
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import KEY_LIMIT_BYTES_MIN
 
 KeyRange = tuple[bytes, bytes]
 """First key and end, in the API's form: an empty end means the first key alone."""
@@ -139,6 +141,7 @@ class TxnCheckResult(NamedTuple):
     """A branch has a put, so the quota applies."""
     has_keys: bool = False
     """The txn has a key, so it needs a user while authentication is enabled."""
+    lookup: Lookup | None = None
 
 
 Steps = Generator[None, None, T]
@@ -154,15 +157,19 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
         return TxnCheckResult(refused.code)
     if check.writes_twice:
         return TxnCheckResult(ErrorCode.DUPLICATE_KEY)
-    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, check.has_keys)
+    lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys)) if check.copied_keys or check.long_keys else None
+    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, check.has_keys, lookup)
 
 
 class _TxnCheck:
     """The check of one txn. Each level of nesting returns what its branches write."""
 
-    __slots__ = ("_until_pause", "has_keys", "has_put", "writes", "writes_twice")
+    __slots__ = ("_until_pause", "copied_keys", "has_keys", "has_put", "long_keys", "writes", "writes_twice")
 
     def __init__(self) -> None:
+        self.copied_keys: dict[bytes, None] = {}
+        """Each once, because only one branch can put it."""
+        self.long_keys: list[bytes] = []
         self.has_keys = False
         self.has_put = False
         self.writes = False
@@ -202,8 +209,7 @@ class _TxnCheck:
                 code = check_range(operation.request_range)
                 self.has_keys = True
             elif request_type == "request_put":
-                code = check_put(operation.request_put)
-                puts.append(operation.request_put.key)
+                code = self._put(operation.request_put, puts)
             elif request_type == "request_delete_range":
                 code = check_delete(operation.request_delete_range)
                 deleted.append((operation.request_delete_range.key, operation.request_delete_range.range_end))
@@ -223,6 +229,15 @@ class _TxnCheck:
         if self.writes_twice or (not nested and len(puts) + len(deleted) < (1 if inner else 2)):
             return NO_WRITES
         return (yield from self._join(puts, deleted, nested))
+
+    def _put(self, put: rpc.PutRequest, puts: list[bytes]) -> ErrorCode:
+        key = put.key
+        puts.append(key)
+        if put.ignore_value:
+            self.copied_keys[key] = None
+        if len(key) > KEY_LIMIT_BYTES_MIN:
+            self.long_keys.append(key)
+        return check_put(put)
 
     def _join(self, puts: list[bytes], deleted: list[KeyRange], nested: list[tuple[Writes, Writes]]) -> Steps[Writes]:
         """Return what a branch writes, and set `writes_twice` by etcd's rules (etcd-semantics, rule 21).

@@ -1,0 +1,102 @@
+"""Commands that only the store can judge: a put with `ignore_value` stores a value that its request does not have, and
+a key above `limits.max_key_bytes` is allowed if it exists already.
+
+They wait before the log and go one at a time: a read of their keys, then the command. Reads in parallel would all see
+the store before the first command. Copies that fit into the quota even with the largest values do not wait.
+Invariant: the later commands of a ZeroMQ client do not overtake one that waits here.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import msgpack
+
+from actors.gateway.core.calls import Call, Calls, Steps
+from actors.gateway.core.methods import Lookup, Route, linearizable
+from actors.gateway.core.quota import Quota
+from actors.gateway.core.sharing import Holder
+from actors.runtime.scheduler import TurnHook
+from config.cluster import LimitsConfig
+from protocol.commands import ReadKind
+from storage.spool import whole
+
+_READ: Final = linearizable(ReadKind.COPIED_BYTES)
+
+
+class Lookups:
+    """The commands of one gateway that wait for a read of their keys."""
+
+    def __init__(
+        self, limits: LimitsConfig, calls: Calls, quota: Quota, ask: Callable[[Call, Route, bytes], None]
+    ) -> None:
+        """`ask` is `Core.ask`."""
+        self._queues: dict[Holder, deque[tuple[Call, Route, bytes]]] = {}
+        """In the order of their turns. That of the current call stays, even if it is empty."""
+        self._current: Call | None = None
+        self._limits = limits
+        self._calls = calls
+        self._quota = quota
+        self._ask = ask
+        self._hook = TurnHook(calls.scheduler, self._begin_next, adds_calls=True)
+        calls.rooms.append(self)
+
+    def takes(self, call: Call, route: Route, body: bytes) -> bool:
+        """Return whether an open call must wait; if so, it is asked again later."""
+        lookup = route.lookup
+        if (lookup is None and not self._queues) or call is self._current:
+            return False
+        holder = call.credentials.holder
+        is_behind = holder.has_one_queue and holder in self._queues
+        if not is_behind and (lookup is None or self._can_skip(call, lookup)):
+            return False
+        self._queues.setdefault(holder, deque()).append((call, route, body))
+        self._hook.plan()
+        return True
+
+    def _too_long(self, lookup: Lookup) -> list[bytes]:
+        return [key for key in lookup.long_keys if len(key) > self._limits.max_key_bytes]
+
+    def _can_skip(self, call: Call, lookup: Lookup) -> bool:
+        copied_bytes_max = len(lookup.copied_keys) * self._limits.max_request_bytes
+        return not self._too_long(lookup) and self._quota.promise(call, copied_bytes_max)
+
+    def _begin_next(self) -> bool:
+        while self._queues and self._current is None:
+            holder = next(iter(self._queues))
+            queue = self._queues.pop(holder)
+            if queue:
+                self._queues[holder] = queue
+                call, route, body = queue.popleft()
+                if call.is_open:
+                    self._begin(call, route, body)
+        return False
+
+    def _begin(self, call: Call, route: Route, body: bytes) -> None:
+        self._calls.close(call)
+        self._current = call
+        try:
+            if route.lookup is not None and not self._can_skip(call, route.lookup):
+                self._calls.run(call, self._steps(call, route, route.lookup, body))
+                return
+            self._ask(call, route, body)
+        except Exception as error:  # noqa: BLE001 - only this call fails
+            self._calls.fail(call, error)
+        self._current = None
+
+    def _steps(self, call: Call, route: Route, lookup: Lookup, body: bytes) -> Steps:
+        try:
+            self._ask(call, _READ, msgpack.packb((lookup.copied_keys, self._too_long(lookup))))
+            answer = yield
+            self._ask(call, route._replace(copied_bytes=int(whole(answer))), body)
+            return (yield)
+        finally:
+            self._current = None
+            self._hook.plan()
+
+    def waiting_calls(self) -> list[Call]:
+        return [call for queue in self._queues.values() for call, _, _ in queue]
+
+    def drop_closed(self) -> None:
+        for holder, queue in self._queues.items():
+            self._queues[holder] = deque([each for each in queue if each[0].is_open])
