@@ -120,6 +120,9 @@ class StorageConfig(BaseModel):
     )
     wal_segment_bytes: int = Field(64 << 20, ge=4096, description="size of one preallocated log file")
     block_cache_bytes: int = Field(32 << 20, ge=1 << 20, description="RocksDB block cache; grows with the files")
+    max_block_cache_bytes: int = Field(
+        0, ge=0, description="size at which it stops growing; 0: by the memory limit of the cgroup, if there is one"
+    )
     memtable_bytes: int = Field(32 << 20, ge=1 << 16, description="RocksDB write buffer")
 
 

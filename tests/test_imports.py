@@ -39,6 +39,7 @@ AT_THE_EDGE = {
     "actors/runtime/bootstrap.py", "actors/runtime/sockets.py",
     "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
     "storage/engine/checkpoint.py", "storage/engine/disk.py", "storage/engine/rocksdb.py", "backup/bucket.py",
+    "storage/volumes.py",
     "backup/succession.py",
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""

@@ -71,6 +71,7 @@ from storage.snapshot_file import (
     history_in,
     last_time_in,
 )
+from storage.volumes import RESERVE_FILE
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 from tools.backup import END, Chosen, Identities, Source, To
@@ -82,7 +83,7 @@ DIGEST_BYTES: Final = 32
 SECTOR_BYTES: Final = 512
 LOST_STORE: Final = StoreId(2)
 """Stands for the data directories that are gone. Real ones have odd ids."""
-NODE_DATA: Final = (NODE_FILE_NAMES | {MEMBER_PATH}) - {"fixtures", TIMELINE_FILE, LOCK_FILE}
+NODE_DATA: Final = (NODE_FILE_NAMES | {MEMBER_PATH}) - {"fixtures", TIMELINE_FILE, LOCK_FILE, RESERVE_FILE}
 """What a node does not write before it has data."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 

@@ -432,7 +432,7 @@ def _setup(reading: Reading) -> Iterator[Finding]:
 
 def _alarms(reading: Reading) -> Iterator[Finding]:
     if "NOSPACE" in reading.alarms:
-        evidence = "A store has reached its quota, and the alarm NOSPACE is active."
+        evidence = "A store has reached its quota or filled its disk, and the alarm NOSPACE is active."
         remedy = "See what fills it, delete keys if the history is small, free the space, and clear the alarm:"
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "etcdctl alarm disarm")
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
@@ -552,7 +552,7 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
         free, whole = (member.value(f"actd_disk_{what}_bytes", **disk) or 0 for what in ("free", "size"))
         if free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
             evidence = f"{disk['directory']} has {size_text(free)} of {size_text(whole)} free."
-            remedy = "A member stops when its disk is full. Delete other files or enlarge the disk; on its machine:"
+            remedy = "A full disk stops all puts. Delete other files or enlarge the disk; on its machine:"
             steps = (f"df -h {disk['directory']}",)
             yield Finding("disk_full", "bad", f"The disk of {name} is nearly full", evidence, remedy, steps)
     files, limit = member.value("process_open_fds") or 0, member.value("process_max_fds") or 0

@@ -34,6 +34,7 @@ from actors.tls.certificates import open_tls
 from actors.tls.expiry import CertificateExpiry
 from protocol.messages import gateway_raft
 from protocol.urls import Address
+from storage.volumes import Volumes
 
 
 def run_gateway(context: ProcessContext) -> int:
@@ -46,6 +47,7 @@ def run_gateway(context: ProcessContext) -> int:
     sockets = SocketPoller()
     links = context.open_links(sockets, zmq_context, "gateway")
     core.unix_ns = time.time_ns
+    core.quota.spare_bytes = Volumes(context.disk().root, context.config.storage).spare_bytes
     gateway = GatewayLoop(core, loop, links, context.supervisor_link, lambda report: view.on_metrics(report))
     health = HealthService(serving=False)
 

@@ -15,6 +15,7 @@ from setproctitle import setproctitle
 
 from actors.runtime.loop import REASON_CHARS_MAX
 from actors.runtime.process import ProcessContext, Role
+from actors.supervisor.cgroup import Cgroup
 from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, kill
@@ -78,6 +79,7 @@ class ActorProcesses:
         self._launcher = launcher
         self._slow_kills: Counter[str] = Counter()
         """By role. A successful start does not reset it: a follower may get the slow entry only after its start."""
+        self._cgroup = Cgroup()
         self._start_directory = Path.cwd()
         self._log = structlog.get_logger().bind(node=node.name, actor="supervisor")
 
@@ -194,6 +196,8 @@ class ActorProcesses:
         code = os.waitstatus_to_exitcode(status)
         if child.halted is not None:
             return child, child.halted.reason
+        if code == -signal.SIGKILL and (cause := self._cgroup.cause_of_kill()):
+            return child, f"killed by signal {-code}, {cause}"
         return child, f"killed by signal {-code}" if code < 0 else f"exit status {code}"
 
     def _read_last_messages(self, child: ActorProcess) -> None:

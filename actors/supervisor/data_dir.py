@@ -50,6 +50,7 @@ from storage.kept_data import KEPT_DIR, STORIES_FILE, Unshared, mark_folder, mov
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import highest_ms
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
+from storage.volumes import RESERVE_FILE
 from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR, LogReader
 from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
@@ -73,7 +74,7 @@ LOCK_FILE = "lock"
 NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset(
     (IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR)
-) | {TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, "fixtures", "lost+found"}
+) | {TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, RESERVE_FILE, "fixtures", "lost+found"}
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""

@@ -8,6 +8,7 @@ fatal failure, or too many restarts in a row, ends the node, unless it is damage
 (`actors/supervisor/watchdog.py`), not because it works or waits for a long time.
 """
 
+import errno
 import json
 import os
 import select
@@ -35,6 +36,7 @@ from actors.runtime.bootstrap import (
 from actors.runtime.process import Role
 from actors.runtime.tuning import raise_open_files_limit
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found, reason_not_to_serve
+from actors.supervisor.cgroup import Cgroup
 from actors.supervisor.children import (
     HELPER_REQUESTERS,
     HELPERS,
@@ -57,6 +59,7 @@ from actors.supervisor.data_dir import (
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.process import EXIT_FAILED, Stopped, run_in_child_process
 from actors.supervisor.repair import Repair, ask_for_repair
+from actors.supervisor.sizing import fit
 from actors.supervisor.watchdog import PAUSE_S_MIN, STALLED_S_MIN
 from actors.tls.certificates import is_self_signed, make_peer_certificate
 from actors.tls.peers import PeerTls
@@ -71,12 +74,17 @@ from protocol.timeline import NO_TIMELINE
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation
 from protocol.urls import connect_urls, parse_url
 from storage.engine.disk import PosixDisk
+from storage.volumes import Volumes, volume_bytes
 
 WATCH_INTERVAL_S: Final = 0.5
 
 
 class _RestoreIsDue(Exception):
     """Only the backup has the cluster, and this node is to restore it."""
+
+
+def _is_fatal(halted: lifecycle.ActorHalted, *, has_more_room: bool) -> bool:
+    return halted.fatal and not (has_more_room and os.strerror(errno.ENOSPC) in halted.reason)
 
 
 class Supervisor:
@@ -104,7 +112,10 @@ class Supervisor:
                 initial cluster is the one of `config`.
             on_message: called with the messages that `launcher` receives.
         """
+        volume = min(volume_bytes(data_dir), volume_bytes(Path(node.wal_dir or data_dir)))
+        config, self._lowered = fit(config, Cgroup().memory_bytes(), volume)
         self._config = config
+        self._volumes = Volumes(data_dir, config.storage)
         self._node = node
         self._launcher = launcher
         self._on_message = on_message
@@ -139,6 +150,8 @@ class Supervisor:
         """Run the node until it is stopped or fails; return the exit status."""
         setproctitle(f"actd: {self._node.name} supervisor")
         raise_open_files_limit()
+        if self._lowered:
+            self._log.info("sizes_fitted", reason="the cgroup's memory limit, or a small volume", **self._lowered)
         try:
             self._catch_signals()
             while (damaged := self._run_actors()) is not None:
@@ -163,6 +176,7 @@ class Supervisor:
 
     def _run_actors(self) -> Damaged | None:
         """Run the actors until the node is to stop, or has stopped them because of the damage that is returned."""
+        self._release_reserve()
         try:
             self._open_directory()
         except Damaged as damaged:
@@ -173,10 +187,20 @@ class Supervisor:
         self._start_gateway()
         self._checked_at = time.monotonic()
         while not self._is_ending:
+            with suppress(StartRefused):  # another volume is mounted over ours
+                self._volumes.keep_reserve(self._directory.check_locked)
             self._watch()
         self._stop_all()
         damaged_now, self._damaged = self._damaged, None
         return None if self._stopping else damaged_now
+
+    def _release_reserve(self) -> bool:
+        """Only for a start: while the actors run, the program that fills the volume would take this space too."""
+        is_released = self._volumes.release_reserve()
+        if is_released:
+            remedy = "compact and defragment, or make room; then disarm the alarm NOSPACE"
+            self._log.warning("reserve_released", reason="the volume is full", remedy=remedy)
+        return is_released
 
     def _open_directory(self) -> None:
         while not self._open_unless_restore_is_due():
@@ -555,7 +579,8 @@ class Supervisor:
             return
         message = child.supervisor_link.progress.last_message
         self._log.error("actor_died", role=child.role, pid=child.pid, reason=reason, last_message=message)
-        if child.halted is not None and child.halted.fatal:
+        has_more_room = self._release_reserve()
+        if child.halted is not None and _is_fatal(child.halted, has_more_room=has_more_room):
             self._on_fatal(child.halted)
             return
         # raft reports that the group has started when the whole log is applied, including the entry that may have
@@ -578,7 +603,7 @@ class Supervisor:
             return
         for other in [other for other in self._children.running.values() if other.role != "gateway"]:
             self._children.kill(other)
-            if other.halted is not None and other.halted.fatal:
+            if other.halted is not None and _is_fatal(other.halted, has_more_room=has_more_room):
                 self._on_fatal(other.halted)
         self._restart_group_at = time.monotonic() + wait
 

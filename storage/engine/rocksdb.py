@@ -83,6 +83,11 @@ Far fewer would make each compaction of revisions rewrite all values, because it
 """
 
 
+def _file_bytes(config: StorageConfig) -> int:
+    """A compaction needs free space and memory for its files, so they shrink with the write buffer."""
+    return min(_FILE_BYTES, config.memtable_bytes // 2)
+
+
 def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     """Return the options of a store, chosen for little memory first, then for point reads and short scans."""
     options = Options(raw_mode=True)
@@ -99,12 +104,13 @@ def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     options.set_level_compaction_dynamic_level_bytes(True)
-    options.set_max_bytes_for_level_base(_FIRST_LEVEL_BYTES)
+    file_bytes = _file_bytes(config)
+    options.set_max_bytes_for_level_base(_FIRST_LEVEL_BYTES // _FILE_BYTES * file_bytes)
     options.set_level_zero_file_num_compaction_trigger(_LEVEL_0_FILES)
     options.set_level_zero_slowdown_writes_trigger(_LEVEL_0_FILES_SLOWDOWN)
     options.set_level_zero_stop_writes_trigger(_LEVEL_0_FILES_STOP)
-    options.set_target_file_size_base(_FILE_BYTES)
-    options.set_max_compaction_bytes(_COMPACTION_FILES_MAX * _FILE_BYTES)
+    options.set_target_file_size_base(file_bytes)
+    options.set_max_compaction_bytes(_COMPACTION_FILES_MAX * file_bytes)
     options.set_bytes_per_sync(_SYNC_EVERY_BYTES)
     options.set_allow_concurrent_memtable_write(False)  # there is one writer, for which this is faster
     options.set_paranoid_checks(True)
@@ -156,7 +162,7 @@ class RocksEngine:
         self.timings = Timings(perf_counter)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         self._cache = Cache(config.block_cache_bytes)
-        self._cache_bytes_min = config.block_cache_bytes
+        self._cache_bytes_min, self._cache_bytes_max = config.block_cache_bytes, config.max_block_cache_bytes
         options = rocks_options(config, self._cache)
         options.set_use_direct_reads(direct and _can_read_directly(root / path / "CURRENT"))
         try:
@@ -169,7 +175,7 @@ class RocksEngine:
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property since 0.3.29
         self._get: Callable[[bytes], bytes | None] = self._db.get
         self._block_bytes = _BLOCK_BYTES
-        self._long_keys_bytes = 0
+        self._long_keys_bytes_left = _file_bytes(config)
         if not read_only:  # a checkpoint is read once
             self._fit_cache()
             tables = self._db.property_value("rocksdb.aggregated-table-properties") or ""
@@ -178,9 +184,9 @@ class RocksEngine:
 
     def _fit_blocks(self, key_bytes: int, total_bytes: int) -> None:
         """Count keys of one length, and enlarge the blocks of new files if they need that."""
-        self._long_keys_bytes += total_bytes if key_bytes > _LONG_KEY_BYTES else 0
+        self._long_keys_bytes_left -= total_bytes if key_bytes > _LONG_KEY_BYTES else 0
         block_bytes = min(1 << (_KEYS_PER_BLOCK * key_bytes - 1).bit_length(), _BLOCK_BYTES_MAX)
-        if self._long_keys_bytes > _FILE_BYTES and block_bytes > self._block_bytes:
+        if self._long_keys_bytes_left < 0 and block_bytes > self._block_bytes:
             self._block_bytes = block_bytes
             try:
                 self._db.set_options({"block_based_table_factory": f"{{block_size={block_bytes};}}"})
@@ -188,7 +194,8 @@ class RocksEngine:
                 raise _failure("options cannot be written", error) from error
 
     def _fit_cache(self) -> None:
-        self._cache.set_capacity(max(self._cache_bytes_min, self.disk_bytes() // _DISK_BYTES_PER_CACHE_BYTE))
+        wanted = self.disk_bytes() // _DISK_BYTES_PER_CACHE_BYTE
+        self._cache.set_capacity(max(self._cache_bytes_min, min(wanted, self._cache_bytes_max or wanted)))
 
     def get(self, key: bytes) -> bytes | None:
         self.on_progress()

@@ -9,19 +9,22 @@ import re
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 from clusters import Cluster, put_until_acknowledged, running, wait_until
 from mounts import SmallDisk
 
-from actd.errors import ActdError
+from actd import Client
+from actd.errors import ActdError, NoSpace
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 MakeCluster = Callable[..., Cluster]
 WITHOUT_ROOTS_RIGHTS = ("setpriv", "--bounding-set=-dac_override,-dac_read_search", "--inh-caps=-all")
 """Command prefix that removes root's right to ignore file modes."""
 KEYS = 120
+SMALL_FILES = {"wal_segment_bytes": 1 << 20, "memtable_bytes": 1 << 20}
 
 
 def segments(node: Path) -> list[Path]:
@@ -240,57 +243,84 @@ def test_undamaged_node_catches_up_after_restart(two_of_three: Cluster) -> None:
     assert launcher.wait(60) == 0
 
 
-@pytest.mark.parametrize(
-    ("memtable_bytes", "names"),
-    [(1 << 20, r"store/\d+\.sst"), (64 << 20, r"wal/\S+\.wal")],
-    ids=["store", "log"],
-)
-def test_full_disk_stops_its_node_until_space_is_free(
-    make_cluster: MakeCluster, tmp_path: Path, memtable_bytes: int, names: str
+def fill_store(client: Client) -> int:
+    """Put large values until they are refused for space; return the number of acknowledged ones."""
+    for number in range(1000):
+        try:
+            client.put(f"fill/{number}", os.urandom(200_000))
+        except NoSpace:
+            return number
+    raise AssertionError("the volume holds less than that")
+
+
+def fill_volume(disk: SmallDisk) -> None:
+    with suppress(OSError), (disk.path / "filler").open("ab", 0) as filler:
+        while True:
+            filler.write(bytes(1 << 20))
+
+
+def test_full_member_raises_the_alarm_starts_from_its_reserve_and_recovers(tmp_path: Path) -> None:
+    with (
+        closing(SmallDisk(tmp_path / "small", "64m")) as disk,
+        running(Cluster(tmp_path / "node", 1, storage=SMALL_FILES)) as cluster,
+    ):
+        launcher = cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
+        cluster.await_serving("n1")
+        with cluster.client() as client:
+            filled = fill_store(client)
+        launcher.terminate()
+        assert launcher.wait(60) == 0
+        assert "actor_died" not in launcher.log
+        fill_volume(disk)
+        cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
+        cluster.await_serving("n1")
+        with cluster.client() as client:
+            deletion = client.delete_prefix("fill/")
+            assert deletion.deleted == filled > 100
+            client.compact(deletion.revision, physical=True)
+            client.defragment()
+            wait_until(lambda: disk.free_bytes() > 32 << 20, 60, "the old files are deleted")
+            client.disarm(*client.alarms())
+            client.put("again", "served")
+        wait_until((disk.path / "n1" / "reserve").exists, 60, "the reserve is made again")
+
+
+def test_full_disk_uses_the_reserve_then_stops_its_node_until_space_is_free(
+    make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """The node stops and names the path; the others serve. After the disk has grown, the node has all data again."""
-    storage = {"wal_segment_bytes": 1 << 20, "memtable_bytes": memtable_bytes}
-    cluster = make_cluster(storage=storage)
-    disk = SmallDisk(tmp_path / "small" / "n2", "14m")
-    try:
+    """Another program takes all space, again and again. After the disk has grown, the node has all data again."""
+    cluster = make_cluster(storage=SMALL_FILES)
+    with closing(SmallDisk(tmp_path / "small" / "n2", "64m")) as disk, closing(cluster):
         launcher = cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)
         cluster.start("n1", "n3")
         cluster.await_serving("n2")
-        filled = fill_until(cluster, lambda: launcher.poll() is not None)
+        with cluster.client("n1", "n3", timeout_s=3) as client:
+
+            def log_grows_until(is_done: Callable[[], bool]) -> bool:
+                with suppress(ActdError):
+                    client.delete(os.urandom(100_000))  # the alarm allows it
+                return is_done()
+
+            fill_volume(disk)
+            wait_until(lambda: log_grows_until(lambda: "reserve_released" in launcher.log), 60, "a write fails")
+            cluster.await_serving("n2")
+            wait_until(lambda: bool(client.alarms()), 60, "n2 raises the alarm without a client of its own")
+
+            def has_stopped() -> bool:
+                fill_volume(disk)
+                return launcher.poll() is not None
+
+            wait_until(lambda: log_grows_until(has_stopped), 60, "n2 stops")
         assert launcher.returncode == 1
         [reason] = [line for line in launcher.log.splitlines() if line.startswith("actd: n2 stopped: ")]
-        assert re.search(f"{names}: No space left on device.*the disk is full: make room, then start this node", reason)
-        again = cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)
-        assert again.wait(60) == 1, "still full"
-        assert re.search(f"No space left on device.*{tmp_path}/small/n2|{tmp_path}/small/n2.*No space left", again.log)
+        assert re.search(r"(wal|store)/\S+: No space left on device.*the disk is full: make room, then start", reason)
+        with cluster.client("n1", "n3") as client:
+            client.disarm(*client.alarms())
         write(cluster, 20)
         disk.remount("size=400m")
         cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)
         cluster.await_serving("n2")
         assert not missing(cluster, 20, "n2")
-        with cluster.client("n2") as client:
-            assert client.get_prefix("fill/", count_only=True).count >= filled
         with cluster.client() as client:
             revision = put_until_acknowledged(client, "last", "word")
         assert len(set(cluster.hashes(revision).values())) == 1
-    finally:
-        cluster.close()
-        disk.close()
-
-
-def fill_until(cluster: Cluster, full: Callable[[], bool]) -> int:
-    """Put large values until `full` returns True; return the number of acknowledged ones."""
-    acknowledged = 0
-
-    def put_one() -> bool:
-        nonlocal acknowledged
-        try:
-            client.put(f"fill/{acknowledged:05d}", os.urandom(100_000))
-        except ActdError:
-            return full()  # the full node may have been the leader
-        acknowledged += 1
-        return full()
-
-    with cluster.client("n1", "n3", timeout_s=3) as client:  # a put that is lost with the leader takes this long
-        wait_until(put_one, 60, "the disk fills up")
-    return acknowledged

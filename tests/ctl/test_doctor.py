@@ -315,9 +315,10 @@ def test_elections_even_voters_and_mixed_versions_are_named(three: ActdTarget, t
 
 @pytest.mark.long
 def test_nearly_full_disk_is_named(tmp_path: Path) -> None:
+    small_files = {"wal_segment_bytes": 1 << 20, "memtable_bytes": 1 << 20}  # so that the alarm is not due yet
     with (
         contextlib.closing(SmallDisk(tmp_path / "small", "400m")) as disk,
-        running(Cluster(tmp_path / "node", 1, storage={"wal_segment_bytes": 1 << 20})) as cluster,
+        running(Cluster(tmp_path / "node", 1, storage=small_files)) as cluster,
     ):
         cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
         cluster.await_leader()

@@ -1,5 +1,7 @@
 """The quota of the store: requests over it are refused, and the alarm NOSPACE is raised.
 
+The free space of the member's volume is a second quota. It raises the alarm without a request, because the writes of
+other members' clients fill it too.
 Invariant: a request over the quota is refused after the alarm is raised, or has failed to be.
 """
 
@@ -8,10 +10,12 @@ from typing import Final
 
 from actors.gateway.core.batches import Batch, Batcher
 from actors.gateway.core.calls import Call, Calls, OnAnswer
+from actors.runtime.effects import Log
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import StoreProgressed
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, MemberId
+from storage.volumes import UNLIMITED_BYTES
 
 PUT_OVERHEAD_BYTES: Final = 256
 """Added to key and value when a put is counted against the quota (etcd-semantics, rule 52)."""
@@ -30,8 +34,12 @@ class Quota:
         """`quota_bytes` is 0 if there is no quota."""
         self.is_raised = False
         """Whether the alarm NOSPACE is raised for this member."""
+        self.spare_bytes: Callable[[], int] = lambda: UNLIMITED_BYTES
+        """As `Volumes.spare_bytes`; set by the process."""
         self._member = member
-        self._quota_bytes = quota_bytes
+        self._quota_bytes = quota_bytes or UNLIMITED_BYTES
+        self._limit_bytes = self._quota_bytes
+        """The quota, or the size at which the volume is full if that is less."""
         self._calls = calls
         self._raise_alarm = raise_alarm
         self._used_bytes = 0
@@ -49,7 +57,15 @@ class Quota:
 
     def would_exceed(self, size: int, count: int) -> bool:
         """Whether `count` further commands of `size` bytes together exceed the quota."""
-        return 0 < self._quota_bytes <= self._used_bytes + size + count * PUT_OVERHEAD_BYTES
+        needed = self._used_bytes + size + count * PUT_OVERHEAD_BYTES
+        if self._limit_bytes <= needed < self._quota_bytes:
+            self._measure_volume()  # somebody may have made room
+        return self._limit_bytes <= needed
+
+    def _measure_volume(self) -> int:
+        spare_bytes = self.spare_bytes()
+        self._limit_bytes = min(self._quota_bytes, self._used_bytes + spare_bytes)
+        return spare_bytes
 
     def promise(self, call: Call, size: int) -> bool:
         """Count `size` bytes that a command may store, until it is applied; return False if they may not fit."""
@@ -70,9 +86,12 @@ class Quota:
             for call in batch.calls if commands.unanswered or commands.waiting else list(self._promised):
                 self._promised_bytes -= self._promised.pop(call, 0)
 
-    def on_progressed(self, message: StoreProgressed) -> None:
+    def on_progressed(self, message: StoreProgressed, *, is_voter: bool) -> None:
+        """A full learner raises no alarm by itself, because the cluster can do without it."""
         self._used_bytes, self._reported = message.logical_bytes, message.applied
         self.is_raised = (rpc.NOSPACE, self._member) in message.alarms
+        if self._measure_volume() < 0 and is_voter:
+            self._raise()
 
     def refuse_after_alarm(self, call: Call) -> None:
         """Raise the alarm, then refuse an open call, so that its client can find the alarm."""
@@ -82,6 +101,9 @@ class Quota:
     def _raise(self) -> None:
         if not self._is_raising and not self.is_raised:
             self._is_raising = True
+            if self._limit_bytes < self._quota_bytes:
+                remedy = "compact and defragment, or make room; then disarm the alarm NOSPACE"
+                self._calls.scheduler.effects.append(Log("error", "volume_nearly_full", {"remedy": remedy}))
             self._raise_alarm(rpc.NOSPACE, self._member, self._on_raised)
 
     def _on_raised(self, _code: int, _body: bytes) -> None:

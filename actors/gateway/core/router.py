@@ -107,9 +107,9 @@ class Core:
         self.batch_numbers = numbers = BatchNumbers(identity, self.scheduler)
         late = LateAnswers(calls, watermark, self.spools)
         self._early = EarlyReplies(identity, watermark, self.access)
-        self._quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
-        self._lookups = Lookups(config.limits, calls, self._quota, self.ask)
-        self.writes = Writes(calls, numbers, watermark, late, self._early, self._quota, self.has_leader)
+        self.quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
+        self._lookups = Lookups(config.limits, calls, self.quota, self.ask)
+        self.writes = Writes(calls, numbers, watermark, late, self._early, self.quota, self.has_leader)
         self.reads = Reads(calls, numbers, watermark, late, self.metrics, election_timeout_ms, self.has_leader)
         self._election_timer = Timer(self.scheduler, self._on_cut_off)
 
@@ -244,10 +244,10 @@ class Core:
         if self._new_commands and not self._version_allows(call, route.kind, body):
             return
         sent = self.writes.batcher
-        is_over_quota = route.grows_store and self._quota.would_exceed(
+        is_over_quota = route.grows_store and self.quota.would_exceed(
             sent.unanswered_bytes + len(body) + route.copied_bytes, sent.unanswered + 1
         )
-        if is_over_quota and self._quota.is_raised:
+        if is_over_quota and self.quota.is_raised:
             raise ClientError(ErrorCode.NO_SPACE)
         if route.needs_user and self.access.enabled and not call.identity.revision:
             # The store would refuse it as well, but requests without credentials would fill the log of every node.
@@ -257,7 +257,7 @@ class Core:
             return
         self.open(call)
         if is_over_quota:
-            self._quota.refuse_after_alarm(call)
+            self.quota.refuse_after_alarm(call)
         elif not self._lookups.takes(call, route, body):
             self.writes.add(call, route.kind, body)
 
@@ -396,7 +396,8 @@ class Core:
             self.watermark.advance(message.applied, message.revision)  # only checks an early reply
         self._early.has_no_alarms = not message.alarms
         self.batch_numbers.skip(*message.last_batch)
-        self._quota.on_progressed(message)
+        voters = [view.member for view in self.members if not view.is_learner]
+        self.quota.on_progressed(message, is_voter=self.identity.member in voters)
         self.spools.fit_to_disk()
         for on_progress in self.on_progress:
             on_progress(message)

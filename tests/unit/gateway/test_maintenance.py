@@ -93,6 +93,25 @@ def test_cancelled_put_over_the_quota_gets_no_answer(full: Gateway) -> None:
     assert full.answers == []
 
 
+def test_full_volume_raises_the_alarm_without_a_request() -> None:
+    gateway = make_core()
+    lead(gateway, 1)
+    gateway.quota.spare_bytes = lambda: -1
+    stands(gateway, 100)
+    assert proposed(only_turn(gateway)) == [(CommandKind.AS_NODE, RAISE)]
+
+
+@pytest.mark.parametrize(("spare_bytes", "kind"), [(1000, CommandKind.AS_NODE), (9000, CommandKind.PUT)])
+def test_put_raises_the_alarm_only_if_the_volume_is_still_too_full(spare_bytes: int, kind: CommandKind) -> None:
+    gateway = make_core()
+    lead(gateway, 1)
+    gateway.quota.spare_bytes = lambda: 1000
+    stands(gateway, 100)
+    gateway.quota.spare_bytes = lambda: spare_bytes
+    ask(gateway, 1, "Put", put(value=bytes(2000)))
+    assert proposed(only_turn(gateway))[0].kind == kind
+
+
 def test_put_below_the_quota_is_proposed() -> None:
     gateway = make_core(quota_bytes=QUOTA)
     lead(gateway, 1)
