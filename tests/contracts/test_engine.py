@@ -256,6 +256,7 @@ def test_every_read_of_a_damaged_block_calls_for_a_repair(tmp_path: Path) -> Non
     store.close()
 
 
+@pytest.mark.slow
 def test_index_stays_small_with_long_keys_also_after_a_restart(tmp_path: Path) -> None:
     """RocksDB keeps the index in memory. Neighbours differ only at their end, so it cannot shorten them."""
     keys = [b"k" * 30_000 + b"%04d" % number for number in range(600)]

@@ -28,7 +28,8 @@ PAIRS = [(b"/large/%02d" % number, b"%02d" % number * (VALUE_BYTES // 2)) for nu
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One member with 70 MB."""
-    with running(Cluster(tmp_path_factory.mktemp("large"), nodes=1, raft=STABLE_LEADER)) as cluster:
+    limits = {"max_key_bytes": 1_000_000}
+    with running(Cluster(tmp_path_factory.mktemp("large"), nodes=1, raft=STABLE_LEADER, limits=limits)) as cluster:
         cluster.start()
         load(cluster)
         yield cluster

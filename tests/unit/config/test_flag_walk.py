@@ -28,6 +28,7 @@ SAMPLE_OF_KIND = {
     Kind.SWITCH: "x",
 }
 SAMPLES = {
+    "max-key-bytes": "65536",
     "max-request-bytes": "1000000",
     "election-timeout": "2000",
     "metrics": "extensive",

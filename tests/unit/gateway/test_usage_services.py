@@ -436,7 +436,7 @@ def test_audit_line_of_huge_request_is_bounded() -> None:
     node.submit("Put", put(bytes(1_000_000)))
     for _ in range(5):
         node.turn(1)
-    assert sorted(line["result"] for line in lines) == ["OK", "TOO_MANY_OPERATIONS"]
+    assert sorted(line["result"] for line in lines) == ["REQUEST_TOO_LARGE", "TOO_MANY_OPERATIONS"]
     assert all(len(json.dumps(line)) < 30_000 and "..." in json.dumps(line) for line in lines)
 
 
