@@ -20,6 +20,8 @@ the node is checked by its sender, because the receiver could only end. The larg
 previous value both have the highest `max_request_bytes`, behind other events."""
 ITEMS_PER_ARRAY_MAX: Final = 8
 """Limit for all items of a message from outside, as a multiple of the limit for its longest array."""
+TEXT_BYTES_MAX: Final = 16 * 1024
+"""Limit for each text in a message of a client. The longest is a signed token, which is checked with every call."""
 _VALIDATORS: Final[dict[str, Callable[..., Any]]] = {}
 """By kind; filled on first use."""
 _unpack: Final = msgpack.unpackb
@@ -41,7 +43,14 @@ def _unpack_bounded(data: bytes, array_max: int) -> Any:
         return items
 
     return msgpack.unpackb(
-        data, use_list=False, list_hook=count, object_hook=count, max_array_len=array_max, max_map_len=array_max
+        data,
+        use_list=False,
+        list_hook=count,
+        object_hook=count,
+        max_array_len=array_max,
+        max_map_len=array_max,
+        max_str_len=TEXT_BYTES_MAX,
+        max_ext_len=0,
     )
 
 
@@ -54,7 +63,7 @@ def decode(data: bytes, allowed: Collection[str] | None = None, *, array_max: in
             field, because pydantic would convert a text of digits to a number of any size. None accepts every
             registered kind.
         array_max: for bytes from clients: the limit for the length of an array or map. All of them together have at
-            most `ITEMS_PER_ARRAY_MAX` times as many items.
+            most `ITEMS_PER_ARRAY_MAX` times as many items, and a text has at most `TEXT_BYTES_MAX` bytes.
 
     Raises:
         PeerFault: `data` is not a valid message of an accepted kind.

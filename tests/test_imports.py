@@ -47,8 +47,8 @@ RNG_TYPE_ONLY = {"raft/core.py", "actors/raft/actor.py", "raft/election.py"}
 """Modules that import `random` only for the type of an argument."""
 ZMQ_FILES = {
     "actors/gateway/transports/zmq/curve.py", "actors/links/pyzmq.py",
-    "actors/runtime/process.py", "actors/gateway/main.py", "actors/gateway/transports/zmq/client.py",
-    "actors/gateway/transports/zmq/endpoint.py", "actd/_socket.py", "tools/request_costs.py",
+    "actors/runtime/process.py", "actors/gateway/main.py", "actors/gateway/transports/zmq/cipher.py",
+    "actd/_socket.py", "tools/request_costs.py",
 }  # fmt: skip
 
 GATEWAY = "actors.gateway."

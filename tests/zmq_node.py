@@ -4,7 +4,6 @@ Tests of the endpoint use a `RawZmqClient`; tests of the client use the client. 
 errors, drain, die, and start again.
 """
 
-import socket
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -21,6 +20,7 @@ from actors.gateway.core.batches import Batcher
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from actors.gateway.core.methods import Method
 from actors.gateway.loop import GatewayLoop
+from actors.gateway.transports.zmq.cipher import CurveServer
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Log, Send
@@ -28,8 +28,10 @@ from actors.runtime.scheduler import Scheduler, Share
 from actors.snapshot_export import PIECE_BYTES
 from config.cluster import ClusterConfig, LimitsConfig
 from config.node import NodeConfig
+from config.tls import CurveConfig
 from protocol import codec
 from protocol.commands import ReadKind, decode_batch
+from protocol.curve import KeyFile
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages import gateway_applier, gateway_raft, raft_applier
@@ -195,7 +197,7 @@ class SingleNode:
         self.store = MvccStore(SimEngine(disk, "store"), self.cluster, self.member)
         self.life = Incarnation(0)
         self._thread: threading.Thread | None = None
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self.curve: CurveConfig | None = None
 
     @property
     def endpoint(self) -> str:
@@ -207,13 +209,18 @@ class SingleNode:
         self.core = SingleNodeCore(identity, self.config, self.store)
         self.asyncio_loop = uvloop.new_event_loop()
         self.loop = GatewayLoop(self.core, self.asyncio_loop)
-        self.client_port = ZmqEndpoint(
-            self.loop.dispatcher, self._context, identity, self.config, self.address, self.core.metrics
-        )
+        new_cipher = CurveServer(self.curve, self.core.metrics).new_cipher if self.curve else None
+        self.client_port = ZmqEndpoint(self.loop.dispatcher, identity, self.config, self.address, new_cipher)
         self.loop.listeners.append(self.client_port)
-        self._thread = threading.Thread(target=self.loop.run, name=f"node {self.name}")
-        self._thread.start()
+        thread = self._thread = threading.Thread(target=self._run, name=f"node {self.name}")
+        thread.start()
+        wait_until(lambda: self.client_port._server or not thread.is_alive(), TIMEOUT_S, "the node listens")
         return self
+
+    def _run(self) -> None:
+        self.loop.run()
+        self.asyncio_loop.call_soon(self.asyncio_loop.stop)
+        self.asyncio_loop.run_forever()  # closes the sockets
 
     def on_loop(self, step: Callable[[], Any]) -> Any:
         """Call `step` in the node's thread at the beginning of a turn; return its result."""
@@ -269,34 +276,29 @@ class SingleNode:
         assert not self._thread.is_alive(), "the loop did not end"
         self.asyncio_loop.close()
         self._thread = None
-        # ZeroMQ closes a listening socket in its own thread. The next start needs the address.
-        wait_until(self._address_is_free, TIMEOUT_S, f"{self.address} is free")
-
-    def _address_is_free(self) -> bool:
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", self.port))
-            except OSError:
-                return False
-        return True
 
     def close(self) -> None:
-        """End the node and close its ZeroMQ context."""
         self.kill()
-        self._context.destroy(linger=0)
 
 
 class RawZmqClient:
     """A DEALER socket that sends any message."""
 
-    def __init__(self, endpoint: str, identity: bytes = b"") -> None:
+    def __init__(self, endpoint: str, identity: bytes = b"", curve: tuple[KeyFile, bytes] | None = None) -> None:
+        """`curve` has the keys of the client and the public key of the node."""
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.socket = self._context.socket(zmq.DEALER)
         self.socket.setsockopt(zmq.LINGER, 0)
         if identity:
             self.socket.setsockopt(zmq.ROUTING_ID, identity)
+        if curve is not None:
+            (self.socket.curve_publickey, self.socket.curve_secretkey), self.socket.curve_serverkey = curve
+        self.disconnections = self.socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         self.socket.connect(endpoint)
+
+    def await_disconnection(self) -> None:
+        assert self.disconnections.poll(int(TIMEOUT_S * 1000)), "the connection stays open"
+        self.disconnections.recv_multipart()
 
     def send(self, *messages: Message) -> None:
         for message in messages:
@@ -315,4 +317,6 @@ class RawZmqClient:
         return reply
 
     def close(self) -> None:
+        if not self.socket.closed:
+            self.socket.disable_monitor()
         self._context.destroy(linger=0)

@@ -23,9 +23,7 @@ from actors.gateway.services.usage import audit
 from actors.gateway.transports.http2.asgi import PageQueue
 from actors.gateway.transports.listener.memory import ClientMemory
 from actors.gateway.transports.listener.port import ClientPort
-from actors.gateway.transports.zmq.curve import open_curve
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
-from actors.gateway.transports.zmq.traffic import ZmqConnectionLimiter, descriptors_max
 from actors.links.poller import SocketPoller
 from actors.runtime.process import ProcessContext
 from actors.runtime.sockets import addresses_by_socket, listen_address_of
@@ -43,7 +41,6 @@ def run_gateway(context: ProcessContext) -> int:
     asyncio.set_event_loop(loop)
     zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     core = Gateway(context.identity, context.config, context.disk())
-    curve = open_curve(context.node.curve, zmq_context, core.metrics)
     sockets = SocketPoller()
     links = context.open_links(sockets, zmq_context, "gateway")
     core.unix_ns = time.time_ns
@@ -77,24 +74,28 @@ def run_gateway(context: ProcessContext) -> int:
         memory.sources.append(port.buffering_connections)
         core.client_list.sources.append(port.client_connections)
     if context.node.zmq:
-        zmq_listener = ZmqEndpoint(
-            gateway.dispatcher, zmq_context, context.identity, context.config, context.node.zmq, core.metrics, curve
-        )
+        zmq_listener = _zmq_endpoint(context, gateway)
         gateway.listeners.append(zmq_listener)
         memory.sources.append(zmq_listener.buffering_connections)
         core.client_list.sources.append(zmq_listener.client_connections)
-        ZmqConnectionLimiter(int(context.node.zmq.rpartition(":")[2]), descriptors_max()).start(loop)
     memory.start(loop)
     tune_garbage_collection()
     os.umask(context.umask)  # the operator's umask decides who can connect to the client port's socket files
     with audit.recording(core):
         halt = gateway.run()
-    if curve is not None:
-        curve.close()
     zmq_context.term()
     sockets.close()
     loop.close()
     return 1 if halt.failed else 0
+
+
+def _zmq_endpoint(context: ProcessContext, gateway: GatewayLoop) -> ZmqEndpoint:
+    new_cipher = None
+    if context.node.curve.enabled:
+        from actors.gateway.transports.zmq.cipher import CurveServer  # loads libsodium
+
+        new_cipher = CurveServer(context.node.curve, gateway.core.metrics).new_cipher
+    return ZmqEndpoint(gateway.dispatcher, context.identity, context.config, context.node.zmq, new_cipher)
 
 
 def _client_ports(

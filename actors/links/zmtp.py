@@ -1,7 +1,7 @@
-"""The bytes on links: ZeroMQ's wire protocol, ZMTP 3.0, for PUSH and PULL sockets, and our packets in its frames.
+"""ZeroMQ's wire protocol, ZMTP 3.0, for links and for the ZeroMQ endpoint, and the packets of links in its frames.
 
 The parser takes bytes and returns messages; it uses no socket. It implements https://rfc.zeromq.org/spec/23 with the
-mechanism NULL, and answers the heartbeats of ZMTP 3.1, so that the other end of a connection can be libzmq.
+mechanism NULL or a `Cipher`, and answers the heartbeats of ZMTP 3.1, so that the other end can be libzmq.
 
 A packet is one ZeroMQ frame: a header, then the messages of one turn, each after its length (four bytes, big-endian).
 One frame, not one part per message, because handling a part costs more than handling a typical message.
@@ -12,19 +12,26 @@ Example: after the greeting and READY, the message `b"hi"` is `00 02 68 69`.
 """
 
 import struct
-from typing import Final
+from typing import Final, Protocol
 
 from protocol.errors import PeerFault
 
 GREETING_BYTES: Final = 64
 GREETING: Final = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
-_MORE: Final = 1
+CURVE_GREETING: Final = GREETING[:12] + b"CURVE".ljust(20, b"\0") + b"\x01" + bytes(31)
+"""The greeting of a server with CURVE."""
+HANDSHAKE_BYTES_MAX: Final = 4096
+"""Limit of a frame before the handshake is complete."""
+_ENCRYPTED_MESSAGE: Final = b"\x00"
+_ENCRYPTED_COMMAND: Final = b"\x02"
+_INVALID_FRAME: Final = "a ZeroMQ frame with unknown flags, of several parts, or before the handshake"
 _LONG: Final = 2
 _COMMAND: Final = 4
 _SHORT_BYTES_MAX: Final = 255
 _PING: Final = b"\x04PING"
 _PONG: Final = b"\x04PONG"
-PING_FRAME: Final = bytes((_COMMAND, len(_PING) + 2)) + _PING + bytes(2)
+PING: Final = _PING + bytes(2)
+PING_FRAME: Final = bytes((_COMMAND, len(PING))) + PING
 _TLS_HANDSHAKE: Final = b"\x16"
 """The first byte of a TLS connection."""
 _ETCD_REQUESTS: Final = (b"GET /raft", b"POST /raft")
@@ -56,22 +63,50 @@ def frame_head(size: int) -> bytes:
     return head
 
 
+def metadata(socket_type: str) -> bytes:
+    return b"\x0bSocket-Type" + len(socket_type).to_bytes(4, "big") + socket_type.encode()
+
+
+def _command(body: bytes) -> bytes:
+    return bytes((_COMMAND, len(body))) + body
+
+
 def handshake(socket_type: str) -> bytes:
-    """Return the first bytes that a "PUSH" or "PULL" socket sends: the greeting and READY."""
-    kind = socket_type.encode()
-    ready = b"\x05READY" + b"\x0bSocket-Type" + len(kind).to_bytes(4, "big") + kind
-    return GREETING + bytes((_COMMAND, len(ready))) + ready
+    """Return the first bytes that a socket, such as "PUSH", sends without a cipher: the greeting and READY."""
+    return GREETING + _command(b"\x05READY" + metadata(socket_type))
+
+
+class Cipher(Protocol):
+    """The server's side of CURVE on one connection. Invalid input raises `PeerFault`."""
+
+    is_established: bool
+    is_refused: bool
+
+    def handshake(self, command: bytes) -> bytes:
+        """Return the answer to a command of the handshake."""
+        ...
+
+    def report_failure(self, reason: str) -> None:
+        """Count and log that the connection has ended during the handshake."""
+        ...
+
+    def decrypt(self, frame: bytes) -> bytes:
+        """Return the content of a frame: one byte of flags, and the message or command."""
+        ...
+
+    def encrypt(self, content: bytes) -> bytes: ...
 
 
 class ZmtpParser:
-    """The parser of the bytes that arrive on one connection.
+    """The parser of the bytes that arrive on one connection; it also frames what is sent back.
 
     Args:
         message_bytes_max: a larger message raises `PeerFault`.
         message_bytes_min: a smaller message raises `PeerFault`; even a tiny message uses hundreds of bytes of memory.
+        cipher: the peer must use CURVE. Frames must then be sent in the order in which they were made.
     """
 
-    def __init__(self, message_bytes_max: int, message_bytes_min: int = 0) -> None:
+    def __init__(self, message_bytes_max: int, message_bytes_min: int = 0, cipher: Cipher | None = None) -> None:
         self.established = False
         """Whether the handshake is complete; messages may follow."""
         self.reply = b""
@@ -79,6 +114,7 @@ class ZmtpParser:
         self.pongs = 0
         self._message_bytes_max = message_bytes_max
         self._message_bytes_min = message_bytes_min
+        self._cipher = cipher
         self._greeted = False
         self.buffered_bytes = 0
         """Memory used by an incomplete message."""
@@ -91,6 +127,22 @@ class ZmtpParser:
     @property
     def unfinished(self) -> bool:
         return bool(self._parts)
+
+    @property
+    def missing_bytes(self) -> int:
+        """What the incomplete frame still needs."""
+        return self._needed_bytes - self._received_bytes if self._parts else 0
+
+    def message_frame(self, message: bytes) -> list[bytes]:
+        """Return the head and the body of the frame that carries `message`."""
+        body = message if self._cipher is None else self._cipher.encrypt(_ENCRYPTED_MESSAGE + message)
+        return [frame_head(len(body)), body]
+
+    def command_frame(self, command: bytes) -> bytes:
+        if self._cipher is None:
+            return _command(command)
+        body = self._cipher.encrypt(_ENCRYPTED_COMMAND + command)
+        return frame_head(len(body)) + body
 
     def feed(self, data: bytes) -> list[bytes]:
         """Return the messages that `data` completes.
@@ -113,7 +165,7 @@ class ZmtpParser:
                 check_greeting(data)
                 self._keep_partial_frame(data, 0, len(data) + 1)
                 return _NOTHING
-            check_greeting(data[:GREETING_BYTES])
+            check_greeting(data[:GREETING_BYTES], "NULL" if self._cipher is None else "CURVE")
             self._greeted = True
             at = GREETING_BYTES
         return self._frames(data, at)
@@ -123,18 +175,23 @@ class ZmtpParser:
         end = len(data)
         while at < end:
             flags = data[at]
+            if flags & ~(_LONG | _COMMAND):
+                raise PeerFault(_INVALID_FRAME)
             body = at + (9 if flags & _LONG else 2)
             if body > end:
                 self._keep_partial_frame(data, at, body - at)
                 break
             size = (read_uint32(data, at + 1) << 32 | read_uint32(data, at + 5)) if flags & _LONG else data[at + 1]
-            if size > self._message_bytes_max:
-                raise PeerFault(f"a ZeroMQ frame of {size} bytes is over {self._message_bytes_max}")
+            size_max = self._message_bytes_max if self.established else HANDSHAKE_BYTES_MAX
+            if size > size_max:
+                raise PeerFault(f"a ZeroMQ frame of {size} bytes is over {size_max}")
             following = body + size
             if following > end:
                 self._keep_partial_frame(data, at, following - at)
                 break
-            if not flags & ~_LONG and self.established:
+            if self._cipher is not None:
+                self._on_encrypted(self._cipher, data[body:following], messages)
+            elif not flags & _COMMAND and self.established:
                 if size < self._message_bytes_min:
                     raise PeerFault(f"a ZeroMQ message of {size} bytes is under {self._message_bytes_min}")
                 messages.append(data[body:following])
@@ -150,10 +207,25 @@ class ZmtpParser:
         self.buffered_bytes = self._received_bytes + _PIECE_BYTES
         self._needed_bytes = wanted
 
+    def _on_encrypted(self, cipher: Cipher, frame: bytes, messages: list[bytes]) -> None:
+        if not self.established:
+            self.reply += _command(cipher.handshake(frame))
+            if cipher.is_refused:
+                raise PeerFault("a CURVE key that is not allowed")
+            self.established = cipher.is_established
+            return
+        content = cipher.decrypt(frame)
+        if content.startswith(_ENCRYPTED_MESSAGE):
+            messages.append(content[1:])
+        elif content.startswith(_ENCRYPTED_COMMAND):
+            self._on_command(_COMMAND, content[1:])
+        else:
+            raise PeerFault(_INVALID_FRAME)
+
     def _on_command(self, flags: int, body: bytes) -> None:
         """Handle a command frame. The first one must be READY."""
-        if flags & ~(_LONG | _COMMAND) or not flags & _COMMAND:
-            raise PeerFault("a ZeroMQ frame with unknown flags, of several parts, or before the handshake")
+        if not flags & _COMMAND:
+            raise PeerFault(_INVALID_FRAME)
         if not self.established:
             if not body.startswith(b"\x05READY"):
                 raise PeerFault("a ZeroMQ handshake without READY")
@@ -161,16 +233,16 @@ class ZmtpParser:
         elif body.startswith(_PING):
             context = body[len(_PING) + _PING_TTL_BYTES :][:_PONG_CONTEXT_BYTES_MAX]
             # One reply is kept, even after many PINGs: a flood of PINGs uses no memory.
-            self.reply = bytes((_COMMAND, len(_PONG) + len(context))) + _PONG + context
+            self.reply = self.reply or self.command_frame(_PONG + context)
         elif body.startswith(_PONG):
             self.pongs += 1
 
 
-def check_greeting(greeting: bytes) -> None:
+def check_greeting(greeting: bytes, mechanism: str = "NULL") -> None:
     """Check the greeting of a connection, or its first bytes.
 
     Raises:
-        PeerFault: it is not ZeroMQ, an older version than ZMTP 3, or it needs a security mechanism.
+        PeerFault: it is not ZeroMQ, an older version than ZMTP 3, or it has another security mechanism.
     """
     if greeting[:1] == _TLS_HANDSHAKE:
         raise PeerFault(CALL_WITH_TLS)
@@ -182,9 +254,9 @@ def check_greeting(greeting: bytes) -> None:
         raise PeerFault("not ZeroMQ")
     if len(greeting) > 10 and greeting[10] < 3:
         raise PeerFault(f"ZMTP {greeting[10]}, this node speaks 3")
-    if len(greeting) == GREETING_BYTES and greeting[12:32].rstrip(b"\0") != b"NULL":
-        mechanism = greeting[12:32].rstrip(b"\0").decode("ascii", "replace")
-        raise PeerFault(f"ZeroMQ with the mechanism {mechanism}: members use TLS or plain text")
+    if len(greeting) == GREETING_BYTES and greeting[12:32].rstrip(b"\0") != mechanism.encode():
+        other = greeting[12:32].rstrip(b"\0").decode("ascii", "replace")
+        raise PeerFault(f"ZeroMQ with the mechanism {other}, but this port has {mechanism}")
 
 
 def packet_parts(head: bytes, bodies: list[bytes]) -> list[bytes]:

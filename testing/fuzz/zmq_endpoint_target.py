@@ -4,14 +4,15 @@ Checks: no frame causes an exception; every response is a valid message of the p
 clients that are gone.
 """
 
+import asyncio
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgpack
 
 from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
-from actors.runtime.actor import ActorMetrics
+from actors.links.zmtp import ZmtpParser, frame_head, handshake
 from protocol import codec
 from protocol.message import Message
 from protocol.messages.client import (
@@ -29,71 +30,82 @@ from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.lone_gateway import CLUSTER, CONFIG, IDENTITY, LoneGateway
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 
-ROUTES: Final = (b"\0a", b"\0b")
 KINDS: Final = (b"ClientHello", b"CallBatch", b"CancelCalls", b"RepliesTaken", b"OpenStream", b"SendToStream",
                 b"StreamTaken", b"UseToken")  # fmt: skip
 
 
-class _Socket:
-    """A fake ROUTER socket that records the sent frames."""
+class _Transport:
+    """A connection without a socket, which checks what it is sent."""
 
-    def __init__(self) -> None:
-        self.sent: list[bytes] = []
+    def __init__(self, endpoint: ZmqEndpoint) -> None:
+        self._parser = ZmtpParser(codec.MESSAGE_BYTES_MAX)
+        self._is_closing = False
+        self._endpoint = endpoint
+        self.protocol: Any = None
+        endpoint.serve(cast("asyncio.Transport", self))
+        self.receive(handshake("DEALER"))
 
-    def send_multipart(self, parts: list[bytes], _flags: int) -> None:
-        self.sent.append(parts[1])
+    def receive(self, data: bytes) -> None:
+        if self.is_open:
+            self.protocol.data_received(data)
 
-    def getsockopt(self, _option: int) -> int:
-        """Return 0: the socket is never readable, because the target passes the frames directly."""
+    @property
+    def is_open(self) -> bool:
+        return self.protocol in self._endpoint.connections
+
+    def write(self, data: bytes) -> None:
+        for frame in self._parser.feed(data):
+            expect(isinstance(codec.decode(frame), EndpointMessage), "not a message of the endpoint")
+
+    def set_protocol(self, protocol: object) -> None:
+        self.protocol = protocol
+
+    def get_extra_info(self, _name: str) -> tuple[str, int]:
+        return "127.0.0.1", 1
+
+    def get_write_buffer_size(self) -> int:
         return 0
 
+    def is_closing(self) -> bool:
+        return self._is_closing
 
-class _SocketlessEndpoint(ZmqEndpoint):
-    """An endpoint that receives its frames from an input instead of a socket."""
+    def abort(self) -> None:
+        self._is_closing = True
 
-    def __init__(self, lone_gateway: LoneGateway) -> None:
-        context: Any = None
-        super().__init__(lone_gateway.gateway.dispatcher, context, IDENTITY, CONFIG, "127.0.0.1:3", ActorMetrics())
-        self.fake_socket = _Socket()
-        socket: Any = self.fake_socket
-        self._socket = socket
+    def pause_reading(self) -> None: ...
 
-    def take(self, route: bytes, frame: bytes) -> None:
-        for _ in self._handle_message([route, frame], 1000.0) or ():
-            pass
-
-    def forget_all(self) -> None:
-        holders = [client.holder for client in self.clients.values()]
-        for route in list(self.clients):
-            self.forget(route)
-        buffered_bytes = sum(holder.kept_bytes for holder in holders)
-        expect(buffered_bytes == 0, f"{buffered_bytes} bytes are buffered without a client")
+    def resume_reading(self) -> None: ...
 
 
 @cache
-def _lone_gateway() -> tuple[LoneGateway, _SocketlessEndpoint]:
-    lone_gateway = LoneGateway()
-    return lone_gateway, _SocketlessEndpoint(lone_gateway)
+def _lone_gateway() -> LoneGateway:
+    return LoneGateway()
 
 
 def run(data: bytes) -> None:
-    """Run an input: frames, each after a byte that selects the client and two bytes with the length."""
-    lone_gateway, endpoint = _lone_gateway()
+    """Run an input: messages or plain bytes, each after a byte that selects the client and two with the length."""
+    lone_gateway = _lone_gateway()
     lone_gateway.core.reset_store()
-    endpoint.fake_socket.sent.clear()
+    endpoint = ZmqEndpoint(lone_gateway.gateway.dispatcher, IDENTITY, CONFIG, "127.0.0.1:3")
+    free = endpoint.budget.free
+    transports = [_Transport(endpoint), _Transport(endpoint)]
     fuzzed_data = FuzzedData(data)
     while fuzzed_data:
         choice = fuzzed_data.number(256)
-        route = ROUTES[choice & 1]
+        if not transports[choice & 1].is_open:
+            transports[choice & 1] = _Transport(endpoint)
+        transport = transports[choice & 1]
         if choice & 0x80:
-            endpoint.take(route, codec.encode(ClientHello(protocol_version=2, client="f", cluster=CLUSTER)))
-        endpoint.take(route, fuzzed_data.take(fuzzed_data.number(1 << 16)))
+            hello = codec.encode(ClientHello(protocol_version=2, client="f", cluster=CLUSTER))
+            transport.receive(frame_head(len(hello)) + hello)
+        body = fuzzed_data.take(fuzzed_data.number(1 << 16))
+        transport.receive(body if choice & 4 else frame_head(len(body)) + body)
         if choice & 2:
             lone_gateway.turn()
     lone_gateway.turn()
-    for frame in endpoint.fake_socket.sent:
-        expect(isinstance(codec.decode(frame), EndpointMessage), "not a message of the endpoint")
-    endpoint.forget_all()
+    endpoint.stop()
+    expect(not any(each.protocol.holder.kept_bytes for each in transports), "bytes are kept without a client")
+    expect(endpoint.budget.free == free, "calls are counted without a client")
     lone_gateway.check()
 
 

@@ -52,7 +52,7 @@ def test_table_has_every_message_with_its_fields(kind: str) -> None:
 
 def test_table_has_every_reason_of_refusals() -> None:
     source = (ROOT / "actors/gateway/transports/zmq/endpoint.py").read_text()
-    used = set(re.findall(r"_refuse\(\s*(?:\w+\.)?routing_id, \"(\w+)\"", source))
+    used = set(re.findall(r"\.refuse\(\"(\w+)\"", source))
     assert used == set(re.findall(r"^\| `(\w+)` \| ", PAGE, re.MULTILINE))
 
 
@@ -66,11 +66,10 @@ def test_limits_in_the_text_equal_the_constants() -> None:
         ("response over 4 MiB", zmq_client.REPLY_FRAME_BYTES_MAX / mib == 4),
         ("2 GiB in all", round(LimitsConfig().max_response_bytes / mib) == 2048),
         ("no pieces for a minute", zmq_client.STALLED_CLIENT_S == 60),
-        ("at most 64 MiB together", zmq_client.CALL_BYTES_OPEN_MAX / mib == 64),
-        ("10,000 clients are connected", endpoint.CLIENTS_MAX == 10_000),
+        ("a text no more than 16 KiB", codec.TEXT_BYTES_MAX == 16 * 1024),
+        ("10,000 open streams", zmq_client.STREAMS_OPEN_MAX == 10_000),
         ("1 MiB more", mib == messages_client.TAKEN_STEP_BYTES),
-        ("silent for ten minutes", zmq_client.IDLE_CLIENT_S == 600),
-        ("heartbeats every 10 s", endpoint.HEARTBEAT_MS == 10_000),
+        ("heartbeats every 10 s", endpoint.HEARTBEAT_S == 10),
     ):
         assert actual, words
         assert words in " ".join(PAGE.split()), words

@@ -12,10 +12,9 @@ from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from random import Random
-from types import FrameType, SimpleNamespace
+from types import FrameType
 from typing import Any
 
-import pytest
 import uvloop
 import zmq
 from clusters import free_ports
@@ -28,7 +27,6 @@ from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.health import HealthService
 from actors.gateway.transports.http2 import frames as wire
 from actors.gateway.transports.listener.port import ClientPort
-from actors.gateway.transports.zmq import endpoint
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Send
@@ -138,9 +136,7 @@ class MeteredGateway:
         pages = all_pages(shared, NodeView(shared, self.core, identity))
         self.client_port = ClientPort("127.0.0.1:0", shared, pages, config.limits)
         self.zmq_context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self.zmq_endpoint = ZmqEndpoint(
-            self.gateway.dispatcher, self.zmq_context, identity, config, node.zmq, self.core.metrics
-        )
+        self.zmq_endpoint = ZmqEndpoint(self.gateway.dispatcher, identity, config, node.zmq)
         self.endpoint = f"tcp://{node.zmq}"
         self.calls = 0
 
@@ -245,10 +241,9 @@ class Client:
 
 
 @contextmanager
-def metered_gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[MeteredGateway]:
+def metered_gateway() -> Iterator[MeteredGateway]:
     made = MeteredGateway()
     made.gateway.core.scheduler.clock = lambda: 1 + made.calls * CALL_S
-    monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=made.gateway.core.scheduler.clock))
     asyncio.set_event_loop(made.loop)
     made.client_port.start()
     made.zmq_endpoint.start()

@@ -1,6 +1,5 @@
 """Clients that connect without a request do not block others, and can still make requests later."""
 
-import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -16,7 +15,6 @@ from actors.gateway.core.sharing import Holder
 from actors.gateway.transports.grpc.framing import frame_message
 from actors.gateway.transports.http2 import frames as wire
 from actors.gateway.transports.listener import port as listener_port
-from actors.gateway.transports.zmq.traffic import HELLO_BYTES_MAX, ZmqConnectionLimiter
 from config.cluster import LimitsConfig
 from protocol.protobuf import rpc_pb2 as rpc
 
@@ -114,31 +112,6 @@ def test_grpc_client_reconnects_after_its_idle_connection_was_closed(gateway: Ec
             connect(gateway)
 
         assert channel.unary_unary(PUT)(BODY, timeout=TIMEOUT_S)
-
-
-def test_connections_to_zeromq_port_are_closed_before_descriptors_run_out() -> None:
-    """The oldest connections that have sent little are closed, and none of another port."""
-    with socket.create_server(("127.0.0.1", 0)) as limited, socket.create_server(("127.0.0.1", 0)) as other:
-        port = limited.getsockname()[1]
-        with ExitStack() as opened:
-            clients, accepted = [], []
-            for listener in [other, *[limited] * 20]:
-                clients.append(opened.enter_context(socket.create_connection(listener.getsockname())))
-                accepted.append(opened.enter_context(listener.accept()[0]))
-            clients[1].sendall(bytes(HELLO_BYTES_MAX))
-            accepted[1].recv(HELLO_BYTES_MAX, socket.MSG_WAITALL)
-
-            assert ZmqConnectionLimiter(port, 1_000_000).check() == 0
-            assert ZmqConnectionLimiter(port, 40).check() == 10
-
-            # The age is that of the inode, whose numbers each core takes from a block of its own.
-            by_age = sorted(range(2, len(clients)), key=lambda at: os.fstat(accepted[at].fileno()).st_ino)
-            for at in by_age[:10]:
-                clients[at].settimeout(30)
-                assert clients[at].recv(1) == b""
-            for client in [clients[at] for at in (0, 1, *by_age[10:])]:
-                with pytest.raises(BlockingIOError):
-                    client.recv(1, socket.MSG_DONTWAIT)
 
 
 def test_idle_tls_connections_are_closed_for_new_ones(tmp_path: Path) -> None:

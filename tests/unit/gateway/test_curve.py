@@ -1,22 +1,29 @@
 """CURVE of ZeroMQ clients: allowed and refused keys, and key changes without a restart."""
 
-import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 import zmq
 from clusters import wait_until
-from zmq_sockets import Context
+from nacl.public import Box, PrivateKey, PublicKey
+from zmq.utils import z85
+from zmq_node import RawZmqClient, SingleNode
 
-from actors.gateway.transports.zmq.curve import Curve, KnownKeys, check_curve, make_keys
+from actors.gateway.transports.zmq.cipher import CurveServer
+from actors.gateway.transports.zmq.curve import KnownKeys, check_curve, make_keys
+from actors.links.zmtp import CURVE_GREETING, PING, ZmtpParser, frame_head, handshake
 from actors.runtime.actor import ActorMetrics
 from config.tls import CurveConfig
 from protocol.curve import KeyFile, key_file_text, read_key_file
-from protocol.errors import ConfigError
+from protocol.errors import ConfigError, PeerFault
+from protocol.messages.client import CallBatch
+from protocol.protobuf import rpc_pb2 as rpc
+from testing.fuzz.expensive_requests import hello
 
+pytestmark = pytest.mark.sources
 WAIT_S = 20
-REFUSED = 'actd_curve_refused_total{reason="key"}'
 
 
 class KeyRing:
@@ -40,73 +47,144 @@ class KeyRing:
         return CurveConfig(secret_key_file=str(self.directory / f"{name}.key_secret"), client_keys_dir=known)
 
 
-class Server:
-    """A listening socket with CURVE, in a context of its own."""
-
-    def __init__(self, config: CurveConfig) -> None:
-        self.metrics = ActorMetrics()
-        self.context = Context()
-        self._curve = Curve(config, self.context, self.metrics)
-        self.socket = self.context.socket(zmq.PULL)
-        self._curve.secure(self.socket)
-        self.address = f"tcp://127.0.0.1:{self.socket.bind_to_random_port('tcp://127.0.0.1')}"
-
-    def is_reached(self, context: Context, client: KeyFile, server: KeyFile) -> bool:
-        """Connect with these keys and send a message; return whether it arrives. If not, the refusal was counted."""
-        refused_before = self.metrics.counters.get(REFUSED, 0)
-        socket = context.socket(zmq.PUSH)
-        socket.setsockopt(zmq.CURVE_SERVERKEY, server.public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, client.secret)
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, client.public)
-        socket.connect(self.address)
-        with contextlib.suppress(zmq.Again):  # the connection can be refused before there is something to send
-            socket.send(b"hello", zmq.NOBLOCK)
-        wait_until(lambda: self.socket.poll(5) or self.metrics.counters.get(REFUSED, 0) > refused_before, WAIT_S)
-        socket.close(linger=0)
-        return bool(self.socket.poll(0)) and self.socket.recv() == b"hello"
-
-    def close(self) -> None:
-        self.socket.close(linger=0)
-        self._curve.close()
-        self.context.close_all()
-
-
 @pytest.fixture(name="ring")
 def key_ring(tmp_path: Path) -> KeyRing:
     return KeyRing(tmp_path)
 
 
-@pytest.fixture
-def clients() -> Iterator[Context]:
-    made = Context()
-    yield made
-    made.close_all()
+def start(config: CurveConfig) -> closing[SingleNode]:
+    node = SingleNode()
+    node.curve = config
+    return closing(node.start())
 
 
-def test_unknown_key_is_refused_until_its_file_is_added(ring: KeyRing, clients: Context) -> None:
+def outcome(node: SingleNode, curve: tuple[KeyFile, bytes] | None) -> str:
+    """Send a hello with libzmq; return "served", or the reason under which the refusal is counted."""
+    counters = node.core.metrics.counters
+    node.on_loop(counters.clear)
+
+    def reasons() -> list[str]:
+        return [each for each in ("key", "protocol") if f'actd_curve_refused_total{{reason="{each}"}}' in counters]
+
+    with closing(RawZmqClient(node.endpoint, curve=curve)) as client:
+        with suppress(zmq.Again):  # the connection can be refused before there is something to send
+            client.socket.send(hello(), zmq.NOBLOCK)
+        wait_until(lambda: client.socket.poll(5) or reasons(), WAIT_S)
+        return "served" if client.socket.poll(0) else reasons()[0]
+
+
+def test_unknown_key_is_refused_until_its_file_is_added(ring: KeyRing) -> None:
     """The refusals are counted, and no restart is needed. The node's own key is not allowed."""
-    node, client = ring.make("node"), ring.make("client")
-    server = Server(ring.config("node"))
-    try:
-        assert not server.is_reached(clients, client, node)
-        assert not server.is_reached(clients, node, node)
+    own, client = ring.make("node"), ring.make("client")
+    with start(ring.config("node")) as node:
+        assert outcome(node, (client, own.public)) == "key"
+        assert outcome(node, (own, own.public)) == "key"
         ring.allow("client", client)
-        assert server.is_reached(clients, client, node)
-    finally:
-        server.close()
+        assert outcome(node, (client, own.public)) == "served"
 
 
-def test_without_a_directory_only_the_own_key_is_allowed(ring: KeyRing, clients: Context) -> None:
+def test_without_a_directory_only_the_own_key_is_allowed(ring: KeyRing) -> None:
     """All clients then share the node's key pair."""
-    node = ring.make("node")
-    server = Server(ring.config("node", directory=False))
-    try:
-        assert server.is_reached(clients, node, node)
-        assert not server.is_reached(clients, make_keys(), node)
-        # Without this option libzmq would accept all keys if there were no ZAP handler.
-        assert server.socket.zap_enforce_domain == 1
-    finally:
-        server.close()
+    own = ring.make("node")
+    with start(ring.config("node", directory=False)) as node:
+        assert outcome(node, (own, own.public)) == "served"
+        assert outcome(node, (make_keys(), own.public)) == "key"
+
+
+@pytest.mark.parametrize("mistake", ["another key of the node", "an allowed key without its secret"])
+def test_handshake_with_a_wrong_key_is_refused(ring: KeyRing, mistake: str) -> None:
+    own, other = ring.make("node"), make_keys()
+    curve = (own, other.public) if "node" in mistake else (own._replace(secret=other.secret), own.public)
+    with start(ring.config("node", directory=False)) as node:
+        assert outcome(node, curve) == "protocol"
+
+
+def test_libzmq_exchanges_large_messages_and_pings_but_no_message_of_several_frames(ring: KeyRing) -> None:
+    own = ring.make("node")
+    put = rpc.PutRequest(key=b"k", value=bytes(300_000), prev_kv=True).SerializeToString()
+    with (
+        start(ring.config("node", directory=False)) as node,
+        closing(RawZmqClient(node.endpoint, curve=(own, own.public))) as client,
+    ):
+        client.greet()
+        (connection,) = node.client_port.connections
+        node.on_loop(connection.beat)
+        wait_until(lambda: connection._parser.pongs, WAIT_S)
+        for call_id in range(2):
+            client.send(CallBatch(calls=((call_id, 1, 0, put),)))
+            ((_, _, body),) = client.receive().replies
+        assert rpc.PutResponse.FromString(body).prev_kv.value == bytes(300_000)
+        client.socket.send_multipart([hello(), hello()])
+        client.await_disconnection()
+
+
+class Peer:
+    """A client's side of RFC 26 that can deviate from it, after HELLO and WELCOME."""
+
+    def __init__(self, ring: KeyRing) -> None:
+        self.permanent, self.transient = PrivateKey(z85.decode(ring.make("node").secret)), PrivateKey.generate()
+        self.server = CurveServer(ring.config("node", directory=False), ActorMetrics())
+        self.parser = ZmtpParser(1000, cipher=self.server.new_cipher(""))
+        self.sent = CURVE_GREETING
+        self.parser.feed(self.sent)
+        self.box = Box(self.transient, self.permanent.public_key)
+        self.send(b"\x05HELLO\x01" + bytes(73) + bytes(self.transient.public_key), b"HELLO---", 1, bytes(64))
+        welcome = self.box.decrypt(b"WELCOME-" + self.parser.reply[10:])
+        self.server_transient, self.cookie = PublicKey(welcome[:32]), welcome[32:]
+        self.box = Box(self.transient, self.server_transient)
+
+    def send(self, head: bytes, purpose: bytes, nonce: int, content: bytes) -> list[bytes]:
+        body = head + self.box.encrypt(content, b"CurveZMQ" + purpose + nonce.to_bytes(8, "big"))[16:]
+        self.sent += (frame := frame_head(len(body)) + body)
+        self.parser.reply = b""
+        return self.parser.feed(frame)
+
+    def initiate(self, transient: bytes = b"", server: bytes = b"") -> "Peer":
+        vouched = (transient or bytes(self.transient.public_key)) + (server or self.server.public)
+        vouch = Box(self.permanent, self.server_transient).encrypt(vouched, b"VOUCH---" + bytes(16))[8:]
+        self.send(b"\x08INITIATE" + self.cookie, b"INITIATE", 2, bytes(self.permanent.public_key) + vouch)
+        return self
+
+    def message(self, nonce: int, content: bytes = b"\0hi", purpose: bytes = b"MESSAGEC") -> list[bytes]:
+        return self.send(b"\x07MESSAGE", purpose, nonce, content)
+
+    def connect_again(self, data: bytes) -> None:
+        ZmtpParser(1000, cipher=self.server.new_cipher("")).feed(data)
+
+
+def test_messages_pass_and_each_pong_has_a_new_nonce(ring: KeyRing) -> None:
+    peer = Peer(ring).initiate()
+    assert peer.message(3) == [b"hi"]
+    for nonce in (2, 3):
+        assert peer.message(nonce + 2, b"\x02" + PING) == []
+        assert peer.parser.reply[10:18] == nonce.to_bytes(8, "big")
+        assert peer.box.decrypt(b"CurveZMQMESSAGES" + peer.parser.reply[10:]) == b"\x02\x04PONG"
+
+
+ATTACKS: dict[str, tuple[Callable[[Peer], object], str]] = {
+    "plain text": (lambda peer: peer.connect_again(handshake("DEALER")), "mechanism NULL"),
+    "plain READY": (lambda peer: peer.connect_again(CURVE_GREETING + handshake("DEALER")[64:]), "without HELLO"),
+    "key of zeros": (lambda peer: peer.connect_again(peer.sent[:74] + bytes(192)), "wrong key"),
+    "replayed connection": (lambda peer: peer.connect_again(peer.initiate().sent), "INITIATE of this connection"),
+    "message before INITIATE": (lambda peer: peer.message(2), "without the INITIATE"),
+    "vouch for another key": (lambda peer: peer.initiate(transient=bytes(32)), "vouches for another"),
+    "vouch for another node": (lambda peer: peer.initiate(server=bytes(32)), "vouches for another"),
+    "replayed message": (lambda peer: (peer.initiate().message(3), peer.message(3)), "repeated"),
+    "reflected message": (lambda peer: peer.initiate().message(3, purpose=b"MESSAGES"), "has changed"),
+    "short nonce": (lambda peer: peer.initiate().parser.feed(b"\0\x09\x07MESSAGE\xff"), "has changed"),
+    "short box": (lambda peer: peer.initiate().parser.feed(b"\0\x11\x07MESSAGE" + b"\xff" * 9), "has changed"),
+    "plain message": (lambda peer: peer.initiate().parser.feed(b"\0\x02hi"), "without encryption"),
+    "first of many frames": (lambda peer: peer.initiate().message(3, b"\x01"), "several parts"),
+    "first of many frames, without a key": (lambda peer: peer.parser.feed(b"\x01\0"), "several parts"),
+}
+
+
+@pytest.mark.parametrize("name", ATTACKS)
+def test_deviation_from_the_protocol_is_a_fault(ring: KeyRing, name: str) -> None:
+    attack, words = ATTACKS[name]
+    peer = Peer(ring)
+    with pytest.raises(PeerFault, match=words):
+        attack(peer)
 
 
 def test_invalid_key_files_are_ignored(ring: KeyRing) -> None:

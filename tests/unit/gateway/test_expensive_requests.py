@@ -18,12 +18,10 @@ CALLS_MIN = 50_000
 
 @pytest.mark.parametrize("kind", EXPENSIVE_REQUESTS, ids=lambda kind: kind.name)
 @pytest.mark.slow
-def test_work_of_request_is_spread_over_turns_and_grows_linearly(
-    kind: ExpensiveRequest, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_work_of_request_is_spread_over_turns_and_grows_linearly(kind: ExpensiveRequest) -> None:
     """Each turn is short, and four times the bytes cause about four times the work."""
     total, longest = [], []
-    with metered_gateway(monkeypatch) as gateway:
+    with metered_gateway() as gateway:
         for size in (SIZE // 4, SIZE, 4 * SIZE):
             client = Client(gateway, kind, size)
             turns = list(gateway.turns(client))

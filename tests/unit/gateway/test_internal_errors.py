@@ -3,6 +3,7 @@
 import gc
 import http.client
 import re
+import socket
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -17,13 +18,16 @@ import pytest
 from certificate_files import CertificateFiles
 from echo_gateway import IDENTITY, EchoGateway, running
 from structlog.testing import capture_logs
-from zmq_node import RawZmqClient, SingleNode, SingleNodeCore
+from zmq_node import SingleNode, SingleNodeCore
 
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
+from actors.links.zmtp import ZmtpParser, frame_head, handshake
 from actors.runtime.internal_errors import INTERNAL_ERRORS
+from protocol import codec
 from protocol.messages.client import CallBatch, ReplyBatch
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
+from testing.fuzz.expensive_requests import hello
 from testing.injected_error import InjectedError
 
 pytestmark = pytest.mark.sources
@@ -34,18 +38,13 @@ NOT_FOR_A_CLIENT = (
     "Core.deadline",
     "Core.wake",
     "ClientPort._protocol_factory",
+    "ZmqEndpoint._protocol_factory",
     "WatchHub.add",
     "WatchHub.remove",
     "WatchHub.reading",
 )
 """The calls of these functions get nothing from a client, unless they handle a message."""
 SHARED = (
-    "ZmqEndpoint.flush",
-    "ZmqEndpoint._on_readable",
-    "ZmqEndpoint._receive",
-    "ZmqEndpoint._run_scheduled_receive",
-    "ZmqEndpoint._schedule_receive",
-    "ZmqEndpoint._schedule_receive_if_readable",
     "Handshakes._begin_waiting",
     "JsonGateway._start_next_turn",
 )
@@ -69,9 +68,7 @@ def serving(files: CertificateFiles) -> Iterator[Gateway]:
         identity = IDENTITY._replace(cluster=node.cluster, member=node.member)
         core = SingleNodeCore(identity, node.config, node.store)
         echo = EchoGateway(tls=files.config(), tls_is_optional=True, core=core)
-        echo.loop.listeners.append(
-            ZmqEndpoint(echo.loop.dispatcher, node._context, identity, node.config, node.address, core.metrics)
-        )
+        echo.loop.listeners.append(ZmqEndpoint(echo.loop.dispatcher, identity, node.config, node.address))
         with running(echo):
             yield Gateway(echo, node, files)
 
@@ -132,14 +129,20 @@ def v2_with_tls(gateway: Gateway) -> None:
 
 
 def zeromq(gateway: Gateway) -> None:
-    with closing(RawZmqClient(gateway.node.endpoint)) as client:
-        client.greet()
-        client.send(CallBatch(calls=((1, 2, 0, RANGE),)))
-        reply = client.receive(WAIT_S)
-        if reply is None:
-            raise TimeoutError
-        assert isinstance(reply, ReplyBatch)
-        assert reply.replies[0][1] == 0
+    """Use a plain socket, because libzmq hides the end of a connection."""
+    call = codec.encode(CallBatch(calls=((1, 2, 0, RANGE),)))
+    parser, frames = ZmtpParser(1 << 20), []
+    with socket.create_connection(("127.0.0.1", gateway.node.port), WAIT_S) as raw:
+        raw.sendall(handshake("DEALER") + b"".join(frame_head(len(each)) + each for each in (hello(), call)))
+        while len(frames) < 2:
+            data = raw.recv(4096)
+            assert data
+            frames += parser.feed(data)
+        raw.shutdown(socket.SHUT_WR)
+        assert not raw.recv(4096)
+    reply = codec.decode(frames[1])
+    assert isinstance(reply, ReplyBatch)
+    assert reply.replies[0][1] == 0
 
 
 def serves_one_client(frame: FrameType) -> bool:

@@ -1,18 +1,23 @@
 """The ZeroMQ endpoint: hello, calls, limits, and invalid messages."""
 
 import os
+import select
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 
 import msgpack
 import pytest
-import zmq
 from clusters import wait_until
 from zmq_node import CLUSTER, TIMEOUT_S, RawZmqClient, SingleNode
 
+from actors.gateway.core import dispatcher
 from actors.gateway.transports.listener.memory import ClientMemory
 from actors.gateway.transports.zmq import client as zmq_client
 from actors.gateway.transports.zmq import endpoint
+from actors.links.zmtp import GREETING, frame_head, handshake
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.message import Message
@@ -23,9 +28,11 @@ from protocol.messages.client import (
     CancelCalls,
     ClientHello,
     ClientRefused,
+    OpenStream,
     RepliesTaken,
     ReplyBatch,
     ReplyPiece,
+    UseToken,
 )
 from protocol.messages.lifecycle import StopActor
 from protocol.protobuf import rpc_pb2 as rpc
@@ -93,6 +100,11 @@ def refused(peer: RawZmqClient) -> ClientRefused:
     return message
 
 
+def beat(node: SingleNode, connection: endpoint.ZmqConnection | None = None) -> None:
+    """Let the heartbeat of a connection, or of the oldest one, be due."""
+    node.on_loop((connection or next(iter(node.client_port.connections))).beat)
+
+
 # --- hello -----------------------------------------------------------------------------------------
 
 
@@ -102,7 +114,7 @@ def test_hello_reply_has_member_endpoints_and_limits(node: SingleNode, make_peer
     assert (reply.cluster, reply.member, reply.name) == (CLUSTER, node.member, "n1")
     assert reply.endpoints == (node.endpoint,)
     assert reply.max_request_bytes == node.config.limits.max_request_bytes
-    assert reply.max_open_calls == zmq_client.CALLS_OPEN_MAX
+    assert reply.max_open_calls == node.config.limits.max_pending_requests // 2
 
 
 def test_repeated_hello_continues_the_session(node: SingleNode, peer: RawZmqClient) -> None:
@@ -163,8 +175,7 @@ def test_client_over_the_limit_is_refused(
     existing.send(batch((1, RANGE, get(b"a"))))
     replies(existing, 1)
     late = make_peer()
-    late.send(ClientHello(protocol_version=2, client="late", cluster=ClusterId(0)))
-    assert refused(late).code == "too_many_clients"
+    late.await_disconnection()
     existing.greet()
     assert len(node.client_port.clients) == 1
 
@@ -175,17 +186,31 @@ def test_client_without_calls_is_removed_for_a_new_one(
     monkeypatch.setattr(node.client_port._limit, "limit", 2)
     idle = make_peer()
     idle.greet()
-    others = [make_peer(), make_peer()]
-    for other in others:
+    for _ in range(2):
+        other = make_peer()
         other.greet()
         other.send(batch((1, RANGE, get(b"a"))))
         replies(other, 1)
     assert len(node.client_port.clients) == 2
+    idle.await_disconnection()
 
-    idle.send(batch((7, RANGE, get(b"a"))))
 
-    assert (answer := refused(idle)).code == "hello_first"
-    assert answer.call_ids == (7,)
+def test_connection_with_routing_id_of_a_closed_one_has_neither_its_session_nor_its_token(
+    node: SingleNode, make_peer: MakePeer
+) -> None:
+    first = make_peer(b"worker")
+    first.greet()
+    first.send(UseToken(token="of root"))
+    session = first.greet().session
+    first.close()
+    wait_until(lambda: not node.on_loop(node.client_port.client_connections), TIMEOUT_S, "the connection has ended")
+
+    second = make_peer(b"worker")
+    second.send(batch((1, RANGE, get(b"secret"))))
+
+    assert refused(second).code == "hello_first"
+    assert second.greet().session != session
+    assert [client.credentials.token for client in node.client_port.clients] == [""]
 
 
 # --- calls -----------------------------------------------------------------------------------------
@@ -232,39 +257,85 @@ def test_cancelled_call_gets_no_reply(node: SingleNode, peer: RawZmqClient) -> N
     assert [pair.key for pair in rpc.RangeResponse.FromString(answers[1]).kvs] == [b"l"]
 
 
-def test_number_of_open_calls_is_limited_per_client(
-    node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(zmq_client, "CALLS_OPEN_MAX", 2)
-    node.hold()
-    peer.send(batch(*((call_id, PUT, put(b"k")) for call_id in range(3))))
-    assert replies(peer, 1) == [
-        (2, ErrorCode.TOO_MANY_REQUESTS, WIRE_ERRORS[ErrorCode.TOO_MANY_REQUESTS].text.encode())
-    ]
-    other = make_peer()
-    other.greet()
-    other.send(batch((1, PUT, put(b"k"))))
-    node.release()
-    assert replies(other, 1)[0][1] == 0
-    assert len(replies(peer, 2)) == 2
-    peer.send(batch((5, PUT, put(b"k"))))
-    assert replies(peer, 1)[0][:2] == (5, 0)
+def framed(message: Message) -> bytes:
+    body = codec.encode(message)
+    return frame_head(len(body)) + body
 
 
-def test_size_of_open_calls_is_limited_per_client(
-    node: SingleNode, peer: RawZmqClient, monkeypatch: pytest.MonkeyPatch
+def connect(node: SingleNode) -> socket.socket:
+    """Return a connection that has sent its handshake and its hello, without the queues of libzmq."""
+    raw = socket.create_connection(("127.0.0.1", node.port), TIMEOUT_S)
+    raw.sendall(handshake("DEALER") + framed(ClientHello(protocol_version=2, client="", cluster=CLUSTER)))
+    return raw
+
+
+def await_waiting(node: SingleNode, count: int) -> None:
+    def waiting() -> int:
+        return sum(client.is_full for client in node.client_port.clients)
+
+    wait_until(lambda: node.on_loop(waiting) == count, TIMEOUT_S, "the flood waits")
+
+
+@pytest.mark.parametrize(("value_bytes", "open_calls"), [(1, [40, 60, 70]), (60_000, [9, 13, 15])])
+def test_floods_wait_in_order_without_a_refusal_and_leave_room_for_another_client(
+    value_bytes: int, open_calls: list[int]
 ) -> None:
-    monkeypatch.setattr(zmq_client, "CALL_BYTES_OPEN_MAX", 1000)
-    node.hold()
-    large = put(b"k", b"x" * 600)
-    peer.send(batch((1, PUT, large), (2, PUT, large)))
-    assert replies(peer, 1)[0][:2] == (2, ErrorCode.TOO_MANY_REQUESTS)
-    peer.send(CancelCalls(call_ids=(1,)), batch((3, PUT, large)))
-    node.await_calls(2)
-    node.release()
-    assert replies(peer, 1)[0][:2] == (3, 0)
-    peer.send(batch((4, PUT, large)))
-    assert replies(peer, 1)[0][:2] == (4, 0)
+    """Each of three floods exceeds the gateway's limit of calls, or of bytes."""
+    with ExitStack() as stack:
+        node = SingleNode(max_pending_requests=80, max_pending_bytes=1 << 20, max_request_bytes=1 << 20).start()
+        stack.callback(node.close)
+        *floods, other = [stack.enter_context(closing(RawZmqClient(node.endpoint))) for _ in range(4)]
+        node.hold()
+        for number, flood in enumerate(floods):
+            flood.greet()
+            for start in range(0, 90, 15):
+                flood.send(batch(*((start + at, PUT, put(b"k", bytes(value_bytes))) for at in range(15))))
+            await_waiting(node, number + 1)
+            assert node.loop.dispatcher.calls_open == open_calls[number]
+
+        other.greet()
+        other.send(batch((1, PUT, put(b"other"))))
+        node.await_calls(open_calls[-1] + 1)
+        node.release()
+
+        assert replies(other, 1)[0][:2] == (1, 0)
+        for flood in floods:
+            answers = sorted(replies(flood, 90))
+            assert {code for _, code, _ in answers} == {0}
+            revisions = [rpc.PutResponse.FromString(body).header.revision for _, _, body in answers]
+            assert revisions == sorted(revisions)
+
+
+def test_flood_is_not_read_while_its_call_waits() -> None:
+    """The gateway's turns for another client take nothing more from the kernel."""
+    with (
+        closing(SingleNode(max_pending_requests=4).start()) as node,
+        connect(node) as flood,
+        closing(RawZmqClient(node.endpoint)) as other,
+    ):
+        node.hold()
+        flood.sendall(framed(batch(*((call_id, PUT, put(b"k")) for call_id in range(3)))))
+        await_waiting(node, 1)
+        more = framed(batch((3, PUT, put(b"k"))))
+        flood.sendall(more)
+        (waiting,) = [each for each in node.client_port.connections if each.client]
+        with socket.socket(fileno=os.dup(waiting._transport.get_extra_info("socket").fileno())) as accepted:
+            assert select.select([accepted], [], [], TIMEOUT_S)[0]
+            other.greet()
+            other.greet()
+            assert accepted.recv(1000, socket.MSG_PEEK) == more
+        for _ in range(2 * endpoint.UNANSWERED_PINGS_MAX):
+            beat(node, waiting)
+        node.release()
+        node.await_calls(4)
+
+
+def test_body_over_the_limit_is_refused_before_the_core(node: SingleNode, peer: RawZmqClient) -> None:
+    large = get(bytes(3 << 20))
+    peer.send(batch((1, RANGE, large)), OpenStream(call_id=2, method=102, require_leader=False, messages=(large,)))
+    assert replies(peer, 1)[0][:2] == (1, ErrorCode.REQUEST_TOO_LARGE)
+    assert peer.receive().code == ErrorCode.REQUEST_TOO_LARGE
+    assert not node.core.asked
 
 
 def test_second_call_with_same_id_is_refused(node: SingleNode, peer: RawZmqClient) -> None:
@@ -365,7 +436,7 @@ def test_large_reply_is_sent_in_pieces_as_client_acknowledges(node: SingleNode, 
     values = [rpc.RangeResponse.FromString(client.answers[call_id][1]).kvs[0].value for call_id in (4, 5, 6)]
     assert values == [b"x" * 50_000, b"y" * 2_000, b"v"]
     assert node.on_loop(lambda: node.client_port.idle)
-    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port.clients.values())) == 0
+    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port.clients)) == 0
 
 
 @pytest.mark.usefixtures("small_limits")
@@ -376,13 +447,13 @@ def test_client_that_acknowledges_no_pieces_is_removed(
     replies(peer, 1)
     peer.send(batch((2, RANGE, get(b"a"))))
     assert isinstance(peer.receive(), ReplyPiece)
-    node.on_loop(node.client_port._forget_idle)
+    beat(node)
     assert len(node.client_port.clients) == 1
     monkeypatch.setattr(zmq_client, "STALLED_CLIENT_S", -1.0)
-    node.on_loop(node.client_port._forget_idle)
+    beat(node)
     assert len(node.client_port.clients) == 0
     assert node.core.metrics.counters["actd_slow_clients_disconnected_total"] == 1
-    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port.clients.values())) == 0
+    assert node.on_loop(lambda: sum(each.buffered_bytes for each in node.client_port.clients)) == 0
 
 
 def test_client_that_acknowledges_no_replies_is_removed(
@@ -396,8 +467,9 @@ def test_client_that_acknowledges_no_replies_is_removed(
         peer.send(batch((call_id, RANGE, get(b"a"))))
         replies(peer, 1)
     peer.send(batch((4, RANGE, get(b"a"))))
-    wait_until(lambda: len(node.client_port.clients) == 0, TIMEOUT_S, "the client is removed")
+    wait_until(lambda: len(node.client_port.connections) == 0, TIMEOUT_S, "the client is removed")
     assert node.core.metrics.counters["actd_slow_clients_disconnected_total"] == 1
+    peer.await_disconnection()
     assert peer.greet().session != session
 
 
@@ -432,7 +504,7 @@ def test_unread_replies_are_limited_over_all_clients(monkeypatch: pytest.MonkeyP
         memory = ClientMemory(1 << 20, node.core.metrics)
         memory.sources.append(node.client_port.buffering_connections)
         node.asyncio_loop.call_soon_threadsafe(memory.start, node.asyncio_loop)
-        wait_until(lambda: len(node.client_port.clients) == 1, TIMEOUT_S, "the slow client is removed")
+        wait_until(lambda: len(node.client_port.connections) == 1, TIMEOUT_S, "the slow client is removed")
         other.send(batch((1, RANGE, get(b"none"))))
         assert replies(other, 1)[0][1] == 0
     finally:
@@ -465,76 +537,91 @@ def invalid_frames() -> dict[str, bytes]:
         "a million tiny items": msgpack.packb(("CallBatch", {"calls": [None] * 1_000_000})),
         "arrays in arrays": b"\x92\xa9CallBatch\x81\xa5calls" + nested,
         "a map without end": b"\x92\xa9CallBatch\xdf\xff\xff\xff\xff",
+        "a long token": codec.encode(UseToken(token="x" * (codec.TEXT_BYTES_MAX + 1))),
+        "a long name": codec.encode(ClientHello(protocol_version=2, client="x" * 20_000, cluster=CLUSTER)),
         "a very deep array": b"\x91" * 100_000,
     }
 
 
 @pytest.mark.parametrize("name", list(invalid_frames()))
-def test_invalid_frame_is_refused_and_counted(node: SingleNode, peer: RawZmqClient, name: str) -> None:
+def test_invalid_frame_is_refused_and_ends_its_connection(node: SingleNode, peer: RawZmqClient, name: str) -> None:
     peer.socket.send(invalid_frames()[name])
     assert refused(peer).code == "malformed"
     assert node.core.metrics.counters["actd_client_protocol_errors_total"] == 1
-    peer.send(batch((1, PUT, put(b"k"))))
-    assert replies(peer, 1)[0][1] == 0
+    peer.await_disconnection()
 
 
 def test_message_with_two_frames_is_refused(peer: RawZmqClient) -> None:
     """REQ sockets send an empty delimiter frame first."""
     peer.socket.send_multipart([b"", codec.encode(batch((1, PUT, put(b"k"))))])
-    assert "2 frames" in refused(peer).reason
+    assert "several parts" in refused(peer).reason
 
 
-def test_frame_over_the_limit_closes_only_its_own_connection(node: SingleNode, make_peer: MakePeer) -> None:
-    other, faulty = make_peer(), make_peer()
-    other.greet()
-    first = faulty.greet()
-    faulty.socket.send(b"x" * (CLIENT_MESSAGE_BYTES_MAX + 1))
-    other.send(batch((1, PUT, put(b"k"))))
-    assert replies(other, 1)[0][1] == 0
-    wait_until(lambda: faulty.greet().session != first.session, TIMEOUT_S, "a new connection")
-    assert "actd_client_protocol_errors_total" not in node.core.metrics.counters
-
-
-def test_http_request_on_zeromq_port_affects_no_other_client(node: SingleNode, peer: RawZmqClient) -> None:
-    """Connections with another protocol are closed by libzmq."""
-    stream: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.STREAM)
-    try:
-        stream.setsockopt(zmq.LINGER, 0)
-        stream.connect(node.endpoint)
-        route = stream.recv_multipart()[0]
-        stream.send_multipart([route, b"GET / HTTP/1.1\r\n\r\n"])
-        peer.send(batch((1, PUT, put(b"k"))))
-        assert replies(peer, 1)[0][1] == 0
-    finally:
-        stream.close()
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(handshake("DEALER") + b"\x01\x00", id="the first of five million empty frames"),
+        pytest.param(handshake("DEALER") + b"\x00\x00" * 100, id="empty messages"),
+        pytest.param(handshake("DEALER") + frame_head(CLIENT_MESSAGE_BYTES_MAX + 1), id="the head of a large frame"),
+        pytest.param(GREETING + b"\x06" + (1 << 20).to_bytes(8, "big"), id="the head of a large handshake"),
+        pytest.param(b"\x01\x00\x02\x00x", id="ZMTP 1.0"),
+        pytest.param(b"GET / HTTP/1.1", id="HTTP"),
+    ],
+)
+def test_invalid_input_ends_only_its_connection_before_more_arrives(
+    node: SingleNode, peer: RawZmqClient, data: bytes
+) -> None:
+    with socket.create_connection(("127.0.0.1", node.port), TIMEOUT_S) as raw:
+        raw.sendall(data)
+        while raw.recv(4096):
+            pass
+    assert node.core.metrics.counters["actd_client_protocol_errors_total"] == 1
+    peer.send(batch((1, PUT, put(b"k"))))
+    assert replies(peer, 1)[0][1] == 0
 
 
 def test_calls_of_disconnected_client_are_cancelled(node: SingleNode, make_peer: MakePeer) -> None:
-    """The endpoint detects this when it sends the first reply."""
     gone = make_peer()
     gone.greet()
     node.hold()
-    gone.send(CallBatch(calls=((1, PUT, 200, put(b"k")), (2, PUT, 60_000, put(b"l")))))
+    gone.send(CallBatch(calls=((1, PUT, 60_000, put(b"k")), (2, PUT, 60_000, put(b"l")))))
     node.await_calls(2)
     gone.close()
-    wait_until(lambda: len(node.client_port.clients) == 0, TIMEOUT_S, "the client is removed")
-    assert node.core.cancelled == 1
+    wait_until(lambda: len(node.client_port.connections) == 0, TIMEOUT_S, "the client is removed")
+    assert node.on_loop(lambda: node.core.cancelled) == 2
     assert node.client_port.idle
 
 
-def test_idle_client_is_removed(
-    node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    waiting = make_peer()
-    waiting.greet()
-    node.hold()
-    waiting.send(batch((1, PUT, put(b"k"))))
-    node.await_calls(1)
-    monkeypatch.setattr(zmq_client, "IDLE_CLIENT_S", -1.0)
-    node.on_loop(node.client_port._forget_idle)
-    assert len(node.client_port.clients) == 1
-    peer.send(batch((1, PUT, put(b"k"))))
-    assert refused(peer).code == "hello_first"
+def test_connection_without_a_handshake_ends_at_its_first_heartbeat(node: SingleNode) -> None:
+    with socket.create_connection(("127.0.0.1", node.port), TIMEOUT_S) as raw:
+        assert raw.recv(1)
+        beat(node)
+        assert not node.client_port.connections
+
+
+def test_only_a_client_that_answers_pings_stays_connected(node: SingleNode, peer: RawZmqClient) -> None:
+    with connect(node):
+        wait_until(lambda: len(node.on_loop(node.client_port.client_connections)) == 2, TIMEOUT_S, "both have greeted")
+        answering, silent = node.client_port.connections
+        for _ in range(endpoint.UNANSWERED_PINGS_MAX + 1):
+            beat(node, answering)
+            beat(node, silent)
+            wait_until(lambda: not answering._unanswered_pings, TIMEOUT_S, "libzmq answers")
+        assert list(node.client_port.connections) == [answering]
+    peer.greet()
+
+
+def test_client_that_never_reads_is_closed(node: SingleNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Refusals need no acknowledgement."""
+    monkeypatch.setattr(endpoint, "UNREAD_BYTES_MAX", 1000)
+    refused_calls = framed(batch(*[(1 << 60, PUT, b"")] * CALLS_PER_BATCH_MAX))
+    with socket.create_connection(("127.0.0.1", node.port), TIMEOUT_S) as raw:
+        raw.recv(1)
+        (connection,) = node.client_port.connections
+        connection._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        with pytest.raises(ConnectionError):
+            raw.sendall(handshake("DEALER") + refused_calls * 3000)
+    assert node.core.metrics.counters["actd_slow_clients_disconnected_total"] == 1
 
 
 # --- the end ---------------------------------------------------------------------------------------
@@ -569,25 +656,41 @@ def test_start_on_used_address_fails_and_names_it(node: SingleNode) -> None:
     second.close()
 
 
+WITHOUT_NETLINK = """
+import ctypes, errno, platform, socket, struct
+from zmq_node import SingleNode
+LOAD, SKIP_UNLESS, RETURN, FAIL, ALLOW = 0x20, 0x15, 6, 0x50000 | errno.EAFNOSUPPORT, 0x7FFF0000
+rules = ctypes.create_string_buffer(b"".join(struct.pack("HxBI", *rule) for rule in [
+    (LOAD, 0, 0), (SKIP_UNLESS, 3, 41 if platform.machine() == "x86_64" else 198),
+    (LOAD, 0, 16), (SKIP_UNLESS, 1, socket.AF_NETLINK), (RETURN, 0, FAIL), (RETURN, 0, ALLOW),
+]))
+prctl, NO_NEW_PRIVS, SECCOMP = ctypes.CDLL(None).prctl, 38, 22
+assert prctl(NO_NEW_PRIVS, 1, 0, 0, 0) == prctl(SECCOMP, 2, struct.pack("HP", 6, ctypes.addressof(rules))) == 0
+assert ctypes.CDLL(None).socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) == -1
+node = SingleNode().start()
+try:
+    node.on_loop(int)
+    assert socket.create_connection(("127.0.0.1", node.port)).recv(1)
+finally:
+    node.close()
+"""
+
+
+@pytest.mark.slow
+def test_endpoint_listens_without_netlink_sockets() -> None:
+    """A seccomp filter refuses them, as systemd's `RestrictAddressFamilies` does."""
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, "-c", WITHOUT_NETLINK], env=environment, check=True)
+
+
 def test_many_calls_are_processed_over_several_turns(
     node: SingleNode, peer: RawZmqClient, make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The time slice is 0 ms here, and all calls still get their replies."""
-    monkeypatch.setattr(endpoint, "TURN_S", 0)
+    monkeypatch.setattr(dispatcher, "TURN_S", 0)
     for start in range(0, 200, 2):
         peer.send(batch((start, PUT, put(b"%d" % start)), (start + 1, RANGE, get(b"0"))))
     other = make_peer()
     other.greet()
     assert sorted(call_id for call_id, code, _ in replies(peer, 200) if not code) == list(range(200))
     assert node.store.revision == 101
-
-
-def test_message_of_an_old_zmtp_without_metadata_is_refused(node: SingleNode) -> None:
-    """The library takes any bytes without the greeting for ZMTP 1.0, whose messages have no address of the sender."""
-    host, _, port = node.endpoint.removeprefix("tcp://").rpartition(":")
-    with socket.create_connection((host, int(port)), timeout=TIMEOUT_S) as raw:
-        raw.sendall(b"\x01\x00\x02\x00x")
-        received = b""
-        while b"ClientRefused" not in received:
-            received += (piece := raw.recv(4096))
-            assert piece

@@ -3,7 +3,7 @@
 Invariants:
 * the replies of one turn are sent in as few frames as their sizes allow;
 * the messages of a stream are sent in order, followed by its end;
-* a client has at most `CALLS_OPEN_MAX` open calls with `CALL_BYTES_OPEN_MAX` bytes;
+* calls reach the core in the order in which they were sent, each when the `CallBudget` has room for it;
 * a client that does not read has at most `UNREAD_BYTES_MAX` and one frame waiting.
 """
 
@@ -12,12 +12,14 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
+from actors.gateway.apis.rpc import RECEIVE_OVERHEAD_BYTES
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.dispatcher import Dispatcher, OnAnswer
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Pieces, StreamHead
 from actors.gateway.services.clients import ClientConnection
 from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
+from config.cluster import LimitsConfig
 from protocol import codec
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
 from protocol.message import Message
@@ -37,8 +39,6 @@ from protocol.messages.client import (
 from protocol.types import Millis
 from storage.spool import Body, part_of, whole
 
-IDLE_CLIENT_S: Final = 600.0
-"""A client without open calls is removed after this time without a message; it then needs a new ClientHello."""
 REPLY_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
 """Replies, or messages of a stream, in one frame. A larger reply is sent in pieces, a larger message alone."""
 ITEMS_PER_STEP: Final = 32
@@ -49,13 +49,38 @@ PIECES_IN_FLIGHT_BYTES: Final = 4 * 1024 * 1024
 """Pieces are sent while the client has fewer unacknowledged bytes than this."""
 STALLED_CLIENT_S: Final = 60.0
 """A client is removed if it has pieces waiting and sends nothing for this time."""
-CALLS_OPEN_MAX: Final = 10_000
-CALL_BYTES_OPEN_MAX: Final = 64 * 1024 * 1024
+STREAMS_OPEN_MAX: Final = 10_000
+SMALL_SHARE: Final = 1000
+"""A client with less than this part of the `CallBudget` never waits, whatever the others hold."""
 _TEXTS: Final[dict[int, bytes]] = {int(code): error.text.encode() for code, error in WIRE_ERRORS.items()}
 
 
 class ClientTooSlow(Exception):
     """The client has read too little of what was sent to it."""
+
+
+class CallBudget:
+    """The gateway's limit of open calls, as the ZeroMQ clients share it: each may hold as much as is still free.
+
+    So one client gets half of the limit, two get a third each, and some is left for the next (the dynamic threshold of
+    Choudhury and Hahne). At the limit itself the core would refuse a call and accept a later one, out of order.
+    """
+
+    def __init__(self, limits: LimitsConfig) -> None:
+        self._calls_max = limits.max_pending_requests
+        self._bytes_max = limits.max_pending_bytes
+        self.free = self._calls_max * self._bytes_max
+        self._small = self.free // SMALL_SHARE
+        self.calls_per_client_max = max(1, self._calls_max // 2)
+        self.body_bytes_max = limits.max_request_bytes + RECEIVE_OVERHEAD_BYTES
+        """A larger request, or message of a stream, is refused before it is parsed, as over gRPC."""
+
+    def amount_of(self, size: int) -> int:
+        """Return what a call counts, as in `Calls`: its part of the calls or of the bytes, whichever is larger."""
+        return max(self._bytes_max, size * self._calls_max)
+
+    def has_room(self, held: int, amount: int) -> bool:
+        return held + amount <= self.free or held < self._small
 
 
 class _Stream:
@@ -79,14 +104,13 @@ class ZmqClient:
     def __init__(
         self,
         dispatcher: Dispatcher,
-        routing_id: bytes,
+        budget: CallBudget,
         holder: Holder,
         session: int,
         now: float,
-        on_output: Callable[["ZmqClient"], None],
+        on_output: Callable[[], None],
     ) -> None:
-        """After `on_output`, the endpoint sends what `take_frames` yields at the end of the turn."""
-        self.routing_id = routing_id
+        """After `on_output`, the connection sends what `take_frames` yields at the end of the turn."""
         self.session = session
         self.name = ""
         """What the client calls itself."""
@@ -97,11 +121,14 @@ class ZmqClient:
         self.bytes_sent = 0
         self.outbox_bytes = 0
         """What of the large replies is in memory."""
+        self.is_full = False
+        """Whether `submit` has yielded because its next call must wait."""
+        self._budget = budget
         self._dispatcher = dispatcher
         self._on_output = on_output
         self._calls: dict[int, tuple[int, int]] = {}
-        """The dispatcher's call id and the size of the request."""
-        self._bytes_open = 0
+        """The dispatcher's call id and the call's amount in the budget."""
+        self._held = 0
         self._streams: dict[int, _Stream] = {}
         self._replies: list[tuple[int, int, bytes]] = []
         self._frames: list[bytes] = []
@@ -115,17 +142,23 @@ class ZmqClient:
     # --- calls ------------------------------------------------------------------------------------
 
     def submit(self, batch: CallBatch) -> Iterator[None]:
-        """Submit the calls, and yield between steps."""
+        """Submit the calls; yield between steps, and while `is_full`. Timeouts run during that wait too."""
         now = self._dispatcher.now_ms()
-        calls = self._calls
+        calls, budget = self._calls, self._budget
         for position, (call_id, number, wait_ms, body) in enumerate(batch.calls, 1):
             if position % ITEMS_PER_STEP == 0:
                 yield
             method = METHODS_BY_NUMBER.get(number)
-            size = len(body)
+            amount = budget.amount_of(len(body) + len(self.credentials.token))
+            while not budget.has_room(self._held, amount):
+                self.is_full = True
+                yield
+                self.is_full = False
             if method is None:
                 self._reply(call_id, ErrorCode.UNIMPLEMENTED, b"")
-            elif len(calls) >= CALLS_OPEN_MAX or call_id in calls or self._bytes_open + size > CALL_BYTES_OPEN_MAX:
+            elif len(body) > budget.body_bytes_max:
+                self._reply(call_id, ErrorCode.REQUEST_TOO_LARGE, b"")
+            elif call_id in calls:
                 self._dispatcher.core.streams.meter.refused(
                     self.holder, method.service, method.name, "TOO_MANY_REQUESTS"
                 )
@@ -133,19 +166,27 @@ class ZmqClient:
             else:
                 deadline = Millis(now + wait_ms) if wait_ms > 0 else None
                 call = self._dispatcher.submit(method, body, deadline, self._answerer(call_id), self.credentials)
-                calls[call_id] = (call, size)
-                self._bytes_open += size
+                calls[call_id] = (call, amount)
+                self._held += amount
+                budget.free -= amount
+
+    def _release(self, call_id: int) -> int:
+        """Forget an open call, and return its id in the dispatcher."""
+        call, amount = self._calls.pop(call_id)
+        self._held -= amount
+        self._budget.free += amount
+        return call
 
     def _answerer(self, call_id: int) -> OnAnswer:
         def on_answer(code: int, body: Body) -> None:
             if call_id in self._calls:
                 self._reply(call_id, code, body)  # first, because after an exception here `INTERNAL` follows
-                self._bytes_open -= self._calls.pop(call_id)[1]
+                self._release(call_id)
 
         return on_answer
 
     def _reply(self, call_id: int, code: int, body: Body) -> None:
-        self._on_output(self)
+        self._on_output()
         unread_bytes = self._unread_bytes + self.outbox_bytes + self._queued_bytes
         body = _TEXTS[code] if code else self._dispatcher.core.spools.spill(self.holder, body, unread_bytes)
         if isinstance(body, bytes) and len(body) <= REPLY_FRAME_BYTES_MAX:
@@ -158,16 +199,14 @@ class ZmqClient:
     def cancel(self, call_ids: Iterable[int]) -> None:
         for call_id in call_ids:
             if call_id in self._calls:
-                call, size = self._calls.pop(call_id)
-                self._bytes_open -= size
-                self._dispatcher.cancel(call)
+                self._dispatcher.cancel(self._release(call_id))
             if call_id in self._streams:
                 self._dispatcher.cancel(self._streams.pop(call_id).call)
 
     def close(self) -> None:
         """Cancel everything, and drop what is not sent."""
         self.cancel([*self._calls, *self._streams])
-        assert self._bytes_open == 0, "the bytes of open calls are miscounted"
+        assert self._held == 0, "the open calls are miscounted"
         self._replies, self._frames = [], []
         self._outbox.clear()
 
@@ -177,8 +216,7 @@ class ZmqClient:
         """Open a stream and pass on its first messages, or refuse it; yield between steps."""
         call_id = message.call_id
         method = STREAM_METHODS_BY_NUMBER.get(message.method)
-        is_full = len(self._streams) + len(self._calls) >= CALLS_OPEN_MAX
-        if is_full or call_id in self._streams or call_id in self._calls:
+        if len(self._streams) >= STREAMS_OPEN_MAX or call_id in self._streams or call_id in self._calls:
             self._queue_end(call_id, ErrorCode.TOO_MANY_REQUESTS)
         elif method is None:
             self._queue_end(call_id, ErrorCode.UNIMPLEMENTED)
@@ -197,6 +235,10 @@ class ZmqClient:
         for position, body in enumerate(messages, 1):
             if position % ITEMS_PER_STEP == 0:
                 yield
+            if len(body) > self._budget.body_bytes_max:
+                self._dispatcher.cancel(stream.call)
+                self._on_stream(call_id, [], ErrorCode.REQUEST_TOO_LARGE)
+                return
             self._dispatcher.stream_message(stream.call, body)
         if ended:
             self._dispatcher.stream_half_closed(stream.call)
@@ -244,7 +286,7 @@ class ZmqClient:
         self._queue_frame(StreamEnded(call_id=call_id, code=int(code), text=WIRE_ERRORS[code].text if code else ""))
 
     def _queue_frame(self, message: Message) -> None:
-        self._on_output(self)
+        self._on_output()
         frame = codec.encode(message)
         self._frames.append(frame)
         self._queued_bytes += len(frame)
@@ -285,7 +327,7 @@ class ZmqClient:
             return False
         self._bytes_taken = bytes_taken
         if self._outbox:
-            self._on_output(self)
+            self._on_output()
         return True
 
     @property
@@ -302,9 +344,6 @@ class ZmqClient:
     @property
     def waits_for_reply(self) -> bool:
         return bool(self._calls or self._replies or self._frames or self._outbox)
-
-    def is_idle(self, now: float) -> bool:
-        return not self._calls and not self._streams and now - self.last_received_at > IDLE_CLIENT_S
 
     def is_stalled(self, now: float) -> bool:
         return bool(self._outbox) and now - self.last_received_at > STALLED_CLIENT_S
