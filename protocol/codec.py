@@ -31,6 +31,13 @@ def encode(message: Message) -> bytes:
     return pack((message.kind, message.__dict__))
 
 
+def _check_complete(data: bytes) -> None:
+    """Raise unless each array has the items that it announces: msgpack allocates their places before it reads them."""
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data) + 1)
+    unpacker.feed(data)
+    unpacker.skip()
+
+
 def _unpack_bounded(data: bytes, array_max: int) -> Any:
     """Unpack untrusted data; stop as soon as it has too many items, because small items take much memory and time."""
     items_left = ITEMS_PER_ARRAY_MAX * array_max
@@ -71,6 +78,8 @@ def decode(data: bytes, allowed: Collection[str] | None = None, *, array_max: in
     if allowed is not None and len(data) > MESSAGE_BYTES_MAX:
         raise PeerFault(f"message of {len(data)} bytes is over {MESSAGE_BYTES_MAX}")
     try:
+        if allowed is not None:
+            _check_complete(data)
         if array_max is None:
             kind, fields = _unpack(data, use_list=False)
         else:

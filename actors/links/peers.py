@@ -57,7 +57,7 @@ HEADERS_CACHED_MAX: Final = 1000
 UNFINISHED_BYTES_MAX: Final = (16 << 20, 2 * MESSAGE_BYTES_MAX)
 """Limits of all unfinished messages together: from unknown senders, and from members."""
 UNKNOWN_SENDER_BYTES_MAX: Final = 65_536
-"""Packet limit for unknown senders. They only introduce themselves or ask to join."""
+"""Limit for the packets of all unknown senders in one turn. They only introduce themselves or ask to join."""
 
 
 def merge_addresses(before: Addresses, members: Addresses) -> Addresses:
@@ -340,6 +340,7 @@ class PeerListener:
             UNFINISHED_BYTES_MAX,
             accept_tls,
             sender_of=lambda packet: str(PeerHeader.unpack(packet[:PEER_HEADER_BYTES]).sender),
+            unknown_bytes_max=UNKNOWN_SENDER_BYTES_MAX,
         )
         self.listen(address)
         self.refused: list[tuple[MemberId, str]] = []

@@ -4,7 +4,7 @@ libzmq reads and writes in its own threads. Each message wakes two of them, whic
 of the latency of a single put (decision 24). Here, and in `actors.links.push`, the thread that uses a socket
 reads and writes its connections. The wire protocol is ZeroMQ's.
 
-Invariants: only `SocketPoller.wait` blocks; messages of one connection arrive complete and in order; the memory of all
+Invariants: only `SocketPoller.wait` blocks; messages of a known sender arrive complete and in order; the memory of all
 unfinished messages is limited, with a smaller limit for connections of unknown senders.
 """
 
@@ -58,6 +58,7 @@ class PullSocket:
         accept_tls: accepts the connections of a listener in other threads, and passes them on after their TLS
             handshake; returns the function that closes the listener. Only for addresses with the scheme `tls`.
         sender_of: returns a name for `mute` and `has_sender` from the first trusted message of a connection.
+        unknown_bytes_max: limit of the messages of all unknown senders that one `take` returns; others are dropped.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class PullSocket:
         unfinished_bytes_max: tuple[int, int] = (sys.maxsize, sys.maxsize),
         accept_tls: AcceptTls | None = None,
         sender_of: Callable[[bytes], str] = lambda _message: "",
+        unknown_bytes_max: int = sys.maxsize,
     ) -> None:
         self._sockets = sockets
         self._message_bytes_max = message_bytes_max
@@ -82,6 +84,7 @@ class PullSocket:
         self._on_fault = on_fault
         self._accept_tls = accept_tls
         self._sender_of = sender_of
+        self._unknown_bytes_max = self._unknown_bytes_left = unknown_bytes_max
         self._muted: _Sender | None = None
         self._listeners: list[socket.socket] = []
         self._close_tls_listeners: list[Callable[[], None]] = []
@@ -121,6 +124,7 @@ class PullSocket:
         arrived = self.arrived
         if arrived:
             self.arrived = []
+            self._unknown_bytes_left = self._unknown_bytes_max
         return arrived
 
     def has_sender(self, name: str) -> bool:
@@ -206,18 +210,21 @@ class PullSocket:
                 self._disconnect(sender)
                 self._on_fault(str(fault))
                 return
-            if self.arrived:
-                self.arrived += messages
-            else:
-                self.arrived = messages
             if messages and not sender.known:
                 if self._is_misdirected(messages[0]):
+                    self._keep_of_unknown(messages)
                     self._disconnect(sender)
                     return
                 if self._is_trusted(messages[0]):
                     self._count_buffered(sender, 0)
                     sender.known = True
                     sender.name = self._sender_of(messages[0])
+            if not sender.known:
+                self._keep_of_unknown(messages)
+            elif self.arrived:
+                self.arrived += messages
+            elif messages:
+                self.arrived = messages
             if parser.buffered_bytes != sender.buffered_bytes:
                 self._count_buffered(sender, parser.buffered_bytes)
                 if sender.connection.fileno() < 0:
@@ -228,6 +235,12 @@ class PullSocket:
             reply, parser.reply = parser.reply, b""
             if not try_send(connection, reply):
                 self._disconnect(sender)
+
+    def _keep_of_unknown(self, messages: list[bytes]) -> None:
+        for message in messages:
+            if len(message) <= self._unknown_bytes_left:
+                self._unknown_bytes_left -= len(message)
+                self.arrived.append(message)
 
     def _count_buffered(self, sender: _Sender, buffered_bytes: int) -> None:
         """Update the memory that a connection's unfinished message uses. Above the limit, close the largest one."""

@@ -22,6 +22,8 @@ CURVE_GREETING: Final = GREETING[:12] + b"CURVE".ljust(20, b"\0") + b"\x01" + by
 """The greeting of a server with CURVE."""
 HANDSHAKE_BYTES_MAX: Final = 4096
 """Limit of a frame before the handshake is complete."""
+COMMANDS_AT_ONCE_MAX: Final = 1000
+"""Limit of the commands in one read. A peer sends about one a second, but a megabyte can hold half a million."""
 _ENCRYPTED_MESSAGE: Final = b"\x00"
 _ENCRYPTED_COMMAND: Final = b"\x02"
 _INVALID_FRAME: Final = "a ZeroMQ frame with unknown flags, of several parts, or before the handshake"
@@ -172,7 +174,7 @@ class ZmtpParser:
 
     def _frames(self, data: bytes, at: int) -> list[bytes]:
         messages: list[bytes] = []
-        end = len(data)
+        end, commands = len(data), 0
         while at < end:
             flags = data[at]
             if flags & ~(_LONG | _COMMAND):
@@ -196,6 +198,9 @@ class ZmtpParser:
                     raise PeerFault(f"a ZeroMQ message of {size} bytes is under {self._message_bytes_min}")
                 messages.append(data[body:following])
             else:
+                commands += 1
+                if commands > COMMANDS_AT_ONCE_MAX:
+                    raise PeerFault(f"over {COMMANDS_AT_ONCE_MAX} ZeroMQ commands at once")
                 self._on_command(flags, data[body:following])
             at = following
         return messages
@@ -233,7 +238,7 @@ class ZmtpParser:
         elif body.startswith(_PING):
             context = body[len(_PING) + _PING_TTL_BYTES :][:_PONG_CONTEXT_BYTES_MAX]
             # One reply is kept, even after many PINGs: a flood of PINGs uses no memory.
-            self.reply = self.reply or self.command_frame(_PONG + context)
+            self.reply = self.command_frame(_PONG + context)
         elif body.startswith(_PONG):
             self.pongs += 1
 

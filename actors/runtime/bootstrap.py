@@ -23,7 +23,7 @@ from enum import IntEnum
 from functools import partial
 from typing import Final
 
-from actors.links.peers import PEER_RETRY_MS, listen_to_peers
+from actors.links.peers import PACKET_BYTES, PEER_RETRY_MS, UNFINISHED_BYTES_MAX, listen_to_peers
 from actors.links.poller import SocketPoller
 from actors.links.pull import PullSocket
 from actors.links.push import PushSocket
@@ -110,7 +110,16 @@ def open_peer_port(
     Raises:
         StartRefused: an address cannot be used.
     """
-    port = PullSocket(sockets, MESSAGE_BYTES_MAX, on_fault, PEER_HEADER_BYTES, accept_tls=tls.accept_from)
+    port = PullSocket(
+        sockets,
+        MESSAGE_BYTES_MAX,
+        on_fault,
+        PEER_HEADER_BYTES,
+        is_trusted=lambda _packet: False,
+        unfinished_bytes_max=UNFINISHED_BYTES_MAX,
+        accept_tls=tls.accept_from,
+        unknown_bytes_max=PACKET_BYTES,
+    )
     with closing(port):
         for listener in listeners:
             listen_to_peers(port, listener.peer_listen())

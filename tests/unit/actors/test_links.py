@@ -4,8 +4,9 @@ import select
 import socket
 import struct
 import threading
+import tracemalloc
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,11 +20,12 @@ from actors.links import local, peers, push, pyzmq
 from actors.links.local import PACKET_BYTES_MAX, RELAYED_BYTES_MAX, LinkBroken, LocalLinks, local_address
 from actors.links.peers import PACKET_BYTES, PeerLinks, PeerListener
 from actors.links.poller import SocketPoller
-from actors.links.zmtp import pack_packet
+from actors.links.zmtp import PING_FRAME, ZmtpParser, frame_head, handshake, pack_packet
 from actors.runtime.actor import ActorMetrics
-from protocol.errors import StartRefused
+from protocol import codec
+from protocol.errors import PeerFault, StartRefused
 from protocol.node import NodeIdentity
-from protocol.peer_header import PEER_WIRE_VERSION, PeerHeader
+from protocol.peer_header import ANONYMOUS_HEADER, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import NO_TIMELINE, TimelineId
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
@@ -618,3 +620,37 @@ def test_link_resolves_the_name_again_when_another_member_answers(
     addresses["three.example"] = "127.0.0.2"
     wait_until(found, 10, "the member receives a packet")
     links.close()
+
+
+def test_turn_takes_few_bytes_of_all_strangers_and_every_packet_of_a_member(sockets: SocketPoller) -> None:
+    pair = PeerPair(sockets)
+    packet = pack_packet(ANONYMOUS_HEADER, [bytes(30_000)])
+    for _ in range(2):
+        for _ in range(3):
+            with socket.create_connection(("127.0.0.1", int(pair.address.rpartition(":")[2]))) as stranger:
+                stranger.sendall(handshake("PUSH") + frame_head(len(packet)) + packet + PING_FRAME)
+                received = b""
+                while b"PONG" not in received:
+                    sockets.wait(1)
+                    with suppress(BlockingIOError):
+                        received += stranger.recv(1000, socket.MSG_DONTWAIT)
+        pair.send_message(bytes(100_000))
+        wait_until(lambda: sockets.wait(1) or len(pair.peer_listener.pull_socket.arrived[-1]) > 100_000, 10)
+        assert [len(body) for _, (body,) in pair.peer_listener.receive()] == [30_000, 30_000, 100_000]
+
+
+@pytest.mark.parametrize("command", [PING_FRAME, b"\x04\x00"])
+def test_flood_of_commands_is_a_fault(command: bytes) -> None:
+    with pytest.raises(PeerFault, match="commands at once"):
+        ZmtpParser(1000).feed(handshake("PUSH") + command * 2000)
+
+
+def test_arrays_that_a_packet_only_announces_take_no_memory() -> None:
+    body = (b"\xdc\xea\x60" * 100).ljust(60_000, b"\0")
+    tracemalloc.start()
+    try:
+        with pytest.raises(PeerFault):
+            codec.decode(body, {"JoinRequest"})
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
