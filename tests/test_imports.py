@@ -48,7 +48,7 @@ RNG_TYPE_ONLY = {"raft/core.py", "actors/raft/actor.py", "raft/election.py"}
 ZMQ_FILES = {
     "actors/gateway/transports/zmq/curve.py", "actors/links/pyzmq.py",
     "actors/runtime/process.py", "actors/gateway/main.py", "actors/gateway/transports/zmq/cipher.py",
-    "actd/_socket.py", "tools/request_costs.py",
+    "actd/_socket.py",
 }  # fmt: skip
 
 GATEWAY = "actors.gateway."

@@ -107,6 +107,7 @@ FULL: Final[tuple[Part, ...]] = (
         for scenario in ("survival", "bursts")
     ),
     ("fuzzing, a minute for each target", ["tools.fuzz", "--seconds", "60"]),
+    ("costly requests, 10 minutes", ["tools.request_costs", "--search-minutes", "10"]),
     ("300 rounds against etcd", ["pytest", "-q", "tests/interop/test_kv_against_etcd.py", "--etcd-rounds=300"]),
     ("random requests against etcd, 10 minutes", ["tools.random_requests", "--minutes", "10"]),
     ("survival, 10 minutes", chaos("survival", "--rounds=10")),

@@ -25,6 +25,7 @@ OPERATIONS_MAX: Final = 128
 """`limits.max_txn_ops`: the limit applies to all levels of a nested txn together."""
 _KV: Final = "etcdserverpb.KV"
 _PIECE_BYTES: Final = 16_384
+_WINDOW: Final = (1 << 30).to_bytes(4, "big")
 Pieces = Iterator[bytes]
 
 
@@ -115,14 +116,22 @@ def _data(stream_id: int, body: bytes, *, ended: bool = True) -> Pieces:
         yield _frame(wire.DATA, wire.END_STREAM if last else 0, stream_id, body[at : at + _PIECE_BYTES])
 
 
+def grpc_calls(
+    path: bytes, body: bytes, token: str = "", count: int = 1, *, is_compressed: bool = False, is_unread: bool = True
+) -> Pieces:
+    """Yield `count` equal calls. If `is_unread`, the windows for their responses stay small."""
+    if not is_unread:
+        yield _frame(wire.SETTINGS, 0, 0, b"\0\4" + _WINDOW) + _frame(wire.WINDOW_UPDATE, 0, 0, _WINDOW)
+    fields = _fields(path, *[(b"token", token.encode())] * bool(token), *[(b"grpc-encoding", b"gzip")] * is_compressed)
+    message, encoder = _message(gzip.compress(body, mtime=0), 1) if is_compressed else _message(body), Encoder()
+    for stream_id in range(1, 2 * count, 2):
+        yield _frame(wire.HEADERS, wire.END_HEADERS, stream_id, encoder.encode(fields))
+        yield from _data(stream_id, message)
+
+
 def _call(path: str, body: Callable[[int], bytes]) -> Callable[[int], Pieces]:
     """Return the generator of one unary call with a large message."""
-
-    def make(size: int) -> Pieces:
-        yield _frame(wire.HEADERS, wire.END_HEADERS, 1, encode_fields(_fields(path.encode())))
-        yield from _data(1, _message(body(size)))
-
-    return make
+    return lambda size: grpc_calls(path.encode(), body(size))
 
 
 def _compressed(path: str, body: Callable[[int], bytes]) -> Callable[[int], Pieces]:
