@@ -169,7 +169,7 @@ FLOODS: dict[str, tuple[int, Callable[[bytes], bytes]]] = {
     "memory: v2 events": (15, lambda _token: http1(b"/v2/keys/big?wait=true&waitIndex=2000", APP) * 4),
     "memory: JSON responses": (15, lambda token: http1(b"/v3/kv/txn", token, SIX_GETS) * 4),
     "memory: JSON events": (25, lambda token: http2(b"/v3/watch", 1, BIG_EVENTS * 7, token, ends=True)),
-    "memory: ZeroMQ replies": (5, zmq_gets),
+    "memory: ZeroMQ replies": (10, zmq_gets),
     "memory: ZeroMQ incomplete messages": (10, lambda _token: zmtp(bytes(4_000_000))[:-1]),
 }
 """The number of connections, and what each one sends, given a token of the user app. None of them reads."""
