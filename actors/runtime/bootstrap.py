@@ -23,7 +23,7 @@ from enum import IntEnum
 from functools import partial
 from typing import Final
 
-from actors.links.peers import PACKET_BYTES, PEER_RETRY_MS, UNFINISHED_BYTES_MAX, listen_to_peers
+from actors.links.peers import PEER_RETRY_MS, UNFINISHED_BYTES_MAX, UNKNOWN_SENDER_BYTES_MAX, listen_to_peers
 from actors.links.poller import SocketPoller
 from actors.links.pull import PullSocket
 from actors.links.push import PushSocket
@@ -118,7 +118,7 @@ def open_peer_port(
         is_trusted=lambda _packet: False,
         unfinished_bytes_max=UNFINISHED_BYTES_MAX,
         accept_tls=tls.accept_from,
-        unknown_bytes_max=PACKET_BYTES,
+        unknown_bytes_max=UNKNOWN_SENDER_BYTES_MAX,
     )
     with closing(port):
         for listener in listeners:
