@@ -1,9 +1,14 @@
 """Requests to the v2 API: the time for parsing them, and the rights of a wait."""
 
+import cProfile
+from urllib.parse import unquote_to_bytes
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from actors.gateway.apis.v2.calls import V2Calls
-from actors.gateway.apis.v2.parameters import PARAMETERS_MAX, parse_v2_request
+from actors.gateway.apis.v2.parameters import PARAMETERS_MAX, parse_form, parse_v2_request
 from actors.gateway.core.credentials import NO_CREDENTIALS, Credentials
 from protocol.v2 import V2Command, V2Error, V2ErrorCode
 from testing.fuzz.client_port.v2_api import _V2Gateway
@@ -31,3 +36,16 @@ def test_wait_is_refused_if_rights_are_taken_between_its_check_and_its_stream(mo
     assert api.send("GET", b"/v2/keys/a", b"wait=true", b"") is None, "it waits"
     monkeypatch.setattr(V2Calls, "authenticate", authenticate)
     assert api.send("GET", b"/v2/keys/a", b"wait=true", b"")["errorCode"] == V2ErrorCode.RAFT_INTERNAL_ERROR
+
+
+@given(st.lists(st.sampled_from([b"%5c", b"%25", b"%fF", b"%2B", b"+", b"\\", b"x41", b"u", b"\n", b"\xff", b"\0"])))
+def test_form_is_decoded_as_by_the_standard_library(parts: list[bytes]) -> None:
+    value = b"".join(parts)
+    assert parse_form(b"v=" + value) == {b"v": unquote_to_bytes(value.replace(b"+", b" "))}
+
+
+def test_escapes_of_a_form_cost_no_function_calls() -> None:
+    """Sixteen such forms of 1.5 MB blocked the gateway for two seconds."""
+    with cProfile.Profile() as profile:
+        assert parse_form(b"v=" + b"%00" * 10_000) == {b"v": bytes(10_000)}
+    assert sum(entry.callcount for entry in profile.getstats()) < 100

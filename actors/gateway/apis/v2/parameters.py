@@ -2,7 +2,6 @@
 
 import re
 from typing import Final, NamedTuple
-from urllib.parse import unquote_to_bytes
 
 from protocol.v2 import PATH_PARTS_MAX, V2Action, V2Command, V2Error, V2ErrorCode, V2Read
 
@@ -153,10 +152,14 @@ def parse_form(data: bytes) -> Form:
 def _unquoted(data: bytes) -> bytes:
     if b"%" not in data:
         return data.replace(b"+", b" ")
-    bad = _BAD_ESCAPE.search(data)
-    if bad is not None:
-        raise V2Error(V2ErrorCode.INVALID_FORM, b'invalid URL escape "%b"' % bad.group())
-    return unquote_to_bytes(data.replace(b"+", b" "))
+    # `urllib` has a loop in Python over the escapes, which takes 0.3 s for one request.
+    escaped = data.replace(b"+", b" ").replace(b"\\", b"\\\\").replace(b"%", b"\\x")
+    try:
+        return escaped.decode("unicode_escape").encode("latin-1")
+    except UnicodeDecodeError:
+        bad = _BAD_ESCAPE.search(data)
+        assert bad is not None, "nothing else fails"
+        raise V2Error(V2ErrorCode.INVALID_FORM, b'invalid URL escape "%b"' % bad.group()) from None
 
 
 def _flag(form: Form, name: bytes, cause: bytes = b"") -> bool:
