@@ -16,6 +16,7 @@ from actors.runtime.actor import METRICS_INTERVAL_MS, Source
 from actors.runtime.connection_errors import DURING
 from actors.runtime.effects import Effect, Halt, RunInBackground, Send
 from actors.runtime.loop import BaseActorLoop
+from actors.runtime.scheduler import Task
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from protocol import codec
 from protocol.errors import ErrorCode
@@ -73,7 +74,7 @@ class GatewayLoop(BaseActorLoop):
         self._on_metrics = on_metrics
         self._received: deque[tuple[Source, Message]] = deque()
         """Messages of the node's other actors that the core has not handled yet."""
-        self._received_planned = False
+        self._handling = Task(core.scheduler, self._handle_received)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = Millis(0)
         self._stop_step_ends: Millis | None = None
@@ -157,22 +158,17 @@ class GatewayLoop(BaseActorLoop):
         for source, bodies in received:
             for body in bodies:
                 self._received.append((source, codec.decode(body)))
-        if not self._received_planned:
-            self._handle_received()
-
-    def _handle_received(self) -> None:
-        """Pass received messages to the core, for at most one time slice."""
-        self._received_planned = False
-        received = self._received
-        now = self.dispatcher.now_ms()
-        while received:
-            source, message = received.popleft()
-            self._handle_message(message, source, now)
-            if received and self.dispatcher.overdue:
-                self._received_planned = True
-                self.loop.call_soon(self.dispatcher.run_core, self._handle_received)
-                break
+        if self._handle_received():
+            self._handling.plan()
+            self.core.scheduler.work()
         self.dispatcher.plan_turn()
+
+    def _handle_received(self) -> bool:
+        if self._received:
+            source, message = self._received.popleft()
+            self._handle_message(message, source, self.dispatcher.now_ms())
+        self._handling.note(is_behind=bool(self._received))
+        return bool(self._received)
 
     def _handle_message(self, message: Message, source: Source, now: Millis) -> None:
         if isinstance(message, lifecycle.MetricsReported):

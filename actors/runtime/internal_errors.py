@@ -36,7 +36,7 @@ class InternalErrors:
         self.logs: list[Effect] = []
         """Log lines that the actor returns at the end of its turn."""
         self.on_corruption: Callable[[Corruption], None] | None = None
-        self._metrics = metrics
+        self.metrics = metrics
         self._classify = classify
         self._counts: dict[tuple[str, str, int], int] = {}
 
@@ -67,7 +67,7 @@ class InternalErrors:
         return ErrorCode.INTERNAL
 
     def count(self) -> None:
-        self._metrics.count(INTERNAL_ERRORS)
+        self.metrics.count(INTERNAL_ERRORS)
 
     def report_now(self, error: Exception, during: str, log: Callable[..., object]) -> None:
         """As `report`, for a loop or a thread, which has no turn: `log` gets the event and its fields."""

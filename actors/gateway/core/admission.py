@@ -29,7 +29,14 @@ TURN_US: Final = TURN_S * 1e6
 """The work of a full batch, which the applier does in one piece, and the smallest window."""
 UNKNOWN_COST_US: Final = 1000.0
 """Far more than most calls take, so that only a few of an unknown kind are tried at first."""
+NOISE_FACTOR: Final = 5
+"""A cost follows smaller differences only gradually, because the applier can lose its core during a batch."""
 COSTS_MAX: Final = 4096
+
+
+def _kind_of(call: Call) -> Hashable:
+    holder = call.credentials.holder
+    return holder.user, holder.address, call.method.name, len(call.body).bit_length()
 
 
 class Admission:
@@ -41,8 +48,9 @@ class Admission:
         self.is_standing = False
         self.unknown_cost_us = UNKNOWN_COST_US
         self._queue_ms_max = config.limits.max_queue_delay_ms
-        self._round_trip_ms_max = config.raft.election_timeout_ms / 2
-        """Bounds the window if a disk or a link is what batches wait for."""
+        self._round_trip_ms_max = config.raft.election_timeout_ms // 2
+        self._way_ms = 0
+        """What a batch needs outside of the applier if it is alone. More shows a queue at a disk, link or core."""
         self._costs: dict[Hashable, Cost] = {}
         self._backlog_us = 0.0
         self._queued_since: Millis | None = None
@@ -65,8 +73,7 @@ class Admission:
 
     def cost_of(self, call: Call, now: Millis) -> Cost:
         """Return the cost that a call shares with those of its user, address, method and order of size."""
-        holder = call.credentials.holder
-        key = (holder.user, holder.address, call.method.name, len(call.body).bit_length())
+        key = _kind_of(call)
         cost = self._costs.get(key)
         if cost is None:
             if len(self._costs) >= COSTS_MAX:
@@ -77,22 +84,27 @@ class Admission:
         return cost
 
     def measure(self, calls: list[Call], took_us: int, now: Millis) -> None:
-        """Divide the time of a batch among its calls as was expected. A single call moves its cost by half."""
-        counts: dict[Cost, int] = {}
+        """Divide the time of a batch among its calls as was expected."""
+        costs: dict[Cost, None] = {}
         expected_us = 0.0
         for call in calls:
             expected_us += call.cost.us
-            counts[call.cost] = counts.get(call.cost, 0) + 1
+            costs[call.cost] = None
         ratio = took_us / expected_us
-        for cost, count in counts.items():
-            us = max(1.0, cost.us * (ratio if count > 1 else (1 + ratio) / 2))
+        if 1 / NOISE_FACTOR < ratio < NOISE_FACTOR:
+            ratio = 1 + (ratio - 1) / NOISE_FACTOR
+        for cost in costs:
+            us = max(1.0, cost.us * ratio)
             self._backlog_us += (us - cost.us) * cost.waiting
             cost.us, cost.measured_at = us, now
 
     def on_answer(self, depth: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
         """Adapt the window to the delays of a batch, with which `depth` times its work was in flight."""
         took_us = max(1, took_us)
-        load = max((waited_ms + took_us / 1000) / DELAY_MS, round_trip_ms / self._round_trip_ms_max)
+        way_ms = max(0, round_trip_ms - waited_ms - took_us // 1000)
+        self._way_ms = way_ms if depth <= 1 else min(self._way_ms, way_ms)
+        allowed_ms = min(2 * (self._way_ms + DELAY_MS), self._round_trip_ms_max)  # it can miss an fsync
+        load = max((waited_ms + took_us / 1000) / DELAY_MS, round_trip_ms / allowed_ms)
         fitting_us = depth * took_us / max(load, 0.5)  # it at most doubles in a round trip
         self.window_us = max(fitting_us, TURN_US if load > 1 else self.window_us)
         elapsed_ms, self._answered_at = now - self._answered_at, now
@@ -117,13 +129,20 @@ class Admission:
 
     # --- refusals ----------------------------------------------------------------------------------
 
-    def refuses(self, call: Call, now: Millis) -> bool:
+    def refuses_unchecked(self, call: Call, now: Millis) -> bool:
+        """As `refuses`, for a call whose route is not known yet, if similar ones wait here.
+
+        To check a large txn takes a good part of the time to apply it, so a flood of them would saturate the gateway.
+        """
+        cost = self._costs.get(_kind_of(call))
+        return cost is not None and cost.waiting > 0 and self.refuses(call, cost, now)
+
+    def refuses(self, call: Call, cost: Cost, now: Millis) -> bool:
         """Decide whether a new call would wait too long in a standing queue."""
-        cost = call.cost
         own, rivals = self.backlog.standing_of(call.credentials.holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
         limit_ms = self._queue_ms_max if call.deadline is None else min(self._queue_ms_max, (call.deadline - now) // 2)
-        is_proven = now < self._refuses_until or self._waited_ms > limit_ms // 2  # an estimate alone begins nothing
+        is_proven = now < self._refuses_until or self._waited_ms > limit_ms  # an estimate alone begins nothing
         if not is_proven or ahead_us * self._elapsed_ms / self._worked_us <= limit_ms:
             return False
         self._refuses_until = now + STANDING_MS

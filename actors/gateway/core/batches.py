@@ -158,7 +158,7 @@ class Batcher:
         now = call.queued_at = self._scheduler.now
         if not self._is_urgent:
             call.cost = self.admission.cost_of(call, now)
-        if self.admission.is_standing and call.can_be_refused and self.admission.refuses(call, now):
+        if self.admission.is_standing and call.can_be_refused and self.admission.refuses(call, call.cost, now):
             self._calls.refuse(call)
             return
         if call.identity.revision and self._as_user is not None:

@@ -20,7 +20,6 @@ from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.scheduler import Scheduler, Timer
 from config.cluster import ClusterConfig
 from protocol.caller import NO_IDENTITY
-from protocol.documents.usage import OTHERS
 from protocol.errors import ClientError, ErrorCode
 from protocol.types import Incarnation, Millis
 from storage.spool import Body, whole
@@ -33,8 +32,6 @@ BUCKET_MS: Final = 100
 """Deadlines are grouped in buckets of this width, so a timeout is up to this late."""
 SWEEP_MS: Final = 100
 """The queues drop a call within this time after it was cancelled or has expired."""
-REFUSED_CLIENTS_MAX: Final = 100
-"""Addresses with a count of their own."""
 _REFUSED: Final = int(ErrorCode.TOO_MANY_REQUESTS)
 
 OnAnswer = Callable[[int, bytes], None]
@@ -139,7 +136,6 @@ class Calls:
         self._bytes_max = config.limits.max_pending_bytes
         self._limit: SharedLimit[Call] = SharedLimit(self._calls_max * self._bytes_max, self.evict)
         """A call counts with its part of the calls or of the bytes, whichever is larger."""
-        self._refused: set[str] = set()
         self._of_clients: dict[int, Call] = {}
         self._buckets: dict[int, dict[Call, ErrorCode]] = {}
         """The open calls by the time at which they expire, with their error then."""
@@ -248,7 +244,7 @@ class Calls:
         ):
             self.meter.report(self._activity(call, code, response))
         if code == _REFUSED:
-            self._count_refusal(holder.address)
+            self.meter.count_overload(holder)
         self.close(call)
         call.is_finished = True
         if call.steps is not None:
@@ -261,14 +257,6 @@ class Calls:
             self._of_clients.pop(call.id, None)
         if call.is_unapplied:
             self._metrics.count("etcd_server_proposals_failed_total")
-
-    def _count_refusal(self, address: str) -> None:
-        """By address and not by user, because metrics need no login."""
-        if len(self._refused) < REFUSED_CLIENTS_MAX:
-            self._refused.add(address)
-        self._metrics.count(
-            f'actd_requests_refused_total{{client="{address if address in self._refused else OTHERS}"}}'
-        )
 
     def _activity(self, call: Call, code: int, response: Body) -> Activity:
         holder, now = call.credentials.holder, self.scheduler.now

@@ -11,10 +11,12 @@ from typing import Final
 from actors.gateway.core.sharing import Holder
 from actors.runtime.internal_errors import InternalErrors
 from protocol.documents.rpc import Document
-from protocol.documents.usage import BYTES_PER_REQUEST
+from protocol.documents.usage import BYTES_PER_REQUEST, OTHERS
 from storage.spool import Body
 
 _BYTES_PER_REQUEST: Final[int] = BYTES_PER_REQUEST
+REFUSED_CLIENTS_MAX: Final = 100
+"""Addresses with a count of their own."""
 
 
 class Activity:
@@ -61,6 +63,7 @@ class Meter:
         self.sample_weight = 0
         """The weight of the last sample."""
         self._errors = errors
+        self._refused: set[str] = set()
 
     def count(self, holder: Holder, requests: int, in_bytes: int, out_bytes: int, events_or_ms: int) -> bool:
         """Count a call or message; return whether to `report` it."""
@@ -84,8 +87,17 @@ class Meter:
                 self._errors.report(error, "usage")
         activity.response = b""  # an observer that keeps the activity must not keep a spool
 
+    def count_overload(self, holder: Holder) -> None:
+        """Count a "too many requests", by address and not by user, because metrics need no login."""
+        if len(self._refused) < REFUSED_CLIENTS_MAX:
+            self._refused.add(holder.address)
+        client = holder.address if holder.address in self._refused else OTHERS
+        self._errors.metrics.count(f'actd_requests_refused_total{{client="{client}"}}')
+
     def refused(self, holder: Holder, service: str, name: str, result: str) -> None:
         """Count a request that a transport or API refuses before it becomes a call, so without knowing its user."""
+        if result == "TOO_MANY_REQUESTS":
+            self.count_overload(holder)
         if self.count(holder, 1, 0, 0, 0):
             activity = Activity(holder, holder.common_name, service, name, result)
             activity.requests = 1

@@ -180,6 +180,9 @@ class Core:
                 self._route_after_barrier(call)
                 return
             call.identity = identity
+        admission = self.writes.batcher.admission
+        if admission.is_standing and call.can_be_refused and admission.refuses_unchecked(call, self.scheduler.now):
+            raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
         try:
             route = method.check(call.body, self._txn_operations_max)
         except DecodeError:

@@ -15,6 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from actors.gateway.apis.rpc import GrpcError, GrpcMethod, GrpcServerState, fault_of, too_large
+from actors.gateway.core.admission import DELAY_MS
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import HIGH_WATER_BYTES, Pieces, StreamHead
 from actors.gateway.transports.grpc.framing import (
@@ -82,14 +83,17 @@ class GrpcConnection:
         self._on_output = on_output
         self._open_calls: dict[int, tuple[int, GrpcMethod, Millis]] = {}
         """Id, method and start of each unary call, by stream id."""
-        self._partial_requests: dict[int, tuple[GrpcRequestHead, MessageReader]] = {}
+        self._partial_requests: dict[int, tuple[GrpcRequestHead, MessageReader, float]] = {}
+        """Each with the time at which it was sent, on the clock of `InputLag`."""
+        self._body_waited_ms = 0
+        """How long the last of them has waited."""
         self.unprocessed_streams: dict[int, None] = {}
         """Streams with received messages that are not processed: call `process_more` before reading more."""
         self._streams: dict[int, _Stream] = {}
 
     @property
     def buffered_bytes(self) -> int:
-        readers = [reader for _, reader in self._partial_requests.values()]
+        readers = [reader for _, reader, _ in self._partial_requests.values()]
         readers += [stream.reader for stream in self._streams.values()]
         return len(self._partial_requests) * OPEN_REQUEST_BYTES + sum([reader.buffered_bytes for reader in readers])
 
@@ -128,7 +132,7 @@ class GrpcConnection:
         except GrpcError as fault:
             self._refuse(stream_id, grpc_head, fault)
             return
-        self._call(stream_id, grpc_head, message)
+        self._call(stream_id, grpc_head, message, self._http2.lag.lag_ms)
 
     def _parse_head(self, head: RequestHead) -> GrpcRequestHead:
         """Interpret a header block, and cache the result in `head`."""
@@ -144,10 +148,14 @@ class GrpcConnection:
             self._refuse(stream_id, grpc_head, grpc_head.refusal)
         elif grpc_head.method is not None and grpc_head.method.stream is not None:
             self._start_stream(stream_id, grpc_head)
+        elif self._partial_requests and self._is_late(grpc_head, 2 * self._body_waited_ms):
+            # Clients send heads before the bodies that wait, so this one need not be read, and the others are in time.
+            self._refuse_call(stream_id, grpc_head, ErrorCode.TOO_MANY_REQUESTS)
         else:
             self._partial_requests[stream_id] = (
                 grpc_head,
                 MessageReader(grpc_head.encoding, self._shared.message_bytes_max),
+                self._http2.lag.clock_ms - self._http2.lag.lag_ms,
             )
 
     def on_data(self, stream_id: int, data: bytes, *, ended: bool) -> None:
@@ -160,7 +168,7 @@ class GrpcConnection:
             # Not gRPC, or data after the only message of a unary call: `_pages` ignores streams that it does not know.
             self._pages.on_data(stream_id, data, ended=ended)
             return
-        grpc_head, reader = waiting
+        grpc_head, reader, sent_at = waiting
         try:
             message = reader.feed(data)
             if message is None and ended:
@@ -171,7 +179,8 @@ class GrpcConnection:
             return
         if message is not None:
             self._partial_requests.pop(stream_id, None)
-            self._call(stream_id, grpc_head, message)
+            self._body_waited_ms = int(self._http2.lag.clock_ms - sent_at)
+            self._call(stream_id, grpc_head, message, self._body_waited_ms)
 
     def on_reset(self, stream_id: int) -> None:
         if stream_id in self._open_calls:
@@ -299,7 +308,7 @@ class GrpcConnection:
 
     # --- calls ------------------------------------------------------------------------------------
 
-    def _call(self, stream_id: int, grpc_head: GrpcRequestHead, message: bytes) -> None:
+    def _call(self, stream_id: int, grpc_head: GrpcRequestHead, message: bytes, waited_ms: int) -> None:
         entry = grpc_head.method
         assert entry is not None, "without a method the head was refused"
         entry.started += 1
@@ -310,14 +319,32 @@ class GrpcConnection:
             return
         grpc_head.call_counts.unary += 1
         if grpc_head.require_leader and self._dispatcher.core.streams.require_leader.refuses_calls:
-            entry.handled[GrpcCode.UNAVAILABLE] += 1
-            self._dispatcher.core.streams.meter.refused(self.holder, entry.service, entry.name, "NO_LEADER")
-            self._http2.send_headers(stream_id, error_block(ErrorCode.NO_LEADER), end_stream=True)
+            self._refuse_call(stream_id, grpc_head, ErrorCode.NO_LEADER)
+            return
+        if self._is_late(grpc_head, waited_ms):
+            self._refuse_call(stream_id, grpc_head, ErrorCode.TOO_MANY_REQUESTS)
             return
         now = self._dispatcher.now_ms()
+        deadline = grpc_head.deadline(now)
+        if deadline is not None and waited_ms > DELAY_MS:
+            deadline = Millis(deadline - min(waited_ms, (deadline - now) // 2))
         answer = partial(self._answer, stream_id, entry, now)
-        call_id = self._dispatcher.submit(entry.method, message, grpc_head.deadline(now), answer, grpc_head.credentials)
+        call_id = self._dispatcher.submit(entry.method, message, deadline, answer, grpc_head.credentials)
         self._open_calls[stream_id] = (call_id, entry, now)
+
+    def _is_late(self, grpc_head: GrpcRequestHead, waited_ms: int) -> bool:
+        """Not without a timeout: then the wait is over, and no work is wasted."""
+        if grpc_head.timeout_ms is None or waited_ms <= DELAY_MS:
+            return False
+        limit_ms = min(self._shared.queue_ms_max, grpc_head.timeout_ms // 2)
+        return self._http2.lag.refuses(waited_ms, limit_ms, self._dispatcher.now_ms())
+
+    def _refuse_call(self, stream_id: int, grpc_head: GrpcRequestHead, code: ErrorCode) -> None:
+        entry = grpc_head.method
+        assert entry is not None, "without a method the head was refused"
+        entry.handled[_CODE_OF[code]] += 1
+        self._dispatcher.core.streams.meter.refused(self.holder, entry.service, entry.name, code.name)
+        self._http2.send_headers(stream_id, error_block(code), end_stream=True)
 
     def _cancel(self, stream_id: int) -> None:
         call_id, entry, began = self._open_calls.pop(stream_id)

@@ -47,6 +47,7 @@ from actors.gateway.transports.http2.headers import (
     RequestHead,
     encode_fields,
 )
+from actors.gateway.transports.http2.lag import InputLag
 from actors.gateway.transports.http2.limits import Http2Limits, TokenBucket
 from storage.spool import Body, Spooled, SpoolUnreadable
 
@@ -136,6 +137,7 @@ class Http2Connection:
         """Whether the owner must call `answer_delayed_ping` after `BANDWIDTH_PING_DELAY_S`."""
         self.unsent_bytes = 0
         """The queued DATA that is in memory; a spool is read frame by frame."""
+        self.lag = InputLag(limits.max_concurrent_streams)
         self._limits = limits
         self._started = self._now = now
 
@@ -522,6 +524,14 @@ class Http2Connection:
             self._out.append(wire.ping(payload, ack=True))
         elif payload == DRAIN_PING and self._goaway_stream_id is not None:
             self._drain_acknowledged = True
+        elif self.lag.clock_ms:
+            self.lag.on_acknowledged(payload, self._requests_received)
+
+    def note_wait(self, waited_ms: float) -> None:
+        """Note that received input has waited for the gateway, and measure the lag from time to time."""
+        probe = self.lag.advance(waited_ms, self._requests_received)
+        if probe is not None and self._settings_received and not self.closed:
+            self._out.append(wire.ping(probe, ack=False))
 
     def answer_delayed_ping(self) -> None:
         self.has_delayed_ping = False

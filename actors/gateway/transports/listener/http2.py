@@ -51,6 +51,8 @@ class Http2Socket:
         self._read_to = 0
         self._queued = False
         """Whether the loop will process more of `_unread`; until then the socket is not read."""
+        self._scheduler = shared.dispatcher.core.scheduler
+        self._unread_since_s = 0.0
         self._http2 = Http2Connection(self._dispatcher.now_ms(), limits)
         bridge = AsgiBridge(pages, self._http2, self._schedule_flush, holder)
         self._http2.handler = self._grpc = GrpcConnection(shared, self._http2, bridge, self._schedule_flush, holder)
@@ -83,7 +85,10 @@ class Http2Socket:
     def _receive_in_pieces(self, data: bytes) -> None:
         self._unread = self._unread[self._read_to :] + data
         self._read_to = 0
-        if not self._queued and not self._dispatcher.receive_in_pieces(self):
+        if self._queued:
+            return
+        self._unread_since_s = self._scheduler.clock()
+        if not self._dispatcher.receive_in_pieces(self):
             self._queued = True
             self._transport.pause_reading()
 
@@ -95,6 +100,8 @@ class Http2Socket:
             begin = self._read_to
             self._read_to += max(RECEIVE_PIECE_BYTES, self._http2.missing_bytes)
             self._receive(self._unread[begin : self._read_to])
+        since_s, self._unread_since_s = self._unread_since_s, self._scheduler.clock()
+        self._http2.note_wait(1000 * (self._unread_since_s - since_s))
         self._schedule_flush()
         if self._read_to < len(self._unread) or self._grpc.unprocessed_streams:
             return True

@@ -1,0 +1,52 @@
+"""How long the requests of a connection wait until the gateway reads them.
+
+If the gateway itself is the bottleneck, the queue stands in the kernel and in the client. gRPC sends a timeout and no
+deadline, so each request looks new, although its client may be about to give up. But the acknowledgement of a PING
+waits in the same queue, and so measures it.
+
+Times are of a clock that runs only while the gateway has unread input of the connection. So a slow link is no lag.
+"""
+
+from struct import Struct
+from typing import Final
+
+from actors.gateway.core.admission import DELAY_MS, STANDING_MS
+
+_PROBE: Final = Struct(">II")
+_MASK: Final = (1 << 32) - 1
+
+
+class InputLag:
+    """The queue before one connection."""
+
+    def __init__(self, streams_max: int) -> None:
+        self.clock_ms = 0.0
+        self.lag_ms = 0
+        """How long the last acknowledgement has waited."""
+        self._streams_max = streams_max
+        self._is_full = False
+        """Whether the client is near its limit of streams, for which requests wait where no PING does."""
+        self._probed_at = 0.0
+        self._late_since = self._late_at = -2.0 * STANDING_MS
+
+    def advance(self, waited_ms: float, requests: int) -> bytes | None:
+        """Let the clock run; return the payload of a PING if one is due. `requests` counts those read so far."""
+        self.clock_ms += waited_ms
+        if self.clock_ms - self._probed_at < DELAY_MS:
+            return None
+        self._probed_at = self.clock_ms
+        return _PROBE.pack(int(self.clock_ms) & _MASK, requests & _MASK)
+
+    def on_acknowledged(self, payload: bytes, requests: int) -> None:
+        sent_at, requests_before = _PROBE.unpack(payload)
+        self.lag_ms = (int(self.clock_ms) - sent_at) & _MASK
+        self._is_full = 2 * ((requests - requests_before) & _MASK) > self._streams_max and self.lag_ms > 2 * DELAY_MS
+
+    def refuses(self, waited_ms: int, limit_ms: int, now: int) -> bool:
+        """Decide whether a request has waited too long in a standing queue. `now` is the gateway's time."""
+        if waited_ms <= limit_ms and not self._is_full:
+            return False
+        if now - self._late_at > STANDING_MS:
+            self._late_since = float(now)
+        self._late_at = float(now)
+        return now - self._late_since >= STANDING_MS
