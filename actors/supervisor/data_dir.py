@@ -15,6 +15,7 @@ Invariants: one node at a time uses the directory; the lock is free when the las
 incarnation number is on disk before it is used; only the user who runs the node can read the files.
 """
 
+import errno
 import fcntl
 import json
 import os
@@ -150,7 +151,7 @@ def check_links(data_dir: Path, original: Path) -> None:
         StartRefused: it is a copy with the links of its original, such as the one to a log in `wal_dir`.
     """
     log_files = [f"{WAL_DIR}/{each.name}" for each in (data_dir / WAL_DIR).glob("*")]  # `cp -l` makes hard links
-    for name in (WAL_DIR, STORE_DIR, *log_files):
+    for name in (WAL_DIR, *log_files):
         with suppress(OSError):
             if (data_dir / name).samefile(original / name) and not data_dir.samefile(original):
                 raise StartRefused(
@@ -165,12 +166,30 @@ def check_movable(data_dir: Path) -> None:
     Raises:
         StartRefused: it cannot.
     """
-    for name in (WAL_DIR, STORE_DIR):
-        if (place := (data_dir / name).resolve()).is_mount():
+    if (place := (data_dir / WAL_DIR).resolve()).is_mount():
+        raise StartRefused(
+            f"{place}: is a mount point, which a repair cannot move aside. Move its files into a folder on that "
+            f"volume, and make {data_dir / WAL_DIR} a link to that folder"
+        )
+
+
+def _check_replaceable(data_dir: Path) -> None:
+    """Raise `StartRefused` unless a received snapshot can be renamed to the store, which is deleted before that."""
+    for place in (data_dir / STORE_DIR, data_dir / STAGE_DIR):
+        if place.is_symlink() or _is_mount(place):
             raise StartRefused(
-                f"{place}: is a mount point, which a repair cannot move aside. Move its files into a folder on that "
-                f"volume, and make {data_dir / name} a link to that folder"
+                f"{place}: is a link or a mount point, so a snapshot may be unable to replace the store. Make it a "
+                "plain folder with the same files; the data directory as a whole can be on any volume"
             )
+
+
+def _is_mount(folder: Path) -> bool:
+    """Also for a bind mount within one file system: Linux compares the mounts before it refuses to rename `.`."""
+    try:
+        os.rename(f"{folder}/.", f"{folder.parent}/.")  # noqa: PTH104 - `Path` drops the dot
+    except OSError as error:
+        return error.errno == errno.EXDEV
+    return False
 
 
 def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
@@ -403,6 +422,7 @@ class DataDirectory:
             raise StartRefused(f"{self.path}: its restore has not finished; wait for it, or repeat it")
         if self._lock is None:
             self._take_lock()
+        _check_replaceable(self.path)
         self._restrict_permissions()
         identity = self.path / IDENTITY_FILE
         self.memory = Memory(read_timeline(self.path))

@@ -12,7 +12,7 @@ import pytest
 from test_data_dir import config
 
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
+from actors.supervisor.data_dir import DataDirectory, _is_mount, check_movable, new_store_id
 from actors.supervisor.repair import Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState
@@ -190,6 +190,16 @@ def test_log_at_a_mount_point_is_refused_before_a_repair(tmp_path: Path) -> None
     (tmp_path / "wal").symlink_to("/")
     with pytest.raises(StartRefused, match="is a mount point"):
         check_movable(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["store", "stage"])
+def test_no_start_with_a_store_that_a_snapshot_cannot_replace(name: str, tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+    (tmp_path / "data" / name).symlink_to(tmp_path / "volume")
+    with closing(opened(tmp_path)) as directory, pytest.raises(StartRefused, match=f"{name}: is a link or a mount"):
+        directory.open()
+    assert [_is_mount(each) for each in (Path("/proc"), tmp_path, tmp_path / "missing")] == [True, False, False]
 
 
 def test_known_loss_and_its_mark_outlast_a_restart(tmp_path: Path) -> None:
