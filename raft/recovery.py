@@ -75,14 +75,16 @@ def displaced(members: dict[MemberId, MemberRecord], moves: Moves) -> Moves:
     return found
 
 
-def make_plan(
-    asker: MemberId, states: dict[MemberId, LogState], *, is_copy: bool = False, has_plan: bool = False
-) -> Move | Restart:
+def lacks_voter(configuration: Configuration, reached: Collection[MemberId]) -> bool:
+    return any(voter not in reached for voter in configuration.all_voters())
+
+
+def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bool = False) -> Move | Restart:
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
 
-    An asker that `is_copy` is no part of a quorum while a voter is silent: its original may be one with that voter.
-    Nor is an only voter that has moved: its learners cannot show that it has all entries.
-    If it `has_plan` from an interrupted command, a leader may depend on addresses that the table does not have yet.
+    A member at a new address is no part of a quorum while a voter is silent: it can be a copy, whose original is one
+    with that voter. Nor is an only voter that has moved: its learners cannot show that it has all entries.
+    If the asker `has_plan` from an interrupted command, a leader may depend on addresses that are not in the table yet.
 
     Raises:
         RecoveryRefused: nothing needs to be done, or not from this member.
@@ -92,8 +94,9 @@ def make_plan(
     members = configuration.members
     if not set(members) <= set(configuration_of(states[asker]).members):
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
-    is_doubted = is_copy and not states.keys() >= set(configuration.all_voters())
-    votes = {member: True for member in states if not (is_doubted and member == asker)}
+    urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
+    moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
+    votes = {member: True for member in states if not (member in moves and lacks_voter(configuration, states))}
     is_quorum = vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
     commit = max(state.commit for state in states.values())
@@ -101,10 +104,7 @@ def make_plan(
     if not led and vote_result(configuration.voters, configuration.outgoing, behind) is VoteResult.WON:
         is_quorum = False  # only old copies can lack a committed entry together, and they could elect each other
     for member, state in states.items() if not led else ():
-        if (
-            configuration.witnesses_of(member)
-            and moved_urls(members[member], state.peer_urls) != members[member].peer_urls
-        ):
+        if configuration.witnesses_of(member) and member in moves:
             is_quorum, best = False, state if state.last == best.last else best
     if led and not is_quorum:
         raise RecoveryRefused(
@@ -112,8 +112,6 @@ def make_plan(
             "network. If the members were lost only seconds ago, try again"
         )
     if is_quorum:
-        urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
-        moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
         # With a leader the table's URLs work. Nothing shows that of the others, which can be guessed, or a drill's.
         if (led and not has_plan) or not moves:
             raise RecoveryRefused(

@@ -22,6 +22,7 @@ from raft.recovery import (
     Restart,
     configuration_of,
     displaced,
+    lacks_voter,
     make_plan,
     moved_urls,
     named_urls,
@@ -68,6 +69,12 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         "--peer-urls. If they run where this member cannot reach them, stop them first.\n"
         "If the cluster has a backup, see whether that ends with a later entry: `actd backup list URL`."
     )
+    moved = [each for each in members if each in states and states[each].peer_urls != members[each].peer_urls]
+    if moved and lacks_voter(table_of(states), states):
+        typer.echo(
+            f"While a voter is silent, members at new addresses ({_listed(moved, names)}) count for no quorum.\n"
+            "They can be copies, and then the later writes of their originals are lost too."
+        )
 
 
 def survey(node: Node, addresses: dict[str, tuple[str, ...]], wait_s: float) -> States:
@@ -94,8 +101,7 @@ def survey(node: Node, addresses: dict[str, tuple[str, ...]], wait_s: float) -> 
 def plan_for(node: Node, states: States) -> Move | Restart:
     if node.circumstances.is_withdrawn:
         raise RecoveryRefused("this member has stopped for an older timeline; `actd timeline show` has the choice")
-    known = node.circumstances
-    return make_plan(next(iter(states)), states, is_copy=known.is_copy and known.is_elsewhere, has_plan=known.has_plan)
+    return make_plan(next(iter(states)), states, has_plan=node.circumstances.has_plan)
 
 
 def print_doubts(known: Circumstances, states: States) -> None:

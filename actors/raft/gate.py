@@ -85,7 +85,7 @@ class PeerGate:
         self._add(Trust.LISTED, self._on_ping, peer.Ping, peer.DamagedPing)
         self._add(Trust.LISTED, self._on_ping, peer.PingReply)
         self._add(Trust.LISTED, self._on_behind, peer.ApplierBehind)
-        self._add(Trust.ADMITTED, self._step, peer.RequestVote, peer.RequestVoteReply, peer.TimeoutNow)
+        self._add(Trust.ADMITTED, self._on_election, peer.RequestVote, peer.RequestVoteReply, peer.TimeoutNow)
         self._add(Trust.ADMITTED, self._step, peer.AppendEntriesReply, peer.VotersChanged)
         self._add(Trust.ADMITTED, self._step, peer.HeartbeatReply, peer.UnverifiedHeartbeatReply)
         self._add(Trust.ADMITTED, self._step, peer.RequestReadIndex, peer.ReadIndexReply)
@@ -187,6 +187,10 @@ class PeerGate:
         core.step(source.member, message, now)
         if core.configuration.version < OLDEST:  # before the entry is written
             core.configuration.require_supported(core.member)
+
+    def _on_election(self, message: peer.PeerMessage, source: Source, core: Raft, now: Millis) -> None:
+        if self._recovery.may_elect(core):
+            self._step(message, source, core, now)
 
     def _on_request(self, message: peer.PeerMessage, source: Source, core: Raft, now: Millis) -> None:
         CHECKS.of(message)(message, source.member)

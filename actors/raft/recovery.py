@@ -1,6 +1,6 @@
 """The raft actor's part in `actd recover`: it asks the other members, and does what the operator has confirmed.
 
-It keeps no state: the command repeats its requests until it sees their effect. `raft.recovery` makes the plan.
+The command repeats its requests until it sees their effect. `raft.recovery` makes the plan.
 
 Invariant: until the operator has confirmed a plan, no member uses another address for raft.
 """
@@ -22,7 +22,7 @@ from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
 from raft.core import Raft
 from raft.membership import committed_configuration, refusal
-from raft.recovery import moved_urls, named_urls
+from raft.recovery import lacks_voter, moved_urls, named_urls
 
 RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
 
@@ -45,6 +45,7 @@ class Recovery:
         self._repairs = repairs
         self._store = store
         self._backup = backup
+        self._plan_lacks_voter = False
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
@@ -97,6 +98,13 @@ class Recovery:
         self._continue_alone(core, core.member, now)
         return True
 
+    def may_elect(self, core: Raft) -> bool:
+        """Whether this member gives and takes votes: not if the plan in use has not counted it (`make_plan`).
+
+        With that plan's addresses it could make a quorum on the old timeline, before the survivor has left that.
+        """
+        return not (self._plan_lacks_voter and self._addresses.has_plan(core) and self._timelines.is_elsewhere(core))
+
     def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
         self._timelines.speak(core)
         request = peer.RequestLogState(number=0, peer_urls=message.peer_urls)
@@ -136,6 +144,7 @@ class Recovery:
             if len(message.peer_urls) > 1:
                 self._timelines.speak(core)
                 self._addresses.on_planned(core, message.peer_urls)
+                self._plan_lacks_voter = lacks_voter(core.configuration, dict(message.peer_urls))
         elif core.leader == NO_MEMBER and core.log.last == message.last and core.member in core.configuration.members:
             self._continue_alone(core, sender, now)
         is_damaged = self._store.damage is not None and core.version >= V0_4

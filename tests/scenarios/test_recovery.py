@@ -298,3 +298,14 @@ def test_nobody_is_moved_while_a_member_has_a_leader() -> None:
     with pytest.raises(RecoveryRefused, match="member update"):
         make_plan(node.member, states)
     assert len(make_plan(node.member, states, has_plan=True).peer_urls) == 3, "an interrupted move is finished"
+
+
+@pytest.mark.parametrize(("planned", "elects"), [(("n1", "n2"), False), (("n1", "n2", "n3"), True)])
+def test_moved_member_elects_only_under_a_plan_with_all_voters(planned: tuple[str, ...], *, elects: bool) -> None:
+    world, node = without_quorum()
+    moved = node.actor.timelines.echo._advertised = ("http://new:2380",)
+    urls = {world.node(name).member: (f"http://{name}:2380",) for name in planned} | {node.member: moved}
+    node.deliver(recovery.UseAddresses(peer_urls=tuple(urls.items())), "supervisor")
+    world.node("n2").start()
+    world.pass_time(ELECTION_MS)
+    assert (node.core.leader != NO_MEMBER) == elects

@@ -55,7 +55,7 @@ def recover(world: TimelineWorld, site: Site) -> Script:
     if not states or known.is_withdrawn or (site in world.copies and len(states) > 1):
         return
     try:
-        plan = make_plan(next(iter(states)), states, is_copy=known.is_copy and known.is_elsewhere)
+        plan = make_plan(next(iter(states)), states)
     except RecoveryRefused as refused:
         world.note(site.node.name, "operator", f"refused:{refused}")
         return

@@ -460,7 +460,7 @@ def test_recover_on_the_copy_of_an_only_voter_begins_a_timeline_with_the_newest_
         N2: peer.LogState(member=N2, peer_urls=(), last=last, commit=last.index, **shared),
     }
     for asker in states:
-        plan = make_plan(asker, states, is_copy=asker == N1)
+        plan = make_plan(asker, states)
         assert isinstance(plan, Restart)
         assert plan.survivor == survivor
 
@@ -503,6 +503,19 @@ def test_recover_moves_no_majority_that_lacks_a_committed_entry(behind: tuple[Me
         last = LogPosition(Term(1), Index(8 if member in behind else 108))
         shared = {"number": 1, "leader": NO_MEMBER, "configuration": configuration, "name": "", "last": last}
         states[member] = peer.LogState(member=member, peer_urls=(f"http://new{member}:1",), commit=last.index, **shared)
+    assert isinstance(make_plan(N1, states), kind)
+
+
+@pytest.mark.parametrize("moved", [(N1,), (N2,), (N1, N2)])
+@pytest.mark.parametrize(("reached", "kind"), [((N1, N2), Restart), ((N1, N2, N3), Move)])
+def test_member_at_a_new_address_counts_only_if_all_voters_answer(
+    moved: tuple[MemberId, ...], reached: tuple[MemberId, ...], kind: type
+) -> None:
+    core, states = raft_of(bound_driver()), {}
+    shared = {"number": 1, "leader": NO_MEMBER, "configuration": core.configuration.encode(), "name": ""}
+    for member in reached:
+        urls = (f"http://{'new' if member in moved else 'n'}{member}:2380",)
+        states[member] = peer.LogState(member=member, peer_urls=urls, last=core.log.last, commit=core.commit, **shared)
     assert isinstance(make_plan(N1, states), kind)
 
 
