@@ -456,4 +456,9 @@ class SnapshotReceiver:
         self.deadline = None
         with suppress(DiskFailed):
             self._delete_partial()
-        return [Log("warning", "snapshot_receive_failed", {"reason": reason}), self._progress("refused"), Halt(reason)]
+        return [
+            Log("warning", "snapshot_receive_failed", {"reason": reason}),
+            Send("raft", raft_applier.SnapshotReceiveFailed(reason=reason)),
+            self._progress("refused"),
+            Halt(reason),
+        ]

@@ -178,7 +178,7 @@ class Follower:
             reply = AppendEntriesReply(term=state.term, matched=previous.index, rejected=True, conflict=hint)
             state.send(sender, reply)
             return
-        if message.entries and message.entries[-1].index > log.last.index and self._apply_lags():
+        if message.entries and message.entries[-1].index > log.last.index and self.apply_lags():
             return
         self._append_new_entries(message)
         matched = Index(previous.index + len(message.entries))
@@ -200,7 +200,7 @@ class Follower:
         self._compared = message.term, message.entries[-1].index if is_compared else index
         return not is_compared
 
-    def _apply_lags(self) -> bool:
+    def apply_lags(self) -> bool:
         """Whether the applier is too far behind for new entries; they are dropped and the leader sends them again.
 
         Unapplied entries stay in memory, and a member can be slower than the others for hours.

@@ -44,6 +44,8 @@ async def _examine(connection: Connection, times: int) -> tuple[list[Reading], l
 
 
 def _role(reading: Reading, member: MemberReading) -> str:
+    if member.refuses_entries:
+        return "no store"
     if not reading.works(member):
         return "no leader" if member.answers and not member.has_leader else "cut off" if member.answers else "down"
     if {"member": member.id} in reading.info("actd_spare_info"):

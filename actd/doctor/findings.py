@@ -491,9 +491,15 @@ def _damage(reading: Reading) -> Iterator[Finding]:
         return
     for each, labels in damaged.values():
         serves = "fails the reads that meet the damage" if labels["usable"] == "true" else "serves no clients"
-        evidence = f"{_sentence(labels['reason'].rstrip('.'))} It still votes, and {serves}."
+        state = f"It still votes, and {serves}."
         severity: Literal["bad", "warn"] = "warn" if labels["repairs"] == "true" else "bad"
+        if each.refuses_entries:
+            state = "It acknowledges no more writes: those that wait for a new store have reached their memory limit."
+            severity, state = "bad", f"{state} {tolerance_text(reading)}"
+        evidence = f"{_sentence(labels['reason'].rstrip('.'))} {state}"
         remedy = f"Its repair waits for {labels['waits_for']}."
+        if failure := labels.get("copy_failure"):
+            remedy += f" The last copy has failed, and is repeated: {failure.rstrip('.')}."
         yield Finding("store_damaged", severity, f"The store of {each.name} is damaged", evidence, remedy)
 
 

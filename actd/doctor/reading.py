@@ -59,6 +59,11 @@ class MemberReading:
         return "".join(f"etcd {each['server_version']}" for each in self.labels("etcd_server_version"))
 
     @property
+    def refuses_entries(self) -> bool:
+        """Whether it has waited for a new store for so long that it acknowledges no more writes."""
+        return any(each.get("acknowledges") == "false" for each in self.labels("actd_store_damaged_info"))
+
+    @property
     def has_leader(self) -> bool:
         return bool(self.value("etcd_server_has_leader"))
 
@@ -112,6 +117,8 @@ class Reading:
 
     def works(self, member: MemberReading) -> bool:
         """Return whether a member leads or follows. It can, although its client port is not reachable from here."""
+        if member.refuses_entries:
+            return False
         leader = self.leader
         if leader is not None:
             return member is leader or (leader.hears(member) and (member.has_leader or not member.answers))

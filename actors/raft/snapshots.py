@@ -140,6 +140,7 @@ class SnapshotScheduler:
         handlers.add(
             raft_applier.CheckpointDamaged, lambda found, _core, _now: self._actor.emit(Send("applier", found))
         )
+        handlers.add(raft_applier.SnapshotReceiveFailed, self._repair.on_receive_failed)
         handlers.add(raft_applier.SnapshotStaged, self._on_staged)
         handlers.add(raft_applier.SnapshotInstalled, self._on_installed)
 

@@ -15,7 +15,7 @@ from actors.raft.repairs import Repairs
 from actors.runtime.effects import Halt, Log
 from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store
 from protocol.damage import StoreDamage
-from protocol.messages.raft_applier import SnapshotInstalled
+from protocol.messages.raft_applier import SnapshotInstalled, SnapshotReceiveFailed
 from protocol.types import NO_MEMBER, Millis, Term
 from raft.core import Raft
 
@@ -39,6 +39,7 @@ class StoreRepair:
         self._pauses = self._transfers = 0
         self._led_term = Term(0)
         self._transfer_at = Millis(0)
+        self._copy_failure = ""
 
     def on_damage(self, damage: StoreDamage, core: Raft, *, is_starting: bool = False) -> None:
         self.damage = damage
@@ -89,10 +90,15 @@ class StoreRepair:
         if self._paused_for != NO_MEMBER:
             core.lacks_store, self._paused_for = False, NO_MEMBER
 
+    def on_receive_failed(self, message: SnapshotReceiveFailed, _core: Raft, _now: Millis) -> None:
+        if self.damage is not None:
+            self._copy_failure = message.reason
+
     def on_installed(self, message: SnapshotInstalled, core: Raft) -> None:
         core.lacks_store = core.wants_store = False
         core.is_unverified = message.is_copy
         self.damage, self._paused_for, self._pauses, self._transfers = None, NO_MEMBER, 0, 0
+        self._copy_failure = ""
         if message.repair is not None:
             self._repairs.on_store_replaced(message.repair)
 
@@ -108,6 +114,8 @@ class StoreRepair:
                 usable=str(damage.is_usable).lower(),
                 repairs=str(core.wants_store).lower(),
                 waits_for=_waits_for(damage, core),
+                copy_failure=self._copy_failure,
+                acknowledges=str(not core.follower.apply_lags()).lower(),
             )
             gauges[f"{DAMAGED_METRIC}{labels}"] = 1
 

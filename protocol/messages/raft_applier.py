@@ -242,6 +242,12 @@ class SnapshotInstalled(LocalMessage):
     """If the old store was damaged."""
 
 
+class SnapshotReceiveFailed(LocalMessage):
+    """The receiver has given up a snapshot. `reason` is for the operator."""
+
+    reason: str
+
+
 class SnapshotStaged(LocalMessage):
     """The receiver has the complete snapshot in `stage`, verified and synced."""
 

@@ -249,6 +249,15 @@ def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -
     assert "stores_damaged" in kinds(member(1, damaged()), member(2, empty))
 
 
+def test_member_without_a_store_that_acknowledges_nothing_counts_for_no_quorum() -> None:
+    full = damaged().replace("}", ',acknowledges="false",copy_failure="make room"}')
+    reading = Reading(NOW, (member(1), member(2, full), member(3)))
+    (finding,) = diagnose(reading, reading, lambda _name: None)
+    assert (finding.severity, reading.failures_tolerated, _role(reading, reading.members[1])) == ("bad", 0, "no store")
+    assert "acknowledges no more writes" in finding.evidence
+    assert "make room" in finding.remedy
+
+
 def test_dispute_says_who_agrees_with_whom() -> None:
     side = 'actd_store_dispute_info{{member="{}",hash="{}",origin="{}"}} 1'.format
     lines = ['etcd_debugging_server_alarms{alarm_type="CORRUPT"} 1', side(1, "a", 1), side(2, "a", 1), side(3, "b", 3)]

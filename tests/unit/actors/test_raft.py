@@ -13,6 +13,7 @@ from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
 from config.cluster import RaftConfig
 from protocol import codec
+from protocol.damage import Damage, StoreDamage
 from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark, LogPosition, with_time
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.message import Message
@@ -747,6 +748,26 @@ def test_only_one_snapshot_receiver_runs(driver: RaftDriver) -> None:
     driver.turn(lifecycle.HelperEnded(helper="snapshot_receiver", failure=""))
     driver.turn(offer(60, transfer=2), sender=N2)
     assert len([effect for effect in driver.effects if isinstance(effect, SpawnHelper)]) == 2
+
+
+def test_member_without_a_store_shows_why_it_gets_none_and_when_it_refuses_entries(driver: RaftDriver) -> None:
+    driver.follow()
+    core = driver.actor.core
+    assert core is not None
+    core.config = core.config.model_copy(update={"max_unapplied_bytes": 1})
+    damage = StoreDamage(Damage.STORE, "cannot be opened", is_usable=False, may_repair=True)
+    driver.turn(raft_applier.StoreDamageFound(damage=damage), raft_applier.SnapshotReceiveFailed(reason="no room"))
+    for acknowledges in (True, False):
+        driver.actor.measure()
+        labels = f'copy_failure="no room",acknowledges="{str(acknowledges).lower()}"'
+        assert any(labels in key for key in driver.actor.metrics.gauges)
+        last = core.log.last
+        entry = Entry(core.term, Index(last.index + 1), EntryKind.NOOP, b"")
+        sent = peer.AppendEntries(
+            term=core.term, previous=last, entries=(entry,), commit=entry.index, commit_only=False
+        )
+        driver.turn(sent, sender=N2)
+        assert (core.log.last != last) == acknowledges
 
 
 def test_offer_with_an_unreadable_configuration_is_a_fault(driver: RaftDriver) -> None:
