@@ -99,6 +99,7 @@ FLAG_PHRASES: Final = {
 FLAG_OF_KEY: Final = {
     **{f"raft.{key}": flag for key, flag in RAFT_FLAGS.items()},
     "limits.max_txn_ops": "max-txn-ops",
+    "limits.max_queue_delay_ms": "max-queue-delay",
     "limits.max_key_bytes": "max-key-bytes",
     "limits.max_request_bytes": "max-request-bytes",
     "limits.max_concurrent_streams": "max-concurrent-streams",
@@ -487,6 +488,7 @@ def limits_table(settings: Settings) -> dict[str, int]:
     )
     if settings.number("max-concurrent-streams") not in (0, STREAMS_MAX):
         table["max_concurrent_streams"] = settings.number("max-concurrent-streams")
+    table["max_queue_delay_ms"] = settings.milliseconds("max-queue-delay")
     table["keepalive_idle_ms"] = max(0, settings.milliseconds("grpc-keepalive-interval"))
     if timeout_ms := settings.milliseconds("grpc-keepalive-timeout"):
         table["keepalive_timeout_ms"] = adjusted(settings, "grpc-keepalive-timeout", timeout_ms, 1000)

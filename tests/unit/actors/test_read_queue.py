@@ -50,7 +50,7 @@ class Reader:
     def read(self, *requests: Any) -> list[Ticket]:
         self._batch_number += 1
         reads = [(int(KINDS[type(request)]), request.SerializeToString()) for request in requests]
-        served = self._received(self.queue.serve(self.store, Incarnation(1), self._batch_number, reads, STATUS))
+        served = self._received(self.queue.serve(self.store, Incarnation(1), self._batch_number, reads, STATUS, 0))
         assert isinstance(served, ReadsServed)
         return [
             self._note((Incarnation(1), self._batch_number, at), *result, reads[at])

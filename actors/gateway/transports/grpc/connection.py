@@ -336,6 +336,8 @@ class GrpcConnection:
         """Not without a timeout: then the wait is over, and no work is wasted."""
         if grpc_head.timeout_ms is None or waited_ms <= DELAY_MS:
             return False
+        if grpc_head.method is None or grpc_head.method.method is None:  # `HEALTH_CHECK`
+            return False
         limit_ms = min(self._shared.queue_ms_max, grpc_head.timeout_ms // 2)
         return self._http2.lag.refuses(waited_ms, limit_ms, self._dispatcher.now_ms())
 

@@ -1,0 +1,66 @@
+"""Requests that queue before a gateway which cannot read them as fast as they come."""
+
+from collections import Counter, deque
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from actors.gateway.apis.rpc import GrpcServerState, all_methods
+from actors.gateway.core.sharing import Holder
+from actors.gateway.services.health import HealthService
+from actors.gateway.transports.grpc.connection import GrpcConnection
+from actors.gateway.transports.http2 import frames as wire
+from actors.gateway.transports.http2.connection import Http2Connection
+from actors.gateway.transports.http2.headers import encode_fields
+from actors.gateway.transports.http2.limits import Http2Limits
+from config.cluster import LimitsConfig
+
+pytestmark = pytest.mark.sources
+CALL_MS = 20
+PUT = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/etcdserverpb.KV/Put")]
+
+
+def run(interval_ms: int, count: int, *, has_timeout: bool = True, is_link_slow: bool = False) -> tuple[list[int], int]:
+    """Send puts that each take `CALL_MS` to read; return how long the admitted ones have waited, and the refusals."""
+    dispatcher: Any = mock.Mock()
+    http2 = Http2Connection(0, Http2Limits())
+    shared = GrpcServerState(dispatcher, all_methods(), LimitsConfig(), HealthService())
+    http2.handler = GrpcConnection(shared, http2, mock.Mock(), lambda: None, Holder())
+    block = encode_fields([*PUT, (b"content-type", b"application/grpc"), *[(b"grpc-timeout", b"3S")] * has_timeout])
+    queue = deque([(0, wire.PREFACE + wire.settings(()))])
+    now, sent, waits_ms, frames = 0, 0, [], Counter[int]()
+    while queue or sent < count:
+        while sent < count and sent * interval_ms <= now:
+            head = wire.frame_header(len(block), wire.HEADERS, wire.END_HEADERS, 2 * sent + 1) + block
+            queue.append((now, head + wire.frame_header(5, wire.DATA, wire.END_STREAM, 2 * sent + 1) + bytes(5)))
+            sent += 1
+        sent_at, data = queue.popleft() if queue else (now, b"")
+        dispatcher.now_ms.return_value = now
+        http2.receive(data, now)
+        is_admitted = dispatcher.submit.call_count > len(waits_ms)
+        waits_ms += [now - sent_at] * is_admitted
+        now += CALL_MS if is_admitted else 1
+        http2.note_wait(CALL_MS if is_admitted and not is_link_slow else 1)
+        output = http2.take_output()
+        while output:
+            end = wire.FRAME_HEADER_BYTES + int.from_bytes(output[:3])
+            frames[output[3]] += 1
+            if output[3] == wire.PING:
+                queue.append((now, wire.ping(output[wire.FRAME_HEADER_BYTES : end], ack=True)))
+            output = output[end:]
+    return waits_ms, frames[wire.HEADERS]
+
+
+def test_lasting_flood_is_refused_as_far_as_keeps_the_others_in_time() -> None:
+    waits_ms, refused = run(CALL_MS // 4, 2000)
+    assert len(waits_ms) == 2000 - refused > 400
+    assert max(waits_ms[-300:]) < 1000
+
+
+@pytest.mark.parametrize(
+    ("interval_ms", "options"), [(0, {}), (10, {"has_timeout": False}), (10, {"is_link_slow": True})]
+)
+def test_no_refusal_in_a_burst_or_without_a_timeout_or_on_a_slow_link(interval_ms: int, options: Any) -> None:
+    waits_ms, refused = run(interval_ms, 400, **options)
+    assert (refused, max(waits_ms) > 3000) == (0, True)
