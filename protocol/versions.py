@@ -51,7 +51,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         "command": "ASSIGN_HASHED_TOKEN",
         "message": (
             "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement "
-            "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind"
+            "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull"
         ),
         "change": "ALLOW_REPAIR",
         "format": "hash-check/2 store-origin/1 entry-time/2",

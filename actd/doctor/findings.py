@@ -558,7 +558,7 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
         free, whole = (member.value(f"actd_disk_{what}_bytes", **disk) or 0 for what in ("free", "size"))
         if free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
             evidence = f"{disk['directory']} has {size_text(free)} of {size_text(whole)} free."
-            remedy = "A full disk stops all puts. Delete other files or enlarge the disk; on its machine:"
+            remedy = "A full disk stops its member, or all puts. Make room or enlarge the disk; on its machine:"
             steps = (f"df -h {disk['directory']}",)
             yield Finding("disk_full", "bad", f"The disk of {name} is nearly full", evidence, remedy, steps)
     files, limit = member.value("process_open_fds") or 0, member.value("process_max_fds") or 0

@@ -30,8 +30,9 @@ from google.protobuf.message import DecodeError
 
 from actors.runtime.effects import Effect, Log, Send
 from actors.runtime.internal_errors import InternalErrors
+from actors.runtime.scheduler import WAIT_S_MAX
 from config.cluster import ClusterConfig, LeasesConfig
-from protocol.caller import NO_IDENTITY, decode_with_identity
+from protocol.caller import NO_IDENTITY, Identity, decode_with_identity
 from protocol.commands import ReadKind, decode_batch
 from protocol.entries import UPKEEP_ITEMS_MAX, Entry, EntryKind, GrantedLease, LeaseUpkeep, RemainingTtl, encode_upkeep
 from protocol.errors import ClientError, ErrorCode
@@ -432,6 +433,30 @@ class Lessor:
                 heappush(self._checkpoint_heap, (timer.checkpoint_at, lease, granted))
 
 
+class _RightsChecks:
+    """The checks of one batch. They read a lease's keys, so a user can make them costly, and no window bounds them."""
+
+    def __init__(self, store: MvccStore) -> None:
+        self._store = store
+        self._passed: set[tuple[Identity, int, bytes]] = set()
+        self._spent_s: dict[str, float] = {}
+
+    def has_passed(self, identity: Identity, kind: int, body: bytes) -> bool:
+        """Return False if the user has no time left in this batch. Raises `ClientError` for a missing right."""
+        if (identity, kind, body) in self._passed:
+            return True
+        store, spent_s = self._store, self._spent_s.get(identity.user, 0.0)
+        if spent_s > WAIT_S_MAX / 3:  # a batch is served up to three times
+            return False
+        began = store.clock()
+        try:
+            store.permissions.check_read(identity, kind, body, store.engine)
+        finally:
+            self._spent_s[identity.user] = spent_s + store.clock() - began
+        self._passed.add((identity, kind, body))
+        return True
+
+
 class LeaseRequests:
     """Passes lease changes to the lessor, and its proposals and answers to raft."""
 
@@ -477,15 +502,16 @@ class LeaseRequests:
         requester, context, confirmed_at = message.requester, message.context, message.confirmed_at
         renewed_before = self.lessor.renewed
         results: list[Result] = []
+        checks = _RightsChecks(store)
         for command_kind, command_body in commands:
             kind, body = command_kind, command_body
             try:
                 identity = NO_IDENTITY
                 if kind == ReadKind.AS_USER:
                     identity, kind, body = decode_with_identity(body)
-                if store.auth.enabled:
-                    store.permissions.check_read(identity, kind, body, store.engine)
-                if kind == ReadKind.LEASE_KEEP_ALIVE:
+                if store.auth.enabled and not checks.has_passed(identity, kind, body):
+                    results.append(_RETRY)
+                elif kind == ReadKind.LEASE_KEEP_ALIVE:
                     results.append(self._keep_alive(body, store, confirmed_at, now))
                 elif kind == ReadKind.LEASE_TIME_TO_LIVE:
                     results.append(self._time_to_live(body, store, confirmed_at, now))

@@ -85,6 +85,7 @@ class PeerGate:
         self._add(Trust.LISTED, self._on_ping, peer.Ping, peer.DamagedPing)
         self._add(Trust.LISTED, self._on_ping, peer.PingReply)
         self._add(Trust.LISTED, self._on_behind, peer.ApplierBehind)
+        self._add(Trust.LISTED, self._on_full, peer.VolumeFull)
         self._add(Trust.ADMITTED, self._on_election, peer.RequestVote, peer.RequestVoteReply, peer.TimeoutNow)
         self._add(Trust.ADMITTED, self._step, peer.AppendEntriesReply, peer.VotersChanged)
         self._add(Trust.ADMITTED, self._step, peer.HeartbeatReply, peer.UnverifiedHeartbeatReply)
@@ -204,6 +205,9 @@ class PeerGate:
 
     def _on_ping(self, message: peer.Ping | peer.PingReply, source: Source, _core: Raft, now: Millis) -> None:
         self._probes.on_probe(source.member, message, now)
+
+    def _on_full(self, _message: peer.VolumeFull, source: Source, _core: Raft, now: Millis) -> None:
+        self._probes.on_volume_full(source.member, now)
 
     def _on_behind(self, message: peer.ApplierBehind, _source: Source, _core: Raft, _now: Millis) -> None:
         self._actor.scheduler.send("applier", EntriesDelayed(behind_ms=message.behind_ms))

@@ -19,6 +19,7 @@ from actors.raft.effects import ActorEffects
 from protocol.commands import EMPTY_BATCH
 from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
+from protocol.messages.gateway_raft import VolumeFilled, VolumeNeeded
 from protocol.types import MemberId, Millis
 from protocol.versions import V0_4
 from raft.core import Raft
@@ -41,6 +42,7 @@ class _Link:
         self.labels = f'{{member="{member:x}"}}'
         self.heard_at = now
         self.is_damaged = False
+        self.full_until = 0
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
         self.origins: deque[int] = deque(maxlen=SAMPLES)
@@ -132,6 +134,19 @@ class PeerProbes:
         """Return whether a member runs and knows of no damage in its store, so that its hash is only late."""
         link = self._links.get(member)
         return link is not None and not link.is_silent(now) and not link.is_damaged
+
+    def on_volume_full(self, member: MemberId, now: Millis) -> None:
+        if member in self._links:
+            self._links[member].full_until = now + SAMPLES * PING_INTERVAL_MS
+
+    def on_volume_filled(self, _message: VolumeFilled, core: Raft, now: Millis) -> None:
+        """Tell the others, and tell the gateway unless they are known to be a quorum without this member."""
+        for member in self._links:
+            self._actor.send_peer(member, peer.VolumeFull())
+        able = {member for member, link in self._links.items() if now >= link.full_until and not link.is_silent(now)}
+        voters = core.configuration.voters
+        if self._links and 2 * len(able.intersection(voters)) <= len(voters):
+            self._actor.scheduler.send("gateway", VolumeNeeded())
 
     def hurry(self, core: Raft, now: Millis) -> None:
         """Ping at once if this member would not know the time as leader."""

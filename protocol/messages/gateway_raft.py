@@ -166,3 +166,11 @@ class AwaitEntry(LocalMessage):
     """
 
     index: Index
+
+
+class VolumeFilled(LocalMessage):
+    """This member's volume is nearly full. Raft answers with `VolumeNeeded`, or not at all."""
+
+
+class VolumeNeeded(LocalMessage):
+    """The other voters that run and have space are no quorum, so the writes must stop before this member does."""

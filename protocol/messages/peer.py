@@ -282,6 +282,10 @@ class ApplierBehind(Message):
     behind_ms: Count
 
 
+class VolumeFull(Message):
+    """The sender's volume is nearly full, so no quorum can count on it. It is repeated while entries are applied."""
+
+
 class JoinRequest(Message):
     """A node without data asks for its cluster and its id; its packet header has zeros for both.
 
@@ -485,7 +489,7 @@ class ProbeSnapshotReply(Message):
 
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
-    | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot"}
+    | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot", "VolumeFull"}
     | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
     | {"Announcement", "ApplierBehind", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )

@@ -23,7 +23,8 @@ from protocol.types import Incarnation, Index, Millis
 
 BATCH_STALL_MS: Final = 50
 """A small batch waits for an answer to the others for at most this time, because they may be lost."""
-INFLIGHT_BYTES_MAX: Final = 8 * BATCH_BYTES_MAX
+GATEWAYS_MAX: Final = 8
+"""So many gateways together stay within raft's limits of bytes, at which it refuses batches whoever is in them."""
 UNANSWERED_BATCHES_MAX: Final = 128
 """A stalled batcher sends no more than this many batches without an answer: the receiver may only be slow."""
 RETRY_MS: Final = 20
@@ -137,6 +138,8 @@ class Batcher:
         self._is_for_log = is_for_log
         self._is_urgent = is_urgent
         self._inflight_us = 0.0
+        raft = calls.config.raft
+        self._bytes_max = min(raft.max_uncommitted_bytes, raft.max_unapplied_bytes) // GATEWAYS_MAX
         self._queue: deque[Call] = deque()
         """The calls that have arrived since the last batch."""
         self._queue_us = 0.0
@@ -208,7 +211,7 @@ class Batcher:
         if self._is_for_log and len(self.inflight) >= UNANSWERED_BATCHES_MAX:
             self.forget_abandoned()
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
-            is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes >= INFLIGHT_BYTES_MAX
+            is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes > self._bytes_max
             can_grow = not self._backlog and self._queue_us < TURN_US
             stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
             stalls_at = Millis(self._progress_at + stall_ms)

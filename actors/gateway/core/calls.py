@@ -291,6 +291,15 @@ class Calls:
         self.close(call)
         self._expire_at(call, 0, code)
 
+    def refuse_if_late(self, call: Call, needed_ms: int = LONG_TIMEOUT_MS) -> None:
+        """Refuse a call whose turn in a queue has come after half of its time, unless it still has `needed_ms`.
+
+        Or under overload each would begin just before its deadline, and none would end.
+        """
+        now = self.scheduler.now
+        if call.is_open and call.due - now < min(needed_ms, now - call.began_at):
+            self.refuse(call)
+
     def _expire(self) -> None:
         now = self.scheduler.now
         for bucket in sorted([bucket for bucket in self._buckets if bucket * BUCKET_MS <= now]):

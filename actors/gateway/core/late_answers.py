@@ -123,10 +123,9 @@ class LateAnswers:
             if holder in self._queued:
                 self._turns.append(holder.path, holder)
             call = self._waiting[ticket]
-            # Or under overload each read would begin just before its deadline, and none would end.
-            is_late = call.due - scheduler.now < min(2 * self._took_ms, scheduler.now - call.queued_at)
-            if is_late and ticket in self._reads and call.is_open:
-                self._calls.refuse(call)
+            if ticket in self._reads:
+                self._calls.refuse_if_late(call, 2 * self._took_ms)
+            if not call.is_open:
                 continue
             taken.update(_branches(holder))
             self._resumed[ticket], call.queued_at = holder, scheduler.now

@@ -68,6 +68,7 @@ class Lookups:
             if queue:
                 self._queues[holder] = queue
                 call, route, body = queue.popleft()
+                self._calls.refuse_if_late(call)
                 if call.is_open:
                     self._begin(call, route, body)
         return False

@@ -1,7 +1,7 @@
 """The quota of the store: requests over it are refused, and the alarm NOSPACE is raised.
 
-The free space of the member's volume is a second quota. It raises the alarm without a request, because the writes of
-other members' clients fill it too.
+The free space of the member's volume is a second quota, if the quorum needs this member: one full disk of three must
+not stop the cluster. It raises the alarm without a request, because the writes of other members' clients fill it too.
 Invariant: a request over the quota is refused after the alarm is raised, or has failed to be.
 """
 
@@ -13,6 +13,7 @@ from actors.gateway.core.calls import Call, Calls, OnAnswer
 from actors.runtime.effects import Log
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import StoreProgressed
+from protocol.messages.gateway_raft import VolumeFilled, VolumeNeeded
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, MemberId
 from storage.volumes import UNLIMITED_BYTES
@@ -48,6 +49,8 @@ class Quota:
         Not what was proposed: while nothing is applied no report comes, and refused puts would add up to an alarm.
         """
         self._reported = Index(0)
+        self._is_needed = False
+        """Whether the volume counts."""
         self._promised: dict[Call, int] = {}
         """The most that each copy on its way can store. One whose client is gone can still be applied."""
         self._promised_bytes = 0
@@ -64,7 +67,9 @@ class Quota:
 
     def _measure_volume(self) -> int:
         spare_bytes = self.spare_bytes()
-        self._limit_bytes = min(self._quota_bytes, self._used_bytes + spare_bytes)
+        self._limit_bytes = min(
+            self._quota_bytes, self._used_bytes + spare_bytes if self._is_needed else UNLIMITED_BYTES
+        )
         return spare_bytes
 
     def promise(self, call: Call, size: int) -> bool:
@@ -86,11 +91,20 @@ class Quota:
             for call in batch.calls if commands.unanswered or commands.waiting else list(self._promised):
                 self._promised_bytes -= self._promised.pop(call, 0)
 
-    def on_progressed(self, message: StoreProgressed, *, is_voter: bool) -> None:
-        """A full learner raises no alarm by itself, because the cluster can do without it."""
+    def on_progressed(self, message: StoreProgressed, voters: list[MemberId]) -> None:
         self._used_bytes, self._reported = message.logical_bytes, message.applied
         self.is_raised = (rpc.NOSPACE, self._member) in message.alarms
+        is_voter = self._member in voters
+        self._is_needed = is_voter and len(voters) < 3
         if self._measure_volume() < 0 and is_voter:
+            if self._is_needed:
+                self._raise()
+            else:
+                self._calls.scheduler.send("raft", VolumeFilled())
+
+    def on_needed(self, _message: VolumeNeeded) -> None:
+        self._is_needed = True
+        if self._measure_volume() < 0:
             self._raise()
 
     def refuse_after_alarm(self, call: Call) -> None:

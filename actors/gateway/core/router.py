@@ -43,7 +43,13 @@ from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
 from protocol.message import Message
 from protocol.messages.gateway_applier import AuthChanged, CallAnswered, CommandsApplied, ReadsServed, StoreProgressed
-from protocol.messages.gateway_raft import BatchCommitted, LeadershipChanged, ProposalRefused, ReadsRefused
+from protocol.messages.gateway_raft import (
+    BatchCommitted,
+    LeadershipChanged,
+    ProposalRefused,
+    ReadsRefused,
+    VolumeNeeded,
+)
 from protocol.messages.lifecycle import ActorStarted, StopActor
 from protocol.messages.membership import MemberView
 from protocol.node import NodeIdentity
@@ -117,6 +123,7 @@ class Core:
         self.handlers.add(BatchCommitted, self.writes.on_committed)
         self.handlers.add(CommandsApplied, self.writes.on_applied)
         self.handlers.add(ProposalRefused, self.writes.on_refused)
+        self.handlers.add(VolumeNeeded, self.quota.on_needed)
         self.handlers.add(ReadsServed, self.reads.on_served)
         self.handlers.add(ReadsRefused, self.reads.linearizable.on_refused)
         self.handlers.add(CallAnswered, late.on_answered)
@@ -400,7 +407,7 @@ class Core:
         self._early.has_no_alarms = not message.alarms
         self.batch_numbers.skip(*message.last_batch)
         voters = [view.member for view in self.members if not view.is_learner]
-        self.quota.on_progressed(message, is_voter=self.identity.member in voters)
+        self.quota.on_progressed(message, voters)
         self.spools.fit_to_disk()
         for on_progress in self.on_progress:
             on_progress(message)

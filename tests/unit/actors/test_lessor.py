@@ -1,10 +1,13 @@
 """The lessor: expiry, keep-alives, checkpoints and the start of a new leader."""
 
+from unittest import mock
+
 import pytest
 from lease_world import ELECTION_TIMEOUT_MS, LeaseWorld
 
-from actors.applier.lessor import ENTRIES_PER_SECOND, HEAP_SLACK, LEASES_PER_SLICE
+from actors.applier.lessor import ENTRIES_PER_SECOND, HEAP_SLACK, LEASES_PER_SLICE, _RightsChecks
 from config.cluster import LeasesConfig
+from protocol.caller import Identity
 from protocol.entries import UPKEEP_ITEMS_MAX
 from protocol.types import Millis, Term
 
@@ -309,3 +312,12 @@ def test_checkpoints_are_spread_after_an_election() -> None:
     assert 100 <= checkpointed <= 300
     world.run(9_000)
     assert all(world.recorded_ms(lease) > 0 for lease in range(1, 401))
+
+
+@pytest.mark.sources
+def test_user_with_costly_checks_takes_a_bounded_time_of_a_batch_and_others_pass() -> None:
+    store = mock.Mock()
+    store.clock = lambda: 0.02 * store.permissions.check_read.call_count
+    checks = _RightsChecks(store)
+    calls = [("app", b"1"), ("app", b"1"), ("app", b"2"), ("app", b"3"), ("app", b"1"), ("root", b"3")]
+    assert [checks.has_passed(Identity(user, 1), 0, lease) for user, lease in calls] == [1, 1, 1, 0, 1, 1]

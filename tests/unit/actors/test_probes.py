@@ -5,12 +5,12 @@ from test_peer_admission import bound_driver, protected_state
 from test_raft import N1, N2, N3, RaftDriver
 
 from actors.raft.probes import CLOCK_OFFSET, ROUND_TRIP, SAMPLES, SILENCE
-from actors.runtime.effects import SendPeer
+from actors.runtime.effects import Send, SendPeer
 from protocol import codec
 from protocol.commands import Origin, encode_batch
 from protocol.entries import Entry, EntryKind, has_jumped_time, time_of, with_time
 from protocol.messages import peer, raft_wal
-from protocol.messages.gateway_raft import ProposeBatch
+from protocol.messages.gateway_raft import ProposeBatch, VolumeFilled, VolumeNeeded
 from protocol.types import Incarnation, Index, MemberId, Millis, StoreId, Term
 
 EPOCH_MS = 1_700_000_000_000
@@ -48,6 +48,19 @@ def test_shortest_of_the_last_round_trips_gives_the_clock_until_the_member_is_si
     for _ in range(SAMPLES):
         driver.wait(driver.actor.probes.timer.due)
     assert gauges(driver, N2) == [5.9, None, None]
+
+
+@pytest.mark.parametrize("third", ["healthy", "full", "silent"])
+def test_full_volume_stops_the_writes_only_if_the_others_are_no_quorum(third: str) -> None:
+    driver = pinging_driver()
+    driver.now = Millis(driver.now + 6000)
+    for sender in (N2,) if third == "silent" else (N2, N3):
+        driver.turn(peer.Ping(sent_at=7), sender=sender)
+    if third == "full":
+        driver.turn(peer.VolumeFull(), sender=N3)
+    driver.turn(VolumeFilled())
+    assert sent(driver, N2, peer.VolumeFull)
+    assert (Send("gateway", VolumeNeeded()) in driver.effects) == (third != "healthy")
 
 
 def test_only_a_member_with_its_own_directory_gets_a_reply() -> None:

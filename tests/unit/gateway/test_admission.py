@@ -155,3 +155,13 @@ def test_full_window_that_is_lost_opens_again() -> None:
     assert not member.applied
     member.run(STANDING_MS)
     assert client.codes == {OK: 300 - DELAY_MS}
+
+
+@pytest.mark.parametrize("fields", [{"value": bytes(90_000)}, {"ignore_value": True}], ids=["check", "lookup"])
+def test_call_whose_turn_before_the_batcher_comes_after_half_of_its_time_is_refused(fields: dict) -> None:
+    gateway = make_core(quota_bytes=1 << 20)
+    lead(gateway, 1)
+    txn = rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k", **fields))])
+    gateway.submit(1, method("Txn"), txn.SerializeToString(), Millis(0), Millis(2000))
+    assert turn(gateway, 1001) + turn(gateway, 1001) == []
+    assert gateway.answers == [(1, REFUSED, b"")]

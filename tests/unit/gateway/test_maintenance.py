@@ -1,7 +1,7 @@
 """The alarm NOSPACE and auto-compaction, in virtual time."""
 
 import pytest
-from core_parts import ME, OTHER, applied, ask, commands_of, lead, make_core, only_turn, put, tell
+from core_parts import ME, OTHER, applied, ask, commands_of, lead, make_core, only_turn, put, tell, view
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -11,6 +11,7 @@ from config.cluster import CompactionConfig
 from protocol.commands import Command, CommandKind, decode_batch
 from protocol.errors import ErrorCode
 from protocol.messages import gateway_applier, gateway_raft
+from protocol.messages.gateway_raft import VolumeFilled, VolumeNeeded
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision
 
@@ -110,6 +111,17 @@ def test_put_raises_the_alarm_only_if_the_volume_is_still_too_full(spare_bytes: 
     gateway.quota.spare_bytes = lambda: spare_bytes
     ask(gateway, 1, "Put", put(value=bytes(2000)))
     assert proposed(only_turn(gateway))[0].kind == kind
+
+
+def test_full_volume_of_one_of_three_voters_raises_the_alarm_only_if_raft_needs_it() -> None:
+    gateway = make_core()
+    lead(gateway, 1)
+    gateway.members += (view(MemberId(99), "third"),)
+    gateway.quota.spare_bytes = lambda: -1
+    stands(gateway, 100)
+    assert [each.message for each in gateway.end_turn(Millis(0))] == [VolumeFilled()]
+    tell(gateway, "raft", VolumeNeeded())
+    assert proposed(only_turn(gateway)) == [(CommandKind.AS_NODE, RAISE)]
 
 
 def test_put_below_the_quota_is_proposed() -> None:

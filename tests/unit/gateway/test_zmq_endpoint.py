@@ -306,6 +306,12 @@ def test_floods_wait_in_order_without_a_refusal_and_leave_room_for_another_clien
             assert revisions == sorted(revisions)
 
 
+def test_put_does_not_overtake_a_txn_that_is_checked_in_steps(peer: RawZmqClient) -> None:
+    txn = rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k", value=bytes(90_000)))])
+    peer.send(batch((1, 4, txn.SerializeToString()), (2, PUT, put(b"k"))))
+    assert rpc.PutResponse.FromString(max(replies(peer, 2))[2]).header.revision == 3
+
+
 def test_flood_is_not_read_while_its_call_waits() -> None:
     """The gateway's turns for another client take nothing more from the kernel."""
     with (

@@ -1,9 +1,8 @@
 """Checks large txns in steps during several turns, so that they do not delay other clients.
 
-Most large txns have large values and few operations, and need one step only. So new txns come first, and those with
-more steps are checked one after the other; in both queues, clients take turns. Only one txn is kept parsed, because
-that takes up to thirty times its bytes; the others are parsed again. After the check the core handles a txn like any
-other request.
+Most large txns have large values and few operations, and need one step only. So new txns get every second step, and
+those with more steps are checked one after the other; in both queues, clients take turns. Only one txn is kept parsed,
+because that takes up to thirty times its bytes. After the check the core handles a txn like any other request.
 """
 
 from google.protobuf.message import DecodeError
@@ -28,12 +27,14 @@ class LargeTxns:
         self._long: FairQueue[Call] = FairQueue()
         self._parsed: tuple[Call, Steps[Route]] | None = None
         """The one txn that is kept parsed, and its check; it is in neither queue."""
+        self._was_new = False
         self._task = Task(core.scheduler, self._work, is_bulk=True)
         core.calls.rooms.append(self)
         core.serve(TXN, self._add)
 
     def _add(self, call: Call) -> None:
         self._core.open(call)
+        call.credentials.holder.is_checking = True
         self._new.append(call.credentials.holder.path, call)
         self._task.plan()
 
@@ -43,17 +44,20 @@ class LargeTxns:
     def _work(self) -> bool:
         if not self._has_work():
             return False
-        is_new = bool(self._new)
+        # In turn, or a flood of new ones would let no check end.
+        is_new = self._was_new = bool(self._new) and not (self._was_new and (self._long or self._parsed))
         if is_new or self._parsed is None:
             call = (self._new if is_new else self._long).popleft()
+            self._core.calls.refuse_if_late(call)
             steps = check_txn_in_steps(call.body, self._core.config.limits.max_txn_ops)
         else:
             (call, steps), self._parsed = self._parsed, None
-        if call.is_open and not self._step(call, steps):
-            if self._parsed is None and not (is_new and self._long):
-                self._parsed = (call, steps)
-            else:
-                self._long.append(call.credentials.holder.path, call)
+        if not call.is_open or self._step(call, steps):
+            _end_check(call)
+        elif self._parsed is None and not (is_new and self._long):
+            self._parsed = (call, steps)
+        else:
+            self._long.append(call.credentials.holder.path, call)
         return self._has_work()
 
     def _step(self, call: Call, steps: Steps[Route]) -> bool:
@@ -76,7 +80,15 @@ class LargeTxns:
         return [*self._new, *self._long, *([self._parsed[0]] if self._parsed else [])]
 
     def drop_closed(self) -> None:
-        for call in self.waiting_calls():
+        for call in [*self._new, *self._long]:
             if not call.is_open:
                 self._new.discard(call)
                 self._long.discard(call)
+                _end_check(call)
+
+
+def _end_check(call: Call) -> None:
+    holder = call.credentials.holder
+    holder.is_checking = False
+    if holder.on_checked is not None:
+        holder.on_checked()
