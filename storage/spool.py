@@ -21,8 +21,8 @@ IN_MEMORY_BYTES_MAX: Final = 2 * 1024 * 1024
 _WRITE_BYTES_MIN: Final = 128 * 1024
 """Less than a slice, so that no turn writes what several have read."""
 WHOLE_BYTES_MAX: Final = 48 * 1024 * 1024
-FREE_BYTES_MIN: Final = 128 * 1024 * 1024
-"""Room for the next file of the log, and for a flush of the store."""
+FREE_BYTES_MIN: Final = 320 * 1024 * 1024
+"""Room for the next file of the log above what raises NOSPACE (`storage.volumes`), or reads could stop the writes."""
 
 
 class SpoolUnreadable(Exception):

@@ -75,4 +75,4 @@ def test_gateway_reads_a_flood_in_slices_and_lets_another_client_pass() -> None:
     world.run_until(world.now_us + 1_000_000)
     assert world.counts["answers_late"] == flood + 1, "nobody waits for these answers, but all have come"
     assert len(set(read_at.values())) >= 4
-    assert read_at[999] < read_at[1000 + flood // 2]
+    assert list(read_at).index(999) < flood // 4

@@ -36,7 +36,7 @@ COSTS_MAX: Final = 4096
 
 def _kind_of(call: Call) -> Hashable:
     holder = call.credentials.holder
-    return holder.user, holder.address, call.method.name, len(call.body).bit_length()
+    return holder.user, holder.address, call.method.name, len(call.body).bit_length(), call.can_scan
 
 
 class Admission:
@@ -78,7 +78,7 @@ class Admission:
         if cost is None:
             if len(self._costs) >= COSTS_MAX:
                 del self._costs[next(iter(self._costs))]
-            cost = self._costs[key] = Cost(self.unknown_cost_us)
+            cost = self._costs[key] = Cost(self.unknown_cost_us, self.unknown_cost_us if call.can_scan else 1.0)
         elif now - cost.measured_at > STANDING_MS and not cost.waiting:
             cost.us = max(cost.us, self.unknown_cost_us)
         return cost
@@ -94,7 +94,7 @@ class Admission:
         if 1 / NOISE_FACTOR < ratio < NOISE_FACTOR:
             ratio = 1 + (ratio - 1) / NOISE_FACTOR
         for cost in costs:
-            us = max(1.0, cost.us * ratio)
+            us = max(cost.us_min, cost.us * ratio)
             self._backlog_us += (us - cost.us) * cost.waiting
             cost.us, cost.measured_at = us, now
 
@@ -129,6 +129,10 @@ class Admission:
 
     # --- refusals ----------------------------------------------------------------------------------
 
+    def limit_ms(self, call: Call, now: Millis) -> int:
+        """Return how long a call may queue."""
+        return self._queue_ms_max if call.deadline is None else min(self._queue_ms_max, (call.deadline - now) // 2)
+
     def refuses_unchecked(self, call: Call, now: Millis) -> bool:
         """As `refuses`, for a call whose route is not known yet, if similar ones wait here.
 
@@ -141,7 +145,7 @@ class Admission:
         """Decide whether a new call would wait too long in a standing queue."""
         own, rivals = self.backlog.standing_of(call.credentials.holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
-        limit_ms = self._queue_ms_max if call.deadline is None else min(self._queue_ms_max, (call.deadline - now) // 2)
+        limit_ms = self.limit_ms(call, now)
         is_proven = now < self._refuses_until or self._waited_ms > limit_ms  # an estimate alone begins nothing
         if not is_proven or ahead_us * self._elapsed_ms / self._worked_us <= limit_ms:
             return False

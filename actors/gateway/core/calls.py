@@ -43,8 +43,9 @@ Steps = Generator[None, Body, Body]
 class Cost:
     """The time that the applier needs for each of some similar calls (`actors.gateway.core.admission`)."""
 
-    def __init__(self, us: float) -> None:
+    def __init__(self, us: float, us_min: float = 1.0) -> None:
         self.us = us
+        self.us_min = us_min
         self.measured_at = Millis(0)
         self.waiting = 0
         """How many of them are in a backlog."""
@@ -80,6 +81,8 @@ class Call:
         self.due = 0
         """When its current step expires."""
         self.cost = _NO_COST
+        self.can_scan = False
+        """As in its `Route`."""
         self.queued_at = now
         """When it has entered its queue, or has got its place among the long reads."""
         self.steps: Steps | None = None

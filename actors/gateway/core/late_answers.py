@@ -9,15 +9,16 @@ Invariants: the applier is told about every call that it keeps and nobody waits 
 from collections import Counter
 from typing import Final
 
+from actors.gateway.core.admission import STANDING_MS
 from actors.gateway.core.batches import Batch
-from actors.gateway.core.calls import Call, Calls
+from actors.gateway.core.calls import Call, Calls, Cost
 from actors.gateway.core.sharing import FairQueue, Holder, Path
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.watermark import Watermark
 from actors.runtime.scheduler import TurnHook
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import CallAnswered, DropCalls, ResumeCall, Ticket
-from protocol.types import Incarnation
+from protocol.types import Incarnation, Millis
 from storage.spool import Body, whole
 
 PLACES_MAX: Final = (12, 10, 8, 6, 3)
@@ -33,10 +34,20 @@ def _branches(holder: Holder) -> list[Path]:
     return [holder.path[:depth] for depth in range(1, len(PLACES_MAX))]
 
 
+class _Owed:
+    """Similar commands that are applied, and whose responses the applier still has to read."""
+
+    def __init__(self, since: Millis) -> None:
+        self.since = since
+        self.count = 0
+        self.answered = 0
+
+
 class LateAnswers:
     """The calls of one gateway that wait for `CallAnswered`."""
 
     def __init__(self, calls: Calls, watermark: Watermark, spools: ClientSpools) -> None:
+        self.owed: dict[Cost, _Owed] = {}
         self._calls = calls
         self._watermark = watermark
         self._spools = spools
@@ -78,11 +89,21 @@ class LateAnswers:
         self._waiting[ticket] = call
         if is_read:
             self._reads.add(ticket)
+        else:
+            self.owed.setdefault(call.cost, _Owed(self._calls.scheduler.now)).count += 1
         if code == QUEUED:
             holder = call.credentials.holder
             self._queued.setdefault(holder, {})[ticket] = None
             self._turns.append(holder.path, holder)
             self._hook.plan()
+
+    def wait_ms(self, cost: Cost) -> int:
+        """Return how long the response of one more such command would wait, if they queue for more than a burst."""
+        owed = self.owed.get(cost)
+        if owed is None or owed.count <= PLACES_MAX[-1]:
+            return 0
+        stood_ms = self._calls.scheduler.now - owed.since
+        return owed.count * stood_ms // max(1, owed.answered) if stood_ms >= STANDING_MS else 0
 
     def _drop(self, ticket: Ticket) -> None:
         self._dropped.append(ticket)
@@ -103,6 +124,8 @@ class LateAnswers:
         except ClientError as error:
             code, body = int(error.code if is_read else ErrorCode.RESPONSE_LOST), b""
         if call is not None:
+            if call.cost in self.owed:
+                self.owed[call.cost].answered += 1
             self._watermark.advance(message.applied, message.revision)
             self._calls.answer(call, code, body)
 
@@ -139,11 +162,12 @@ class LateAnswers:
         """Fail the commands, whose responses the previous applier has lost; return the reads, to be sent again."""
         reads: list[Call] = []
         for ticket, call in list(self._waiting.items()):
-            if ticket in self._reads:
+            is_read = ticket in self._reads
+            self._forget(ticket)
+            if is_read:
                 reads.append(call)
             else:
                 self._calls.answer(call, ErrorCode.TIMEOUT_CONNECTION_LOST, b"")
-            self._forget(ticket)
         return reads
 
     def waiting_calls(self) -> list[Call]:
@@ -156,6 +180,10 @@ class LateAnswers:
 
     def _forget(self, ticket: Ticket) -> Call | None:
         call = self._waiting.pop(ticket, None)
+        if call is not None and ticket not in self._reads:
+            self.owed[call.cost].count -= 1
+            if not self.owed[call.cost].count:
+                del self.owed[call.cost]
         self._reads.discard(ticket)
         if self._resumed.pop(ticket, None) is not None:
             self._hook.plan()

@@ -66,6 +66,8 @@ class Route(NamedTuple):
     """Whether the store always refuses the request without a user; the gateway then refuses it before the log."""
     is_long: bool = False
     """Whether it reads the whole store, so that the usual timeout does not apply."""
+    can_scan: bool = False
+    """Whether a command can read any number of rows in one piece, so that cheap ones say nothing about the next."""
     lookup: Lookup | None = None
     copied_bytes: int = 0
     """What the store has answered for `Lookup.copied_keys`."""

@@ -269,6 +269,7 @@ class Core:
         if is_over_quota:
             self.quota.refuse_after_alarm(call)
         elif not self._lookups.takes(call, route, body):
+            call.can_scan = route.can_scan
             self.writes.add(call, route.kind, body)
 
     def _version_allows(self, call: Call, kind: int, body: bytes) -> bool:

@@ -15,7 +15,7 @@ from actors.gateway.core.quota import Quota
 from actors.gateway.core.watermark import Watermark
 from actors.runtime.scheduler import Timer, TurnHook
 from protocol.commands import CommandKind
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import CommandsApplied
 from protocol.messages.gateway_raft import BatchCommitted, ProposalRefused, ProposeBatch
 from protocol.types import Index
@@ -58,6 +58,10 @@ class Writes:
 
     def add(self, call: Call, kind: int, body: bytes) -> None:
         call.is_unapplied = True
+        if self._late.owed and call.can_be_refused:  # the window does not see this part of their work
+            admission, now = self.batcher.admission, self._scheduler.now
+            if self._late.wait_ms(admission.cost_of(call, now)) > admission.limit_ms(call, now):
+                raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
         self.batcher.add(call, kind, body)
 
     def _propose(self, batch: Batch) -> None:

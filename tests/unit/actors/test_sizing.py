@@ -8,7 +8,8 @@ import pytest
 from actors.supervisor.cgroup import Cgroup
 from actors.supervisor.sizing import fit
 from config.cluster import ClusterConfig, StorageConfig
-from storage.volumes import RESERVE_FILE, UNLIMITED_BYTES, Volumes
+from storage.spool import FREE_BYTES_MIN
+from storage.volumes import ALARM_RESERVES, RESERVE_FILE, UNLIMITED_BYTES, Volumes, full_reserve_bytes
 
 MIB = 1 << 20
 
@@ -72,3 +73,7 @@ def test_reserve_is_made_only_on_a_volume_that_can_be_full_soon(
     volumes.keep_reserve()
     assert not volumes.release_reserve()
     assert (tmp_path / RESERVE_FILE).exists() == is_kept
+
+
+def test_spools_leave_more_than_what_raises_the_alarm() -> None:
+    assert ALARM_RESERVES * full_reserve_bytes(StorageConfig()) + StorageConfig().wal_segment_bytes <= FREE_BYTES_MIN

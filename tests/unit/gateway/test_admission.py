@@ -165,3 +165,16 @@ def test_call_whose_turn_before_the_batcher_comes_after_half_of_its_time_is_refu
     gateway.submit(1, method("Txn"), txn.SerializeToString(), Millis(0), Millis(2000))
     assert turn(gateway, 1001) + turn(gateway, 1001) == []
     assert gateway.answers == [(1, REFUSED, b"")]
+
+
+def test_cheap_txns_that_compare_a_range_do_not_widen_the_window_for_the_next() -> None:
+    gateway = Member().gateway
+    operation = rpc.RequestOp(request_put=rpc.PutRequest(key=b"k"))
+    body = rpc.TxnRequest(compare=[rpc.Compare(key=b"a", range_end=b"b")], success=[operation]).SerializeToString()
+    for call_id in range(300):
+        gateway.submit(call_id, method("Txn"), body, Millis(0), None)
+    for _ in range(3):
+        counts = {batch.batch_number: len(decode_batch(batch.data).commands) for batch in turn(gateway)}
+        assert sum(counts.values()) == DELAY_MS
+        for number, count in counts.items():
+            tell(gateway, "applier", applied(number, *[0] * count))

@@ -226,3 +226,16 @@ def test_long_read_that_has_lost_the_time_it_needs_does_not_begin(
     tell(gateway, "applier", CallAnswered(ticket=ticket, **fields), 1000)
     assert len(sent(gateway, ResumeCall, 1000) + sent(gateway, ResumeCall, 1000)) != is_refused
     assert gateway.answers[1:] == [(count - 1, ErrorCode.TOO_MANY_REQUESTS, b"")] * is_refused
+
+
+def test_commands_are_refused_while_the_responses_of_similar_ones_stand_in_a_queue(gateway: Gateway) -> None:
+    tickets = late(gateway, [FIRST] * 20, ErrorCode.QUEUED, "Put")
+
+    def is_refused(call_id: int, holder: Holder, now: int) -> bool:
+        gateway.submit(call_id, method("Put"), put(), Millis(now), None, Credentials(holder=holder))
+        return (call_id, ErrorCode.TOO_MANY_REQUESTS, b"") in gateway.answers
+
+    assert [is_refused(30, FIRST, 900), is_refused(31, FIRST, 1000), is_refused(32, SECOND, 1000)] == [0, 1, 0]
+    for ticket in tickets[:15]:
+        answer(gateway, ticket)
+    assert not is_refused(33, FIRST, 1000)

@@ -66,7 +66,9 @@ def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Rou
     if result.read_only:
         return (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
     route = command(CommandKind.TXN, grows_store=result.has_put, needs_user=result.has_keys)
-    return route if result.lookup is None else route._replace(lookup=result.lookup)
+    if result.lookup is None and not result.compares_range:
+        return route
+    return route._replace(lookup=result.lookup, can_scan=result.compares_range)
 
 
 def _check_txn(body: bytes, operations_max: int) -> Route | None:

@@ -142,6 +142,7 @@ class TxnCheckResult(NamedTuple):
     has_keys: bool = False
     """The txn has a key, so it needs a user while authentication is enabled."""
     lookup: Lookup | None = None
+    compares_range: bool = False
 
 
 Steps = Generator[None, None, T]
@@ -158,18 +159,28 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
     if check.writes_twice:
         return TxnCheckResult(ErrorCode.DUPLICATE_KEY)
     lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys)) if check.copied_keys or check.long_keys else None
-    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, check.has_keys, lookup)
+    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, check.has_keys, lookup, check.compares_range)
 
 
 class _TxnCheck:
     """The check of one txn. Each level of nesting returns what its branches write."""
 
-    __slots__ = ("_until_pause", "copied_keys", "has_keys", "has_put", "long_keys", "writes", "writes_twice")
+    __slots__ = (
+        "_until_pause",
+        "compares_range",
+        "copied_keys",
+        "has_keys",
+        "has_put",
+        "long_keys",
+        "writes",
+        "writes_twice",
+    )
 
     def __init__(self) -> None:
         self.copied_keys: dict[bytes, None] = {}
         """Each once, because only one branch can put it."""
         self.long_keys: list[bytes] = []
+        self.compares_range = False
         self.has_keys = False
         self.has_put = False
         self.writes = False
@@ -187,6 +198,7 @@ class _TxnCheck:
         for compare in compares:
             if not compare.key:
                 raise ClientError(ErrorCode.EMPTY_KEY)
+            self.compares_range = self.compares_range or bool(compare.range_end)
         self.has_keys = self.has_keys or bool(compares)
         self._until_pause -= 1 + len(compares)
         if self._until_pause <= 0:
