@@ -54,6 +54,7 @@ EXEMPT: Final = {
     "actors.supervisor.link.PACKET_BYTES_MAX": "the metrics of an idle actor must fit",
     "actors.tls.peers.RECORD_BYTES_MAX": "TLS fixes it",
     "config.srv.*": "DNS fixes them",
+    "protocol.types.KEY_LIMIT_BYTES_MIN": "ordinary keys must fit",
     "protocol.checksum.*": "CRC-32C fixes it",
     "protocol.codec.TEXT_BYTES_MAX": "an ordinary token must fit",
     "storage.engine.rocksdb.*": "options of RocksDB, which refuses no request",

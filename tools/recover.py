@@ -51,6 +51,8 @@ def print_plan(plan: Move | Restart, states: States) -> None:
             action = f"continues alone{place}: it has the newest log"
         elif record.store == NO_STORE:
             action = "is removed; it has never started, so add it again"
+        elif state is None and states[plan.survivor].peer_urls != members[plan.survivor].peer_urls:
+            action = "is removed; if it returns, it waits for you, because a survivor that has moved can be a copy"
         else:
             action = "is removed, and joins again by itself" + ("" if state else " if it returns")
         log = f"entry {state.last.index}, term {state.last.term}" if state else "(no answer)"

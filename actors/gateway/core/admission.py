@@ -15,7 +15,7 @@ Invariant: without answers nothing is refused, because silence is no evidence of
 from collections.abc import Hashable
 from typing import Final
 
-from actors.gateway.core.calls import Call, Cost
+from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Cost
 from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TURN_S
 from config.cluster import ClusterConfig
@@ -146,7 +146,9 @@ class Admission:
         own, rivals = self.backlog.standing_of(call.credentials.holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
         limit_ms = self.limit_ms(call, now)
-        is_proven = now < self._refuses_until or self._waited_ms > limit_ms  # an estimate alone begins nothing
+        # An estimate alone begins nothing. Bulk loaders have no deadline and no retry, but their queue does not grow.
+        begins_at_ms = max(limit_ms, TIMEOUT_BASE_MS // 2) if call.deadline is None else limit_ms
+        is_proven = now < self._refuses_until or self._waited_ms > begins_at_ms
         if not is_proven or ahead_us * self._elapsed_ms / self._worked_us <= limit_ms:
             return False
         self._refuses_until = now + STANDING_MS

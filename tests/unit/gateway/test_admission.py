@@ -45,7 +45,7 @@ class Member:
 
     def call(self, client: Client, times: int = 1) -> None:
         for _ in range(times):
-            times_ms = Millis(self.now), Millis(self.now + client.timeout_ms)
+            times_ms = Millis(self.now), Millis(self.now + client.timeout_ms) if client.timeout_ms else None
             credentials = Credentials(holder=client.holder)
             self.gateway.submit(len(self.calls), client.method, client.body, *times_ms, credentials)
             self.calls.append((client, self.now))
@@ -138,6 +138,13 @@ def test_calls_that_only_wait_for_a_leader_are_not_refused(*, is_known: bool) ->
         lead(member.gateway, 3, now=member.now)
     member.run(3000, client)
     assert set(client.codes) == {OK}
+
+
+def test_loader_without_a_deadline_can_keep_two_seconds_of_work_open() -> None:
+    member, loader = Member(), Client("loader", 100, 10_000, timeout_ms=0)
+    member.call(loader, 200)
+    member.run(6000, loader)
+    assert set(loader.codes) == {OK}
 
 
 def test_long_link_does_not_limit_the_rate() -> None:
