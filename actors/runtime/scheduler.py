@@ -81,6 +81,10 @@ class Scheduler:
             if has_more:
                 task.plan(is_new=False)
 
+    def use_up_turn(self) -> None:
+        """Run no further step in this turn, because other work has taken its time."""
+        self._spent_s = TURN_S
+
     def _earliest(self, now_s: float) -> "Task":
         earliest = self.tasks[0]
         for task in self.tasks:

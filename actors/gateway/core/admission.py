@@ -19,6 +19,7 @@ from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Cost
 from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TURN_S
 from config.cluster import ClusterConfig
+from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX
 from protocol.types import Millis
 
 DELAY_MS: Final = 50
@@ -167,8 +168,8 @@ class Admission:
         self._backlog_us += call.cost.us
 
     def take(self, call: Call) -> None:
-        """Remove the call that `backlog.peek` has returned. Holders get equal times, not equal numbers of calls."""
-        us = call.cost.us
+        """Remove the call that `backlog.peek` has returned. Holders get equal parts of the batches."""
+        us = max(call.cost.us, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
         self._taken_us += us
         if self._taken_us + us > self._quantum_us:
             self._taken_us, self._quantum_us = 0.0, max(min(us, TURN_US), self._quantum_us - us)

@@ -121,7 +121,7 @@ class Batcher:
             calls_max: calls in one batch.
             is_for_log: the batches are log entries. Each costs every process of every node a turn, so nothing is sent
                 while fewer calls wait than are in flight; a single client never waits. And they can get lost.
-            is_urgent: the calls are cheap, and are neither held back nor refused for load.
+            is_urgent: the calls are never refused for load. Without a window, `inflight_max` bounds them.
         """
         self.inflight: dict[int, Batch] = {}
         self.unanswered = 0
@@ -212,7 +212,7 @@ class Batcher:
             self.forget_abandoned()
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
             is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes > self._bytes_max
-            can_grow = not self._backlog and self._queue_us < TURN_US
+            can_grow = self._is_urgent or (not self._backlog and self._queue_us < TURN_US)
             stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
             stalls_at = Millis(self._progress_at + stall_ms)
             if now < stalls_at and (

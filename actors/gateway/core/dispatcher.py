@@ -214,6 +214,7 @@ class Dispatcher:
             while not self.overdue:
                 if not connection.receive_piece():
                     return True
+            self._scheduler.use_up_turn()
             self._receiving.plan()
             self.plan_turn()
         self._receivers.append(connection.holder.path, connection)

@@ -53,6 +53,7 @@ COMPACTION_INTERVAL_US: Final = 1_000_000
 OPERATOR: Final = CONNECTIONS
 OPERATOR_TIMEOUT_MS: Final = 5000
 MODEST_PAUSE_US: Final = 500_000
+MODEST_KEY: Final = PREFIX + b"modest"
 MODEST_TTL_S: Final = 3
 HOPELESS_FACTOR: Final = 1.5
 """The others do not wait for a member that is so much slower, so it has no modest client, and falls behind."""
@@ -180,7 +181,7 @@ class Scenario:
     def _call_modestly(self, number: int, node: SimNode, request: Request) -> None:
         """Renew a lease and put a key with it in turn, so that a lost lease fails a put."""
         world, began_us = self.world, self.world.now_us
-        put = make_request("put", rpc.PutRequest(key=b"modest", lease=number))
+        put = make_request("put", rpc.PutRequest(key=MODEST_KEY, lease=number))
         renewal = make_request("keep_alive", rpc.LeaseKeepAliveRequest(ID=number))
 
         def on_end(code: int) -> None:
@@ -305,7 +306,9 @@ class Scenario:
     def check_outcomes(self) -> None:
         """Compare the answers with the watcher's events: no acknowledged write is lost, no refused one applied."""
         events = [event for record in self.watcher.records for each in record.responses for event in each.events]
-        applied = {int.from_bytes(event.kv.value[:NUMBER_BYTES], "big") for event in events}
+        applied = {
+            int.from_bytes(event.kv.value[:NUMBER_BYTES], "big") for event in events if event.kv.key != MODEST_KEY
+        }
         for number, attempt in enumerate(self.load.attempts):
             if attempt.code == ErrorCode.OK and number not in applied:
                 raise SimulationFailed("watch reliable", f"write {number} is acknowledged, but has no event")

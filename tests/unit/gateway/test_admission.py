@@ -8,6 +8,7 @@ from core_parts import applied, get, lead, make_core, method, put, served, tell,
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.sharing import Holder
+from actors.gateway.services.lease import KEEP_ALIVE
 from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import ProposeBatch
@@ -145,6 +146,16 @@ def test_loader_without_a_deadline_can_keep_two_seconds_of_work_open() -> None:
     member.call(loader, 200)
     member.run(6000, loader)
     assert set(loader.codes) == {OK}
+
+
+@pytest.mark.parametrize(("count", "size"), [(3000, 0), (30, 500_000)])
+def test_keep_alive_does_not_wait_behind_those_of_another_holder(count: int, size: int) -> None:
+    gateway, flood = Member().gateway, Credentials(holder=Holder("flood"))
+    for call_id in range(count):
+        gateway.submit(call_id, KEEP_ALIVE, put(b"", bytes(size)), Millis(0), None, flood)
+    gateway.submit(count, KEEP_ALIVE, b"\x08\x07", Millis(0), None, Credentials(holder=Holder("modest")))
+    batches = [decode_batch(each.message.data).commands for each in gateway.end_turn(Millis(0))]
+    assert (batches[0][1].body, len(batches)) == (b"\x08\x07", 2)
 
 
 def test_long_link_does_not_limit_the_rate() -> None:
