@@ -106,14 +106,14 @@ class FaultInjectingContext(ProcessContext):
     def open_store(self, path: str) -> RocksEngine:
         """Return an engine that cannot read `FAILING_KEY`."""
         engine = super().open_store(path)
-        get, failing = engine.get, KV + FAILING_KEY
+        get, failing = engine._get, KV + FAILING_KEY
 
         def get_or_fail(key: bytes) -> bytes | None:
             if key == failing:
                 raise InjectedError
             return get(key)
 
-        engine.get = get_or_fail
+        engine._get = get_or_fail
         return engine
 
 
