@@ -60,8 +60,8 @@ class Admission:
         self._elapsed_ms = 0.0
         self._worked_us = 1.0
         """With `_elapsed_ms`, the recent rate at which the backlog has moved."""
-        self._round_trip_ms = 0.0
-        """The longest recent one."""
+        self._round_trip_ms = 0
+        """The last one, with a margin."""
         self._waited_ms = 0
         """The age of the backlog at the last answer."""
         self._refuses_until = 0
@@ -109,16 +109,16 @@ class Admission:
         fitting_us = depth * took_us / max(load, 0.5)  # it at most doubles in a round trip
         self.window_us = max(fitting_us, TURN_US if load > 1 else self.window_us)
         elapsed_ms, self._answered_at = now - self._answered_at, now
+        self._round_trip_ms = round_trip_ms + min(round_trip_ms, 2 * DELAY_MS)
         self._note_empty(now)
         self._waited_ms = now - next(iter(self.backlog)).queued_at if self.backlog else 0
         if self._queued_since is not None:
             kept = STANDING_MS / (STANDING_MS + elapsed_ms)
             self._elapsed_ms = self._elapsed_ms * kept + min(elapsed_ms, round_trip_ms)
             self._worked_us = self._worked_us * kept + took_us
-            self._round_trip_ms = max(self._round_trip_ms * kept, float(round_trip_ms))
             self.is_standing = now - self._queued_since >= STANDING_MS
         elif self.backlog:
-            self._queued_since, self._elapsed_ms, self._worked_us, self._round_trip_ms = now, 0.0, 1.0, 0.0
+            self._queued_since, self._elapsed_ms, self._worked_us = now, 0.0, 1.0
 
     def _note_empty(self, now: Millis) -> None:
         if not self.backlog and now >= self._refuses_until:
@@ -156,8 +156,10 @@ class Admission:
         return True
 
     def is_too_late(self, call: Call, now: Millis) -> bool:
-        """Whether the answer to a call that is sent now would come after its deadline. The last one finds out."""
-        return call.due <= now or (self.is_standing and len(self.backlog) > 1 and call.due < now + self._round_trip_ms)
+        """Whether the answer to a call that is sent now would come after its deadline. A holder's last is tried."""
+        if not self.is_standing or not now < call.due < now + self._round_trip_ms:
+            return call.due <= now
+        return self.backlog.standing_of(call.credentials.holder.path)[0] > 1
 
     # --- the backlog -------------------------------------------------------------------------------
 

@@ -158,6 +158,17 @@ def test_keep_alive_does_not_wait_behind_those_of_another_holder(count: int, siz
     assert (batches[0][1].body, len(batches)) == (b"\x08\x07", 2)
 
 
+def test_stall_under_overload_ends_with_its_cause() -> None:
+    member, flood, modest = Member(), Client("flood", 400, 10_000, 2000), Client("modest", 10, 50, 1000)
+    member.run(4000, flood)
+    member.busy_until += 1800
+    member.run(2000, flood)
+    before = flood.codes[OK]
+    member.run(1000, flood, modest)
+    assert set(modest.codes) == {OK}
+    assert flood.codes[OK] - before > 80
+
+
 def test_long_link_does_not_limit_the_rate() -> None:
     member, client = Member(commit_ms=200), Client("steady", 800, 1000)
     member.run(6000, client)
