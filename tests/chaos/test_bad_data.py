@@ -292,7 +292,8 @@ def test_full_disk_uses_the_reserve_then_stops_its_node_until_space_is_free(
     cluster = make_cluster(storage=SMALL_FILES)
     with closing(SmallDisk(tmp_path / "small" / "n2", "64m")) as disk, closing(cluster):
         launcher = cluster.launch("n2", data=tmp_path / "small", prefix=disk.prefix)
-        cluster.start("n1", "n3")
+        cluster.launch("n1")
+        cluster.start("n3")
         cluster.await_serving("n2")
         with cluster.client("n1", "n3", timeout_s=3) as client:
 
@@ -304,7 +305,16 @@ def test_full_disk_uses_the_reserve_then_stops_its_node_until_space_is_free(
             fill_volume(disk)
             wait_until(lambda: log_grows_until(lambda: "reserve_released" in launcher.log), 60, "a write fails")
             cluster.await_serving("n2")
-            wait_until(lambda: bool(client.alarms()), 60, "n2 raises the alarm without a client of its own")
+            cluster.kill_node("n3")
+
+            def has_alarm() -> bool:
+                with suppress(ActdError):
+                    client.delete("any")
+                    return bool(client.alarms())
+                return False
+
+            wait_until(has_alarm, 60, "n2, which the quorum needs now, raises the alarm without a client of its own")
+            cluster.start("n3")
 
             def has_stopped() -> bool:
                 fill_volume(disk)

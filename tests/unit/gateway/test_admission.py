@@ -81,6 +81,7 @@ class Member:
 
 @pytest.mark.parametrize("call", ["Put", "Range"])
 @pytest.mark.parametrize(("cost_us", "factor"), [(2000, 2), (20_000, 10), (100_000, 5)])
+@pytest.mark.slow
 def test_flood_gets_the_capacity_and_is_refused_at_once_while_a_modest_client_passes(
     call: str, cost_us: int, factor: int
 ) -> None:
@@ -117,6 +118,7 @@ def test_clients_that_give_up_early_do_not_fill_the_log() -> None:
 
 
 @pytest.mark.parametrize("after_overload", [False, True])
+@pytest.mark.slow
 def test_burst_on_an_idle_member_is_not_refused(*, after_overload: bool) -> None:
     member, burst = Member(), Client("burst", 20_000, 300, timeout_ms=5000)
     member.run(3000 * after_overload, Client("burst", 500, 10_000))
@@ -127,6 +129,7 @@ def test_burst_on_an_idle_member_is_not_refused(*, after_overload: bool) -> None
 
 
 @pytest.mark.parametrize("is_known", [False, True])
+@pytest.mark.slow
 def test_calls_that_only_wait_for_a_leader_are_not_refused(*, is_known: bool) -> None:
     member, client = Member(), Client("steady", 500, 500, timeout_ms=5000)
     member.run(1000, client)
@@ -169,6 +172,7 @@ def test_stall_under_overload_ends_with_its_cause() -> None:
     assert flood.codes[OK] - before > 80
 
 
+@pytest.mark.slow
 def test_long_link_does_not_limit_the_rate() -> None:
     member, client = Member(commit_ms=200), Client("steady", 800, 1000)
     member.run(6000, client)
