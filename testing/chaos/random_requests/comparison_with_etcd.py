@@ -25,7 +25,8 @@ from testing.chaos.verdict.node_log_checks import ended_processes
 from testing.launcher.cluster import Cluster
 
 CALL_S: Final = 30.0
-SETTINGS: Final[dict[str, dict[str, object]]] = {"auth": {"bcrypt_cost": 4}}
+SETTINGS: Final[dict[str, dict[str, object]]] = {"auth": {"bcrypt_cost": 4}, "limits": {"max_key_bytes": 2 << 20}}
+"""etcd has no limit for keys (docs/compatibility.md)."""
 MEASURED_S: Final = 2.0
 """An actor reports its state more often than this, so a crash is in the log by then."""
 WATCH_S: Final = 10.0
