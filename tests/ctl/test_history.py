@@ -30,7 +30,9 @@ MS = timedelta(milliseconds=1)
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(Cluster(tmp_path_factory.mktemp("node"), 1, limits={"max_txn_ops": 50})) as made:
+    with running(
+        Cluster(tmp_path_factory.mktemp("node"), 1, limits={"max_txn_ops": 50, "max_key_bytes": 65_536})
+    ) as made:
         made.start()
         yield made
 
