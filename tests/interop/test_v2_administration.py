@@ -36,7 +36,7 @@ def test_hosts_origins_and_quota_are_checked(tmp_path: Path) -> None:
         assert send(cluster, "GET", "/v2/keys/", host="other")[0] == 421
         assert send(cluster, "GET", "/v2/keys/", origin="http://a")[:2] == (200, "http://a")
         assert send(cluster, "GET", "/v2/keys/", origin="http://b")[:2] == (200, None)
-        responses = [send(cluster, "PUT", f"/v2/keys/{number}/{'n' * 50_000}?dir=true") for number in range(40)]
+        responses = [send(cluster, "PUT", f"/v2/keys/{number}/{'n' * 30_000}?dir=true") for number in range(40)]
         assert (responses[0][0], responses[-1][0]) == (201, 500)
         assert b"database space exceeded" in responses[-1][2]
         assert send(cluster, "DELETE", "/v2/keys/0?recursive=true")[0] == 200
