@@ -42,7 +42,7 @@ COMPILED_MODULES: Final = {
     "actors/gateway/services/kv": ("methods validation"),
     "actors/gateway/services/watch": ("delivery hub responses service"),
     "actors/gateway/transports/grpc": ("connection framing"),
-    "actors/gateway/transports/http2": ("connection frames headers lag limits"),
+    "actors/gateway/transports/http2": ("compression connection frames headers lag limits"),
     "actors/gateway/transports/listener": ("http2"),
     "actors/gateway/transports/zmq": ("client endpoint"),
     "actors/links": ("local peers poller pull push zmtp"),

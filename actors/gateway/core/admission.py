@@ -15,7 +15,7 @@ Invariant: without answers nothing is refused, because silence is no evidence of
 from collections.abc import Hashable
 from typing import Final
 
-from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Cost
+from actors.gateway.core.calls import LONG_TIMEOUT_MS, TIMEOUT_BASE_MS, Call, Cost
 from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TURN_S
 from config.cluster import ClusterConfig
@@ -49,6 +49,7 @@ class Admission:
         self.is_standing = False
         self.unknown_cost_us = UNKNOWN_COST_US
         self._queue_ms_max = config.limits.max_queue_delay_ms
+        self._streams_max = config.limits.max_concurrent_streams
         self._round_trip_ms_max = config.raft.election_timeout_ms // 2
         self._way_ms = 0
         """What a batch needs outside of the applier if it is alone. More shows a queue at a disk, link or core."""
@@ -97,7 +98,7 @@ class Admission:
         for cost in costs:
             us = max(cost.us_min, cost.us * ratio)
             self._backlog_us += (us - cost.us) * cost.waiting
-            cost.us, cost.measured_at = us, now
+            cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us), now
 
     def on_answer(self, depth: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
         """Adapt the window to the delays of a batch, with which `depth` times its work was in flight."""
@@ -144,14 +145,20 @@ class Admission:
 
     def refuses(self, call: Call, cost: Cost, now: Millis) -> bool:
         """Decide whether a new call would wait too long in a standing queue."""
-        own, rivals = self.backlog.standing_of(call.credentials.holder.path)
+        holder = call.credentials.holder
+        own, rivals = self.backlog.standing_of(holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
+        is_small = 2 * (own + 1) * cost.sure_us * rivals < self._backlog_us  # it holds under half of its share
         limit_ms = self.limit_ms(call, now)
         # An estimate alone begins nothing. Bulk loaders have no deadline and no retry, but their queue does not grow.
         begins_at_ms = max(limit_ms, TIMEOUT_BASE_MS // 2) if call.deadline is None else limit_ms
         is_proven = now < self._refuses_until or self._waited_ms > begins_at_ms
-        if not is_proven or ahead_us * self._elapsed_ms / self._worked_us <= limit_ms:
+        queue_ms = int(ahead_us * self._elapsed_ms / self._worked_us) if is_proven and not is_small else 0
+        if 2 * own > self._streams_max and call.deadline is not None and self._waited_ms > DELAY_MS:
+            queue_ms = LONG_TIMEOUT_MS  # without free streams, calls would wait in the client, for an unknown time
+        if queue_ms <= max(0, limit_ms):
             return False
+        holder.refused, holder.refused_at, holder.queue_ms = call.method, now, queue_ms
         self._refuses_until = now + STANDING_MS
         return True
 

@@ -96,9 +96,11 @@ class Meter:
 
     def refused(self, holder: Holder, service: str, name: str, result: str) -> None:
         """Count a request that a transport or API refuses before it becomes a call, so without knowing its user."""
+        user = holder.common_name
         if result == "TOO_MANY_REQUESTS":
             self.count_overload(holder)
+            user = holder.user or user  # that of the calls which are its cause
         if self.count(holder, 1, 0, 0, 0):
-            activity = Activity(holder, holder.common_name, service, name, result)
+            activity = Activity(holder, user, service, name, result)
             activity.requests = 1
             self.report(activity)

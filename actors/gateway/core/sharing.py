@@ -47,6 +47,9 @@ class Holder:
         "out_bytes",
         "path",
         "peer",
+        "queue_ms",
+        "refused",
+        "refused_at",
         "requests",
         "responses",
         "second",
@@ -78,6 +81,9 @@ class Holder:
         """Responses that are kept until the client has read them. Several holders can share one."""
         self.spill: tuple[ReferenceType[SpoolFile], int] | None = None
         """The file that takes its next unread response, and the size of that file (`ClientSpools.spill`)."""
+        self.refused: object = None
+        """The method of its last call that was not admitted: at `refused_at`, it would have waited for `queue_ms`."""
+        self.refused_at = self.queue_ms = 0
         self.requests = 0
         self.in_bytes = 0
         self.out_bytes = 0

@@ -36,8 +36,8 @@ class Client:
 class Member:
     """A gateway in virtual time, whose batches are applied one after the other."""
 
-    def __init__(self, commit_ms: int = 0) -> None:
-        self.gateway = make_core(unknown_cost_us=UNKNOWN_COST_US)
+    def __init__(self, commit_ms: int = 0, **limits: int) -> None:
+        self.gateway = make_core(unknown_cost_us=UNKNOWN_COST_US, **limits)
         lead(self.gateway, 1)
         self.now, self.commit_ms, self.busy_until = 0, commit_ms, 0.0
         self.answers: deque = deque()
@@ -109,6 +109,18 @@ def test_what_enters_the_log_is_answered_in_time_and_ordered_writes_are_never_re
     member.run(2000)
     assert sum(each <= 1500 for each in flood.latencies_ms[OK]) >= member.applied - 1 > 500, "the last one is tried"
     assert (REFUSED in flood.codes) != has_one_queue
+
+
+def test_small_holder_is_not_refused_however_slowly_the_queue_moves() -> None:
+    member, flood, modest = Member(commit_ms=600), Client("flood", 100, 10_000, 6000), Client("modest", 20, 200, 6000)
+    member.run(5000, flood, modest)
+    assert (REFUSED in flood.codes, set(modest.codes)) == (True, {OK})
+
+
+def test_queue_leaves_streams_free_so_that_none_hides_in_the_client() -> None:
+    member, flood = Member(max_concurrent_streams=200), Client("flood", 1000, 2000)
+    member.run(3000, flood)
+    assert 100 < len(member.calls) - flood.codes.total() < 200
 
 
 def test_clients_that_give_up_early_do_not_fill_the_log() -> None:

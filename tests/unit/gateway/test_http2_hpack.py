@@ -1,10 +1,13 @@
 """Header blocks: the cache of the decoder, the checks of requests, and encoded blocks that change no table."""
 
+from random import Random
+
 import pytest
-from hpack import Decoder, Encoder
+from hpack import Decoder, Encoder, HPACKError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from actors.gateway.transports.http2.compression import HpackDecoder
 from actors.gateway.transports.http2.frames import Http2ConnectionError, Http2ErrorCode
 from actors.gateway.transports.http2.headers import CACHED_BLOCKS_MAX, HeaderDecoder, encode_fields, request_head
 
@@ -36,7 +39,40 @@ def test_cached_decoding_equals_plain_decoding(blocks: list[bytes]) -> None:
 
     for block in blocks:
         expected = [(bytes(name), bytes(value)) for name, value in plain.decode(block, raw=True)]
-        assert list(decoder.request(block).fields) == expected
+        head = decoder.request(block)
+        if head.timeout:
+            assert head.timeout == dict(expected[::-1])[b"grpc-timeout"]
+            expected.remove((b"grpc-timeout", head.timeout))
+        assert list(head.fields) == expected
+
+
+def test_damaged_blocks_are_decoded_or_refused_as_by_the_library() -> None:
+    random, refused = Random(0), 0
+    for _ in range(1000):
+        encoder, plain, decoder = Encoder(), Decoder(), HpackDecoder(1 << 16)
+        for _ in range(4):
+            fields = [*GET, (b"x", random.randbytes(random.randrange(3))), (random.randbytes(2), b"1" * 130)]
+            block = bytearray(encoder.encode(fields, huffman=random.random() < 0.7))
+            block[random.randrange(random.choice([12, len(block)]))] = random.randrange(256)
+            try:
+                expected = [bytes(part) for field in plain.decode(bytes(block), raw=True) for part in field]
+            except (HPACKError, IndexError):
+                with pytest.raises(Http2ConnectionError):
+                    decoder.decode(bytes(block))
+                refused += 1
+                break
+            assert decoder.decode(bytes(block)) == expected
+    assert 100 < refused < 990
+
+
+def test_lists_that_differ_only_in_their_timeout_are_checked_once() -> None:
+    encoder, decoder = Encoder(), HeaderDecoder(1 << 16)
+    timeouts = [b"%du" % number for number in range(200)]
+
+    heads = [decoder.request(encoder.encode([*GET, (b"te", b"trailers"), (b"grpc-timeout", t)])) for t in timeouts]
+
+    assert [head.timeout for head in heads] == timeouts
+    assert len({head.untimed or head for head in heads}) == 1
 
 
 def test_table_size_update_after_a_field_is_refused() -> None:
@@ -47,7 +83,7 @@ def test_table_size_update_after_a_field_is_refused() -> None:
 
 
 def test_expansion_of_one_byte_indexes_is_limited() -> None:
-    """One byte can refer to a long field, so the limit also holds in `_decode_short_forms`."""
+    """One byte can refer to a long field."""
     encoder, decoder = Encoder(), HeaderDecoder(4096)
     decoder.request(encoder.encode([*GET, (b"x", b"v" * 120)], huffman=False))
 

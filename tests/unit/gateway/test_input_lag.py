@@ -5,6 +5,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from core_parts import method
 
 from actors.gateway.apis.rpc import GrpcServerState, all_methods
 from actors.gateway.core.sharing import Holder
@@ -13,12 +14,20 @@ from actors.gateway.transports.grpc.connection import GrpcConnection
 from actors.gateway.transports.http2 import frames as wire
 from actors.gateway.transports.http2.connection import Http2Connection
 from actors.gateway.transports.http2.headers import encode_fields
+from actors.gateway.transports.http2.lag import InputLag
 from actors.gateway.transports.http2.limits import Http2Limits
+from actors.gateway.transports.listener.http2 import Http2Socket
 from config.cluster import LimitsConfig
 
 pytestmark = pytest.mark.sources
 CALL_MS = 20
 PUT = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/etcdserverpb.KV/Put")]
+
+
+def put(number: int, timeout: bytes) -> bytes:
+    block = encode_fields([*PUT, (b"content-type", b"application/grpc"), *[(b"grpc-timeout", timeout)] * bool(timeout)])
+    head = wire.frame_header(len(block), wire.HEADERS, wire.END_HEADERS, 2 * number + 1) + block
+    return head + wire.frame_header(5, wire.DATA, wire.END_STREAM, 2 * number + 1) + bytes(5)
 
 
 def run(interval_ms: int, count: int, *, has_timeout: bool = True, is_link_slow: bool = False) -> tuple[list[int], int]:
@@ -27,13 +36,11 @@ def run(interval_ms: int, count: int, *, has_timeout: bool = True, is_link_slow:
     http2 = Http2Connection(0, Http2Limits())
     shared = GrpcServerState(dispatcher, all_methods(), LimitsConfig(), HealthService())
     http2.handler = GrpcConnection(shared, http2, mock.Mock(), lambda: None, Holder())
-    block = encode_fields([*PUT, (b"content-type", b"application/grpc"), *[(b"grpc-timeout", b"3S")] * has_timeout])
     queue = deque([(0, wire.PREFACE + wire.settings(()))])
     now, sent, waits_ms, frames = 0, 0, [], Counter[int]()
     while queue or sent < count:
         while sent < count and sent * interval_ms <= now:
-            head = wire.frame_header(len(block), wire.HEADERS, wire.END_HEADERS, 2 * sent + 1) + block
-            queue.append((now, head + wire.frame_header(5, wire.DATA, wire.END_STREAM, 2 * sent + 1) + bytes(5)))
+            queue.append((now, put(sent, b"3S" * has_timeout)))
             sent += 1
         sent_at, data = queue.popleft() if queue else (now, b"")
         dispatcher.now_ms.return_value = now
@@ -56,6 +63,55 @@ def test_lasting_flood_is_refused_as_far_as_keeps_the_others_in_time() -> None:
     waits_ms, refused = run(CALL_MS // 4, 2000)
     assert len(waits_ms) == 2000 - refused > 400
     assert max(waits_ms[-300:]) < 1000
+
+
+class Socket:
+    """A connection whose gateway needs `CALL_MS` for each call that it admits."""
+
+    def __init__(self) -> None:
+        self.now_ms = self.calls = 0
+        self.dispatcher: Any = mock.Mock(overdue=False, now_ms=lambda: self.now_ms)
+        self.dispatcher.core.scheduler.clock = lambda: (self.now_ms + CALL_MS * self.admitted) / 1000
+        self.dispatcher.receive_in_pieces = lambda socket: all(iter(socket.receive_piece, False))
+        shared = GrpcServerState(self.dispatcher, all_methods(), LimitsConfig(), HealthService())
+        self.socket = Http2Socket(mock.Mock(), Holder(), shared, Http2Limits(), mock.Mock(), mock.Mock())
+        self.socket.data_received(wire.PREFACE + wire.settings(()))
+
+    @property
+    def admitted(self) -> int:
+        return self.dispatcher.submit.call_count
+
+    def put(self, count: int = 1, timeout: bytes = b"3S") -> None:
+        self.calls += count
+        self.socket.data_received(b"".join(put(number, timeout) for number in range(self.calls - count, self.calls)))
+
+
+def test_lag_ends_with_the_flood() -> None:
+    client = Socket()
+    client.put(50)
+    client.socket.data_received(wire.ping(bytes(8), ack=True))
+    for _ in range(50):
+        client.now_ms += 100
+        client.put()
+    assert client.admitted == 100
+
+
+def test_refusal_of_the_core_stands_for_its_turn_and_for_calls_that_can_wait_no_longer() -> None:
+    client = Socket()
+    holder = client.socket.holder
+    holder.refused, holder.refused_at, holder.queue_ms = method("Put"), 0, 200
+    client.put(timeout=b"300m")
+    assert client.admitted == 0
+    client.put()
+    client.now_ms += 1
+    client.put(timeout=b"300m")
+    assert client.admitted == 2
+
+
+def test_client_that_always_has_more_to_send_gets_some_calls_through() -> None:
+    lag = InputLag(100)
+    admitted = [now for now in range(5000) if not lag.refuses(600, 500, 3000, now)]
+    assert 400 < sum(now > 1000 for now in admitted) < 600
 
 
 @pytest.mark.parametrize(

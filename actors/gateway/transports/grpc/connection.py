@@ -48,6 +48,7 @@ SHARED_PIECE_BYTES: Final = 16 * 1024
 NOTIFY_BELOW_BYTES: Final = HIGH_WATER_BYTES // 4
 """The service may continue to send on a stream when fewer bytes wait for the client."""
 _CODE_OF: Final = {int(code): int(error.grpc_code) for code, error in WIRE_ERRORS.items()}
+_NAME_OF: Final = {code: code.name for code in ErrorCode}
 
 
 class _Stream:
@@ -105,8 +106,7 @@ class GrpcConnection:
 
     def on_request(self, stream_id: int, head: RequestHead, body: bytes) -> None:
         """Process a complete request, as nearly every call is."""
-        grpc_head = head.grpc_head or self._parse_head(head)
-        assert type(grpc_head) is GrpcRequestHead, "only this module sets grpc_head"
+        grpc_head = self._parse_head(head)
         if grpc_head.refusal is not None:
             self._refuse(stream_id, grpc_head, grpc_head.refusal)
             return
@@ -132,16 +132,21 @@ class GrpcConnection:
         except GrpcError as fault:
             self._refuse(stream_id, grpc_head, fault)
             return
-        self._call(stream_id, grpc_head, message, self._http2.lag.lag_ms)
+        self._call(stream_id, grpc_head, message, int(self._http2.lag.lag_ms))
 
     def _parse_head(self, head: RequestHead) -> GrpcRequestHead:
         """Interpret a header block, and cache the result in `head`."""
-        head.grpc_head = grpc_head = read_head(head, self._shared, self.holder)
+        if isinstance(head.grpc_head, GrpcRequestHead):
+            return head.grpc_head
+        if head.untimed is None:
+            grpc_head = read_head(head, self._shared, self.holder)
+        else:
+            grpc_head = self._parse_head(head.untimed).with_timeout(head.timeout)
+        head.grpc_head = grpc_head
         return grpc_head
 
     def on_headers(self, stream_id: int, head: RequestHead) -> None:
-        grpc_head = head.grpc_head or self._parse_head(head)
-        assert isinstance(grpc_head, GrpcRequestHead), "only this module sets grpc_head"
+        grpc_head = self._parse_head(head)
         if not grpc_head.is_grpc:
             self._pages.on_headers(stream_id, head)
         elif grpc_head.refusal is not None:
@@ -334,18 +339,20 @@ class GrpcConnection:
 
     def _is_late(self, grpc_head: GrpcRequestHead, waited_ms: int) -> bool:
         """Not without a timeout: then the wait is over, and no work is wasted."""
-        if grpc_head.timeout_ms is None or waited_ms <= DELAY_MS:
+        if grpc_head.timeout_ms is None or grpc_head.method is None or grpc_head.method.method is None:
             return False
-        if grpc_head.method is None or grpc_head.method.method is None:  # `HEALTH_CHECK`
-            return False
-        limit_ms = min(self._shared.queue_ms_max, grpc_head.timeout_ms // 2)
-        return self._http2.lag.refuses(waited_ms, limit_ms, self._dispatcher.now_ms())
+        limit_ms, now = min(self._shared.queue_ms_max, grpc_head.timeout_ms // 2), self._dispatcher.now_ms()
+        holder = self.holder
+        # The core would decide the same again, but takes several times as long.
+        if holder.refused_at == now and holder.refused is grpc_head.method.method and limit_ms < holder.queue_ms:
+            return True
+        return waited_ms > DELAY_MS and self._http2.lag.refuses(waited_ms, limit_ms, grpc_head.timeout_ms, now)
 
     def _refuse_call(self, stream_id: int, grpc_head: GrpcRequestHead, code: ErrorCode) -> None:
         entry = grpc_head.method
         assert entry is not None, "without a method the head was refused"
         entry.handled[_CODE_OF[code]] += 1
-        self._dispatcher.core.streams.meter.refused(self.holder, entry.service, entry.name, code.name)
+        self._dispatcher.core.streams.meter.refused(self.holder, entry.service, entry.name, _NAME_OF[code])
         self._http2.send_headers(stream_id, error_block(code), end_stream=True)
 
     def _cancel(self, stream_id: int) -> None:

@@ -58,6 +58,19 @@ class GrpcRequestHead:
         self.call_counts = CallCounts()
         """The counters of the client library's version."""
 
+    def with_timeout(self, timeout: bytes) -> "GrpcRequestHead":
+        if not self.is_grpc or self.refusal is not None:
+            return self
+        head = GrpcRequestHead()
+        head.is_grpc, head.method, head.encoding = True, self.method, self.encoding
+        head.credentials, head.call_counts = self.credentials, self.call_counts
+        head.require_leader = self.require_leader
+        try:
+            head.timeout_ms = parse_timeout(timeout)
+        except GrpcError as fault:
+            head.refusal = fault.with_traceback(None)
+        return head
+
     def deadline(self, now: Millis) -> Millis | None:
         return None if self.timeout_ms is None else Millis(now + self.timeout_ms)
 
@@ -78,12 +91,10 @@ def read_head(head: RequestHead, shared: GrpcServerState, holder: Holder) -> Grp
     try:
         result.call_counts = shared.call_counts(_version_of(head))
         _check_head(head, content_type, known, result.encoding, shared.methods)
-        timeout = head.field(b"grpc-timeout")
-        if timeout is not None:
-            result.timeout_ms = parse_timeout(timeout)
     except GrpcError as fault:
         result.refusal = fault.with_traceback(None)
-    return result
+    timeout = head.field(b"grpc-timeout")
+    return result if timeout is None else result.with_timeout(timeout)
 
 
 def _version_of(head: RequestHead) -> str:

@@ -205,7 +205,7 @@ def _head_bytes(head: RequestHead) -> int:
 
 
 def _scope(head: RequestHead) -> dict[str, Any]:
-    fields = list(head.fields)
+    fields = [(b"grpc-timeout", head.timeout), *head.fields] if head.timeout else list(head.fields)
     if head.authority and head.field(b"host") is None:
         fields.insert(0, (b"host", head.authority))
     return http_scope("2", head.method, head.scheme.decode("latin-1"), head.path, fields)

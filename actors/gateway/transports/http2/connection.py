@@ -41,7 +41,6 @@ from actors.gateway.transports.http2.frames import (
     Http2StreamError,
 )
 from actors.gateway.transports.http2.headers import (
-    CACHED_HEAD_BYTES,
     TABLE_SIZE_ZERO,
     HeaderDecoder,
     RequestHead,
@@ -624,8 +623,10 @@ class Http2Connection:
             self._shrink_table = False
             block = TABLE_SIZE_ZERO + block
         self._out.append(wire.headers(stream_id, block, self._frame_bytes_max, end_stream=end_stream))
-        if end_stream:
-            stream = self._stream(stream_id)
+        stream = self.streams[stream_id]
+        if end_stream and stream is None:
+            del self.streams[stream_id]
+        elif end_stream and stream is not None:
             stream.ended = True
             self._finished.append(stream)
 
@@ -840,9 +841,8 @@ class Http2Connection:
     @property
     def buffered_bytes(self) -> int:
         """The bytes buffered for the client: unread responses, incomplete frames, header blocks and cached heads."""
-        cached = len(self._decoder.cache) * CACHED_HEAD_BYTES
         block_bytes = 0 if self._header_block is None else len(self._header_block.data)
-        return self.unsent_bytes + len(self._partial_frame) + block_bytes + cached
+        return self.unsent_bytes + len(self._partial_frame) + block_bytes + self._decoder.cached_bytes
 
     def check_stalls(self, now: int) -> None:
         """Reset streams and end the connection if the client has exceeded a time limit. Call it regularly."""

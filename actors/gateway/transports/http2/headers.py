@@ -12,11 +12,9 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from hpack import Decoder, HPACKError
-from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
-from actors.gateway.transports.http2.frames import Http2ConnectionError, Http2ErrorCode
+from actors.gateway.transports.http2.compression import FIELD_OVERHEAD_BYTES, HpackDecoder
 from actors.gateway.transports.http2.limits import HEADER_FIELDS_MAX
 
 VALID_VALUE_BYTES_MAX: Final = 256
@@ -31,6 +29,8 @@ Fields = tuple[tuple[bytes, bytes], ...]
 
 CACHED_BLOCKS_MAX: Final = 64
 """Blocks cached per connection. A client that sends more different blocks gains nothing from a cache."""
+CACHED_LISTS_MAX: Final = 16
+"""A client has one header list for each method and token, apart from its timeouts."""
 CACHED_BLOCK_BYTES_MAX: Final = 1024
 CACHED_FIELDS_MAX: Final = 24
 """Fields of a cached block: each takes over 100 bytes, and clients send about 12."""
@@ -47,8 +47,6 @@ class RequestHead:
     handler of gRPC derives from the other fields.
     """
 
-    __slots__ = ("authority", "content_length", "fault", "fields", "grpc_head", "method", "oversized", "path", "scheme")
-
     def __init__(self) -> None:
         self.method = b""
         self.scheme = b""
@@ -59,6 +57,17 @@ class RequestHead:
         self.oversized = False
         self.fault = ""
         self.grpc_head: object = None
+        self.untimed: RequestHead | None = None
+        """The head that this one repeats with `timeout`, a grpc-timeout that is not among the `fields`."""
+        self.timeout = b""
+
+    def with_timeout(self, timeout: bytes) -> "RequestHead":
+        head = RequestHead()
+        head.method, head.scheme, head.authority, head.path = self.method, self.scheme, self.authority, self.path
+        head.fields, head.content_length = self.fields, self.content_length
+        head.oversized, head.fault = self.oversized, self.fault
+        head.untimed, head.timeout = self, timeout
+        return head
 
     def field(self, name: bytes) -> bytes | None:
         """Return the first value of the field `name` (lower case), or None."""
@@ -120,7 +129,7 @@ def request_head(fields: Fields, list_bytes_max: int, valid_fields: set[tuple[by
     fault = ""
     for field in fields:
         name, value = field
-        size += len(name) + len(value) + 32  # as RFC 9113, section 10.5.1, counts
+        size += len(name) + len(value) + FIELD_OVERHEAD_BYTES
         if name[:1] == b":":
             if regular:
                 fault = fault or "pseudo-header field after regular field"
@@ -146,25 +155,19 @@ def request_head(fields: Fields, list_bytes_max: int, valid_fields: set[tuple[by
     return head
 
 
-class _ChangeCountingTable(HeaderTable):
-    """hpack's table, with a count of the calls that can change it."""
+def _take_timeout(parts: list[bytes]) -> bytes:
+    """Remove and return a grpc-timeout that breaks no rule of HTTP/2: it is all in which most blocks differ."""
+    for at in range(0, len(parts), 2):
+        if parts[at] == b"grpc-timeout":
+            if not at or parts[at - 2].startswith(b":") or len(parts[at + 1]) > 9 or not parts[at + 1].isalnum():
+                break
+            parts.pop(at)
+            return parts.pop(at)
+    return b""
 
-    def __init__(self) -> None:
-        self.changes = 0
-        super().__init__()
 
-    def add(self, name: bytes, value: bytes) -> None:
-        self.changes += 1
-        super().add(name, value)
-
-    @property
-    def maxsize(self) -> int:
-        return self._maxsize
-
-    @maxsize.setter
-    def maxsize(self, newmax: int) -> None:
-        self.changes += 1
-        HeaderTable.maxsize.fset(self, newmax)  # type: ignore[attr-defined]
+def _fields_of(parts: list[bytes]) -> Fields:
+    return tuple(zip(parts[::2], parts[1::2], strict=True))
 
 
 class HeaderDecoder:
@@ -173,18 +176,19 @@ class HeaderDecoder:
     `cache` is public so that the frame loop can read it without a method call; only this class writes to it.
     """
 
-    __slots__ = ("_decoder", "_expanded_bytes_max", "_list_bytes_max", "_table", "_valid_fields", "cache")
-
     def __init__(self, list_bytes_max: int) -> None:
         self.cache: dict[bytes, RequestHead] = {}
         self._list_bytes_max = list_bytes_max
-        # Beyond hpack's own limit the table is unusable and the connection ends; `list_bytes_max` ends one request.
-        self._expanded_bytes_max = 4 * list_bytes_max
-        self._decoder = Decoder(max_header_list_size=self._expanded_bytes_max)
+        # Beyond the decoder's limit the table is unusable and the connection ends; `list_bytes_max` ends one request.
+        self._decoder = HpackDecoder(4 * list_bytes_max)
+        self._lists: dict[tuple[bytes, ...], RequestHead] = {}
+        """Heads by their names and values, without a timeout."""
         self._valid_fields: set[tuple[bytes, bytes]] = set()
         """Regular fields that are known to be valid; cleared when they exceed `VALID_FIELDS_KEPT_MAX`."""
-        self._table = _ChangeCountingTable()
-        self._decoder.header_table = self._table
+
+    @property
+    def cached_bytes(self) -> int:
+        return (len(self.cache) + len(self._lists)) * CACHED_HEAD_BYTES
 
     def request(self, block: bytes) -> RequestHead:
         """Return the request head in `block`.
@@ -195,15 +199,27 @@ class HeaderDecoder:
         head = self.cache.get(block)
         if head is not None:
             return head
-        changes = self._table.changes
-        fields = self._decode(block)
-        if len(self._valid_fields) > VALID_FIELDS_KEPT_MAX:
-            self._valid_fields.clear()
-        head = request_head(fields, self._list_bytes_max, self._valid_fields)
-        if self._table.changes == changes and len(block) <= CACHED_BLOCK_BYTES_MAX and len(fields) <= CACHED_FIELDS_MAX:
+        changes = self._decoder.changes
+        parts = self._decode(block)
+        timeout = _take_timeout(parts)
+        is_small = len(block) <= CACHED_BLOCK_BYTES_MAX and len(parts) <= 2 * CACHED_FIELDS_MAX
+        head = self._lists.get(tuple(parts)) or self._check(parts, is_kept=is_small and bool(timeout))
+        if timeout:
+            head = head.with_timeout(timeout)
+        if is_small and self._decoder.changes == changes:
             if len(self.cache) >= CACHED_BLOCKS_MAX:
                 self.cache.clear()
             self.cache[block] = head
+        return head
+
+    def _check(self, parts: list[bytes], *, is_kept: bool) -> RequestHead:
+        if len(self._valid_fields) > VALID_FIELDS_KEPT_MAX:
+            self._valid_fields.clear()
+        head = request_head(_fields_of(parts), self._list_bytes_max, self._valid_fields)
+        if is_kept and sum(map(len, parts)) <= CACHED_HEAD_BYTES // 2:
+            if len(self._lists) >= CACHED_LISTS_MAX:
+                self._lists.clear()
+            self._lists[tuple(parts)] = head
         return head
 
     def trailers(self, block: bytes) -> str:
@@ -212,7 +228,7 @@ class HeaderDecoder:
         Raises:
             Http2ConnectionError: the block cannot be decoded, so later blocks cannot be decoded either.
         """
-        for name, value in self._decode(block):
+        for name, value in _fields_of(self._decode(block)):
             if name[:1] == b":":
                 return "pseudo-header field in trailers"
             fault = field_fault(name, value)
@@ -220,56 +236,12 @@ class HeaderDecoder:
                 return fault
         return ""
 
-    def _decode(self, block: bytes) -> Fields:
-        changes = self._table.changes
-        fields: list[tuple[bytes, bytes]] = []
-        try:
-            position = self._decode_short_forms(block, fields)
-            if position < len(block):
-                if position and block[position] & 0xE0 == 0x20:
-                    raise HPACKError("table size update behind a field")
-                fields += [(name, value) for name, value in self._decoder.decode(block[position:], raw=True)]
-        except (HPACKError, ValueError, IndexError) as error:
-            raise Http2ConnectionError(Http2ErrorCode.COMPRESSION_ERROR, f"header block: {error}") from error
-        if self._table.changes != changes:
+    def _decode(self, block: bytes) -> list[bytes]:
+        changes = self._decoder.changes
+        parts = self._decoder.decode(block)
+        if self._decoder.changes != changes:
             self.cache.clear()
-        return tuple(fields)
-
-    def _decode_short_forms(self, block: bytes, fields: list[tuple[bytes, bytes]]) -> int:
-        """Decode the most frequent representations; return the position where the library continues.
-
-        A block is a sequence of representations that share no state except the table, so the decoder can change between
-        any two. This method decodes one-byte indexes, and new entries with an indexed name and a short value: a client
-        with deadlines sends a new grpc-timeout with every call, and its blocks are never in the cache.
-        """
-        table = self._table
-        size = len(block)
-        room = self._expanded_bytes_max
-        position = 0
-        while position < size:
-            first = block[position]
-            if 0x80 < first < 0xFF:
-                entry = table.get_by_index(first & 0x7F)
-                position += 1
-            elif 0x40 < first < 0x7F:
-                if position + 1 >= size:
-                    return position
-                length = block[position + 1]
-                start = position + 2
-                end = start + (length & 0x7F)
-                if length & 0x7F == 0x7F or end > size:
-                    return position
-                value = block[start:end]
-                entry = (table.get_by_index(first & 0x3F)[0], decode_huffman(value) if length & 0x80 else value)
-                table.add(*entry)
-                position = end
-            else:
-                return position
-            room -= len(entry[0]) + len(entry[1]) + 32
-            if room < 0:
-                raise HPACKError("header list expands without end")
-            fields.append(entry)
-        return position
+        return parts
 
 
 def _integer(value: int, prefix_bits: int, first: int) -> bytes:

@@ -12,6 +12,8 @@ from typing import Final
 
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS
 
+REFUSALS_IN_A_ROW_MAX: Final = 7
+"""Of calls that can still be in time. Or a client that always has more to send would get nothing but refusals."""
 _PROBE: Final = Struct(">II")
 _MASK: Final = (1 << 32) - 1
 
@@ -21,11 +23,12 @@ class InputLag:
 
     def __init__(self, streams_max: int) -> None:
         self.clock_ms = 0.0
-        self.lag_ms = 0
-        """How long the last acknowledgement has waited."""
+        self.lag_ms = 0.0
+        """How long the last acknowledgement has waited, less the time without input since then."""
         self._streams_max = streams_max
         self._is_full = False
         """Whether the client is near its limit of streams, for which requests wait where no PING does."""
+        self._in_a_row = 0
         self._probed_at = 0.0
         self._late_since = self._late_at = -2.0 * STANDING_MS
 
@@ -37,16 +40,21 @@ class InputLag:
         self._probed_at = self.clock_ms
         return _PROBE.pack(int(self.clock_ms) & _MASK, requests & _MASK)
 
+    def note_idle(self, idle_ms: float) -> None:
+        """No PING shows that the queue is gone, because then the clock stands."""
+        self.lag_ms = max(0.0, self.lag_ms - idle_ms)
+
     def on_acknowledged(self, payload: bytes, requests: int) -> None:
         sent_at, requests_before = _PROBE.unpack(payload)
-        self.lag_ms = (int(self.clock_ms) - sent_at) & _MASK
-        self._is_full = 2 * ((requests - requests_before) & _MASK) > self._streams_max and self.lag_ms > 2 * DELAY_MS
+        self.lag_ms = float((int(self.clock_ms) - sent_at) & _MASK)
+        self._is_full = 2 * ((requests - requests_before) & _MASK) > self._streams_max
 
-    def refuses(self, waited_ms: int, limit_ms: int, now: int) -> bool:
+    def refuses(self, waited_ms: int, limit_ms: int, timeout_ms: int, now: int) -> bool:
         """Decide whether a request has waited too long in a standing queue. `now` is the gateway's time."""
-        if waited_ms <= limit_ms and not self._is_full:
+        if waited_ms <= limit_ms and not (self._is_full and self.lag_ms > 2 * DELAY_MS):
             return False
         if now - self._late_at > STANDING_MS:
             self._late_since = float(now)
         self._late_at = float(now)
-        return now - self._late_since >= STANDING_MS
+        self._in_a_row = (self._in_a_row + 1) % (REFUSALS_IN_A_ROW_MAX + 1)
+        return now - self._late_since >= STANDING_MS and (2 * waited_ms > timeout_ms or self._in_a_row > 0)

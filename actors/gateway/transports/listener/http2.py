@@ -52,7 +52,7 @@ class Http2Socket:
         self._queued = False
         """Whether the loop will process more of `_unread`; until then the socket is not read."""
         self._scheduler = shared.dispatcher.core.scheduler
-        self._unread_since_s = 0.0
+        self._lap_began_s = 0.0
         self._http2 = Http2Connection(self._dispatcher.now_ms(), limits)
         bridge = AsgiBridge(pages, self._http2, self._schedule_flush, holder)
         self._http2.handler = self._grpc = GrpcConnection(shared, self._http2, bridge, self._schedule_flush, holder)
@@ -60,6 +60,8 @@ class Http2Socket:
 
     def data_received(self, data: bytes) -> None:
         """Process `data`; the output is written at the end of the turn."""
+        if self._http2.lag.lag_ms and not self._queued:
+            self._http2.lag.note_idle(self._lap_ms())
         if len(data) > RECEIVE_PIECE_BYTES or self._queued or self._dispatcher.overdue:
             self._receive_in_pieces(data)
             return
@@ -87,7 +89,7 @@ class Http2Socket:
         self._read_to = 0
         if self._queued:
             return
-        self._unread_since_s = self._scheduler.clock()
+        self._lap_ms()
         if not self._dispatcher.receive_in_pieces(self):
             self._queued = True
             self._transport.pause_reading()
@@ -100,8 +102,7 @@ class Http2Socket:
             begin = self._read_to
             self._read_to += max(RECEIVE_PIECE_BYTES, self._http2.missing_bytes)
             self._receive(self._unread[begin : self._read_to])
-        since_s, self._unread_since_s = self._unread_since_s, self._scheduler.clock()
-        self._http2.note_wait(1000 * (self._unread_since_s - since_s))
+        self._http2.note_wait(self._lap_ms())
         self._schedule_flush()
         if self._read_to < len(self._unread) or self._grpc.unprocessed_streams:
             return True
@@ -111,6 +112,11 @@ class Http2Socket:
             self._queued = False
             self._resume_reading()
         return False
+
+    def _lap_ms(self) -> float:
+        """Return the time since the last call."""
+        began_s, self._lap_began_s = self._lap_began_s, self._scheduler.clock()
+        return 1000 * (self._lap_began_s - began_s)
 
     def _resume_reading(self) -> None:
         if not self._paused and not self._queued and not self._transport.is_closing():
