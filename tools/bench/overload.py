@@ -61,7 +61,7 @@ Results = dict[tuple[Layout, Workload], dict[Server, list[Row]]]
 
 def row_of(flood: Samples, modest: Samples, seconds: float) -> Row:
     """Return the figures in the samples of the two clients in `go_client/overload.go`."""
-    (began,), attempts = flood["began"], len(flood["attempt"])
+    (began,), attempts = flood["began"], sum(flood["sent"])
 
     def goodput(last_s: float) -> float:
         return sum(0 <= ms < last_s * 1000 for ms in flood["ok before end"]) / last_s
@@ -74,15 +74,15 @@ def row_of(flood: Samples, modest: Samples, seconds: float) -> Row:
         return modest[kind][0] if modest[kind] else math.nan
 
     return {
-        "offered/s": flood["attempt"].count(0) / seconds,
+        "offered/s": sum(flood["offered"]) / seconds,
         "sent/s": attempts / seconds,
         "good/s": goodput(seconds),
         "at_end/s": goodput(seconds / 3),
         "p50_ms": percentile(flood["ok"], 50) or math.nan,
         "p99_ms": percentile(flood["ok"], 99) or math.nan,
-        "refused%": 100 * len(flood["refused"]) / attempts,
-        "timeout%": 100 * len(flood["timed out"]) / attempts,
-        "other%": 100 * len(flood["other error"]) / attempts,
+        "refused%": 100 * sum(flood["refused"]) / attempts,
+        "timeout%": 100 * sum(flood["timed out"]) / attempts,
+        "other%": 100 * sum(flood["other error"]) / attempts,
         "late%": 100 * (final("writes of others") - len(flood["ok"])) / (final("writes of others") or 1),
         "m_failed": len(modest["failed"]) + sum(modest["missed events"]),
         "m_p99_ms": p99_under_load("call"),

@@ -47,9 +47,9 @@ var loads = map[string]func(urls []string){
 	"snapshot":          saveSnapshot,
 	"begin snapshot":    beginSnapshot,
 	"update pods":       updatePods,
-	"flood puts":        flood("/etcdserverpb.KV/Put", smallPut),
-	"flood pods":        flood("/etcdserverpb.KV/Put", podPut),
-	"flood txns":        flood("/etcdserverpb.KV/Txn", costlyTxn),
+	"flood puts":        flood("/etcdserverpb.KV/Put", smallPut, sendFrames),
+	"flood pods":        flood("/etcdserverpb.KV/Put", podPut, sendFrames),
+	"flood txns":        flood("/etcdserverpb.KV/Txn", costlyTxn, sendCalls),
 	"modest":            modest,
 }
 
@@ -68,6 +68,16 @@ func note(kind string, more ...float64) {
 	noting.Lock()
 	defer noting.Unlock()
 	samples[kind] = append(samples[kind], more...)
+}
+
+// count is for events that are too many to be noted one by one. The sum of the samples is their number.
+func count(kind string) {
+	noting.Lock()
+	defer noting.Unlock()
+	if samples[kind] == nil {
+		samples[kind] = []float64{0}
+	}
+	samples[kind][0]++
 }
 
 func noteSince(kind string, began time.Time) {

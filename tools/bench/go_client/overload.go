@@ -26,6 +26,7 @@ import (
 const (
 	deadline      = 3 * time.Second
 	retryPause    = 100 * time.Millisecond // at most; it doubles with each attempt
+	timedOut      = "timed out"
 	floodBodies   = 2000
 	floodOpenMax  = 50_000 // bounds our memory; what is due beyond it is not offered
 	putsInTxn     = 100
@@ -66,88 +67,98 @@ func cpuSeconds() float64 {
 	return float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e9
 }
 
+// sender begins a call without waiting, and later passes on the text of its error, which is empty after a success.
+type sender func(body []byte, done func(failure string))
+
+// sendCalls connects with grpc-go, which needs about as much CPU time for a call as a whole member for a small put.
+func sendCalls(address, method string) sender {
+	connection := must(grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials())))
+	must(pb.NewKVClient(connection).Range(ctx, &pb.RangeRequest{Key: []byte("any")}))
+	return func(body []byte, done func(string)) {
+		go func() {
+			limited, cancel := context.WithTimeout(ctx, deadline)
+			defer cancel()
+			answer := status.Convert(connection.Invoke(limited, method, body, nil, grpc.ForceCodec(preEncoded{})))
+			if answer.Code() == codes.DeadlineExceeded {
+				done(timedOut)
+			} else {
+				done(answer.Message())
+			}
+		}()
+	}
+}
+
 // flood writes through one connection to each URL for `seconds`: on a schedule, or in a closed loop if `rate` is 0.
-func flood[T proto.Message](method string, build func(number int) T) func(urls []string) {
+func flood[T proto.Message](method string, build func(number int) T, dial func(address, method string) sender) func(urls []string) {
 	return func(urls []string) {
-		var bodies [floodBodies][]byte
-		for number := range bodies {
-			bodies[number] = must(proto.Marshal(build(number)))
+		var f flooder
+		for number := range f.bodies {
+			f.bodies[number] = must(proto.Marshal(build(number)))
 		}
-		var connections []*grpc.ClientConn
 		for _, url := range urls {
-			connection := must(grpc.NewClient(strings.TrimPrefix(url, "http://"), grpc.WithTransportCredentials(insecure.NewCredentials())))
-			must(pb.NewKVClient(connection).Range(ctx, &pb.RangeRequest{Key: []byte("any")}))
-			connections = append(connections, connection)
+			f.senders = append(f.senders, dial(strings.TrimPrefix(url, "http://"), method))
 		}
 		began, cpu := time.Now(), cpuSeconds()
-		end := began.Add(time.Duration(*seconds * float64(time.Second)))
-		call := func() {
-			write(connections[rand.IntN(len(urls))], method, bodies[rand.IntN(floodBodies)], end)
+		f.end = began.Add(time.Duration(*seconds * float64(time.Second)))
+		for client := 0; *rate == 0 && client < *clients; client++ {
+			f.offer(began)
 		}
-		var running sync.WaitGroup
-		if *rate == 0 {
-			inParallel(*clients, 1, func(_, _ int) {
-				for time.Now().Before(end) {
-					call()
-				}
-			})
-		} else {
-			onSchedule(began, end, &running, call)
+		for now, number := began, 0; now.Before(f.end); now = time.Now() {
+			for ; number < int(now.Sub(began).Seconds()*float64(*rate)); number++ {
+				f.offer(now)
+			}
+			time.Sleep(time.Millisecond)
 		}
 		note("began", unixSeconds(began))
 		note("cores", (cpuSeconds()-cpu)/time.Since(began).Seconds())
-		running.Wait()
-	}
-}
-
-// onSchedule begins `rate` calls a second. It reuses its goroutines, because each new one has to grow its stack.
-func onSchedule(began, end time.Time, running *sync.WaitGroup, call func()) {
-	idle, workers := make(chan struct{}), 0
-	defer close(idle)
-	for number := 0; time.Now().Before(end); number++ {
-		time.Sleep(time.Until(began.Add((time.Duration(number) * time.Second / time.Duration(*rate)).Truncate(time.Millisecond))))
-		select {
-		case idle <- struct{}{}:
-		default:
-			if workers++; workers <= floodOpenMax {
-				running.Go(func() {
-					for more := true; more; _, more = <-idle {
-						call()
-					}
-				})
-			}
+		for f.open.Load() > 0 {
+			time.Sleep(time.Millisecond)
 		}
 	}
 }
 
-var firstError sync.Once
+type flooder struct {
+	bodies     [floodBodies][]byte
+	senders    []sender
+	end        time.Time
+	open       atomic.Int64
+	firstError sync.Once
+}
 
-// write notes the outcome of each attempt. The latency of a success counts from the first one. None begins after `end`.
-func write(connection *grpc.ClientConn, method string, body []byte, end time.Time) {
-	began := time.Now()
-	for attempt := 0; time.Now().Before(end); attempt++ {
-		note("attempt", float64(attempt))
-		limited, cancel := context.WithTimeout(ctx, deadline)
-		err := connection.Invoke(limited, method, body, nil, grpc.ForceCodec(preEncoded{}))
-		cancel()
-		switch text := status.Convert(err).Message(); {
-		case err == nil:
+func (f *flooder) offer(now time.Time) {
+	if f.open.Load() < floodOpenMax {
+		f.open.Add(1)
+		count("offered")
+		f.write(now, 0)
+	}
+}
+
+// write notes the outcome of each attempt. The latency of a success counts from the first one. None begins after the end.
+func (f *flooder) write(began time.Time, attempt int) {
+	count("sent")
+	f.senders[rand.IntN(len(f.senders))](f.bodies[rand.IntN(floodBodies)], func(failure string) {
+		left := time.Until(f.end)
+		switch {
+		case failure == "":
 			noteSince("ok", began)
-			note("ok before end", float64(time.Until(end).Milliseconds()))
-			return
-		case strings.Contains(text, "too many requests"):
-			note("refused", 1)
-		case status.Code(err) == codes.DeadlineExceeded || strings.Contains(text, "deadline exceeded") || strings.Contains(text, "timed out"):
-			note("timed out", 1)
+			note("ok before end", float64(left.Milliseconds()))
+		case strings.Contains(failure, "too many requests"):
+			count("refused")
+		case strings.Contains(failure, "deadline exceeded") || strings.Contains(failure, timedOut):
+			count("timed out")
 		default:
-			firstError.Do(func() { log.Print(err) })
-			note("other error", 1)
+			f.firstError.Do(func() { log.Print(failure) })
+			count("other error")
 		}
-		if attempt == *retries {
+		if pause := rand.N(retryPause << attempt); failure != "" && attempt < *retries && pause < left {
+			time.AfterFunc(pause, func() { f.write(began, attempt+1) })
 			return
 		}
-		time.Sleep(rand.N(retryPause << attempt))
-	}
+		if *rate == 0 && left > 0 {
+			f.offer(time.Now())
+		}
+		f.open.Add(-1)
+	})
 }
 
 // modest puts, gets and watches one key, and keeps a lease. Its samples are pairs of a start time and a duration.
