@@ -237,8 +237,9 @@ class ZmtpParser:
             self.established = True
         elif body.startswith(_PING):
             context = body[len(_PING) + _PING_TTL_BYTES :][:_PONG_CONTEXT_BYTES_MAX]
-            # One reply is kept, even after many PINGs: a flood of PINGs uses no memory.
-            self.reply = self.command_frame(_PONG + context)
+            pong = self.command_frame(_PONG + context)
+            # One reply answers many PINGs, so that a flood uses no memory. But each encrypted frame has used a nonce.
+            self.reply = pong if self._cipher is None else self.reply + pong
         elif body.startswith(_PONG):
             self.pongs += 1
 

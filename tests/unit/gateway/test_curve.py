@@ -1,5 +1,6 @@
 """CURVE of ZeroMQ clients: allowed and refused keys, and key changes without a restart."""
 
+import os
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
@@ -124,11 +125,14 @@ class Peer:
     def __init__(self, ring: KeyRing) -> None:
         self.permanent, self.transient = PrivateKey(z85.decode(ring.make("node").secret)), PrivateKey.generate()
         self.server = CurveServer(ring.config("node", directory=False), ActorMetrics())
+        self.hello()
+
+    def hello(self, signature: bytes = bytes(64)) -> None:
         self.parser = ZmtpParser(1000, cipher=self.server.new_cipher(""))
         self.sent = CURVE_GREETING
         self.parser.feed(self.sent)
         self.box = Box(self.transient, self.permanent.public_key)
-        self.send(b"\x05HELLO\x01" + bytes(73) + bytes(self.transient.public_key), b"HELLO---", 1, bytes(64))
+        self.send(b"\x05HELLO\x01" + bytes(73) + bytes(self.transient.public_key), b"HELLO---", 1, signature)
         welcome = self.box.decrypt(b"WELCOME-" + self.parser.reply[10:])
         self.server_transient, self.cookie = PublicKey(welcome[:32]), welcome[32:]
         self.box = Box(self.transient, self.server_transient)
@@ -161,6 +165,15 @@ def test_messages_pass_and_each_pong_has_a_new_nonce(ring: KeyRing) -> None:
         assert peer.box.decrypt(b"CurveZMQMESSAGES" + peer.parser.reply[10:]) == b"\x02\x04PONG"
 
 
+def test_pong_replaces_no_frame_that_has_used_a_nonce(ring: KeyRing) -> None:
+    """A client needs no READY to send its first ping."""
+    peer = Peer(ring).initiate()
+    ready = peer.parser.reply
+    ping = b"\x07MESSAGE" + peer.box.encrypt(b"\x02" + PING, b"CurveZMQMESSAGEC" + (3).to_bytes(8, "big"))[16:]
+    peer.parser.feed(frame_head(len(ping)) + ping)
+    assert peer.parser.reply.startswith(ready + b"\0\x26\x07MESSAGE")
+
+
 ATTACKS: dict[str, tuple[Callable[[Peer], object], str]] = {
     "plain text": (lambda peer: peer.connect_again(handshake("DEALER")), "mechanism NULL"),
     "plain READY": (lambda peer: peer.connect_again(CURVE_GREETING + handshake("DEALER")[64:]), "without HELLO"),
@@ -170,6 +183,9 @@ ATTACKS: dict[str, tuple[Callable[[Peer], object], str]] = {
     "vouch for another key": (lambda peer: peer.initiate(transient=bytes(32)), "vouches for another"),
     "vouch for another node": (lambda peer: peer.initiate(server=bytes(32)), "vouches for another"),
     "replayed message": (lambda peer: (peer.initiate().message(3), peer.message(3)), "repeated"),
+    "deleted message": (lambda peer: (peer.initiate().message(3), peer.message(5)), "missing"),
+    "deleted first message": (lambda peer: peer.initiate().message(4), "missing"),
+    "HELLO without zeros": (lambda peer: peer.hello(b"x" * 64), "without HELLO"),
     "reflected message": (lambda peer: peer.initiate().message(3, purpose=b"MESSAGES"), "has changed"),
     "short nonce": (lambda peer: peer.initiate().parser.feed(b"\0\x09\x07MESSAGE\xff"), "has changed"),
     "short box": (lambda peer: peer.initiate().parser.feed(b"\0\x11\x07MESSAGE" + b"\xff" * 9), "has changed"),
@@ -197,6 +213,19 @@ def test_invalid_key_files_are_ignored(ring: KeyRing) -> None:
     assert known.name_of(keys.public) == "good"
     (ring.known / "good.key").unlink()
     assert known.name_of(keys.public) is None
+
+
+def test_key_is_revoked_by_a_file_of_the_same_size_and_date(ring: KeyRing) -> None:
+    """As after `cp -p` from an image whose files all have one date."""
+    old, known = make_keys(), KnownKeys(ring.known, b"")
+
+    def owner_after(keys: KeyFile) -> str | None:
+        ring.allow("app", keys)
+        os.utime(ring.known / "app.key", (1, 1))
+        return known.name_of(old.public)
+
+    assert owner_after(old) == "app"
+    wait_until(lambda: owner_after(make_keys()) is None, WAIT_S)  # the file system's clock has ticks
 
 
 def test_key_files_of_zmq_auth_can_be_used(tmp_path: Path) -> None:

@@ -3,8 +3,8 @@
 The client sends HELLO and gets WELCOME, which exchange the transient keys of the connection. In INITIATE its permanent
 key vouches for its transient one, and READY accepts that key. After that, each frame is a MESSAGE.
 
-Invariants: no message is accepted before an allowed key has vouched for this connection; the nonces of each side rise,
-so none is used twice and no frame can be replayed.
+Invariants: no message is accepted before an allowed key has vouched for this connection; the nonces of each side rise
+by one, so none is used twice, and no frame of the client can be replayed or deleted.
 """
 
 import os
@@ -85,7 +85,8 @@ class CurveCipher:
             raise PeerFault("a CURVE handshake without HELLO")
         self._client_transient = hello[80:112]
         hello_key = crypto_box_beforenm(self._client_transient, self._server.secret)
-        self._open(hello, 112, b"CurveZMQHELLO---", hello_key)
+        if any(self._open(hello, 112, b"CurveZMQHELLO---", hello_key)):
+            raise PeerFault("a CURVE handshake without HELLO")
         public, self._transient_secret = crypto_box_keypair()
         self._key = crypto_box_beforenm(self._client_transient, self._transient_secret)
         # The cookie lets a server forget the keys until INITIATE. We keep them, and a client cannot look into it.
@@ -129,11 +130,15 @@ class CurveCipher:
     def _open(self, frame: bytes, at: int, nonce_prefix: bytes, key: bytes) -> bytes:
         """Return the content of the box that follows the nonce at offset `at`."""
         nonce = frame[at : at + 8]
+        content = crypto_box_open_easy_afternm(frame[at + 8 :], nonce_prefix + nonce, key)
         number = int.from_bytes(nonce, "big")
         if number <= self._received_nonce:
             raise PeerFault("a CURVE frame is repeated")
+        # libzmq accepts a gap. But without its `UseToken`, a client's next calls would be those of the previous user.
+        if self.is_established and number != self._received_nonce + 1:
+            raise PeerFault("a CURVE frame is missing")
         self._received_nonce = number
-        return crypto_box_open_easy_afternm(frame[at + 8 :], nonce_prefix + nonce, key)
+        return content
 
     def _seal(self, name: bytes, content: bytes, nonce_prefix: bytes) -> bytes:
         self._sent_nonce += 1

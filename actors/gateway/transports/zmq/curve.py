@@ -52,7 +52,7 @@ class KnownKeys:
                 if entry.name.endswith(".key"):
                     with suppress(OSError):
                         status = entry.stat()
-                        seen.append((entry.name, status.st_ino, status.st_mtime_ns, status.st_size))
+                        seen.append((entry.name, status.st_ino, status.st_ctime_ns, status.st_size))
         seen.sort()
         if seen == self._seen:
             return
