@@ -80,7 +80,8 @@ def error_response(error: V2Error) -> V2Response:
 def refusal_response(refused: CallRefused) -> V2Response:
     if refused.is_unauthorized:
         return error_response(V2Error(V2ErrorCode.UNAUTHORIZED, b"Insufficient credentials"))
-    return error_response(V2Error(V2ErrorCode.RAFT_INTERNAL_ERROR, WIRE_ERRORS[refused.code].text.encode()))
+    code = V2ErrorCode.INVALID_FORM if refused.code == ErrorCode.REQUEST_TOO_LARGE else V2ErrorCode.RAFT_INTERNAL_ERROR
+    return error_response(V2Error(code, WIRE_ERRORS[refused.code].text.encode()))
 
 
 def response_fields(cluster_id: bytes, response: V2Response) -> Fields:
