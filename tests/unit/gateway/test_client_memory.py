@@ -4,6 +4,7 @@ import asyncio
 import socket
 from contextlib import ExitStack
 from typing import Any
+from unittest import mock
 
 import pytest
 from clusters import wait_until
@@ -12,6 +13,7 @@ from echo_gateway import EchoGateway, echo_gateway
 from http2_peer import Peer, frame
 
 from actors.gateway.apis.asgi import not_found
+from actors.gateway.apis.pages.routes import OPENAPI, debug_routes
 from actors.gateway.core.sharing import Holder
 from actors.gateway.services.v2 import V2_WAIT
 from actors.gateway.transports.grpc.connection import OPEN_REQUEST_BYTES
@@ -216,3 +218,12 @@ def test_http1_connection_without_complete_request_is_closed() -> None:
         connection.data_received(byte)
         connection.sweep(now)
     assert raw.closing
+
+
+def test_unread_responses_share_the_bytes_of_a_page() -> None:
+    page, send = debug_routes(mock.Mock())["/openapi.json"], mock.AsyncMock()
+    for _ in range(3):
+        asyncio.run(page({"method": "GET", "path": "/openapi.json", "query_string": b""}, mock.AsyncMock(), send))
+    queued = [bytes(each.args[0].get("body", b"")) for each in send.call_args_list]  # as `AsgiBridge` does
+    assert b"".join(queued) == 3 * OPENAPI.read_bytes()
+    assert sum({id(body): len(body) for body in queued}.values()) == OPENAPI.stat().st_size

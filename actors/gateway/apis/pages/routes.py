@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, TypeVar
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.datastructures import QueryParams
 
-from actors.gateway.apis.asgi import PLAIN_TEXT, AsgiApp, Fields, Receive, Routes, Send, respond
+from actors.gateway.apis.asgi import PLAIN_TEXT, AsgiApp, Fields, Receive, Routes, Send, respond, send_head
 from actors.gateway.apis.pages.health import probe_response
 from actors.gateway.apis.pages.node import NodeView
 from protocol.node import ETCD_VERSION, STORAGE_VERSION
@@ -108,7 +108,9 @@ def _get(page: Page, fields: Fields) -> AsgiApp:
     async def serve(scope: Any, _receive: Receive, send: Send) -> None:
         if scope["method"] == "GET":
             status, body = await page(scope["path"], QueryParams(scope["query_string"]))
-            await respond(send, status, fields, body)
+            # Not in pieces, which are copies: thousands of unread responses can share one large page.
+            await send_head(send, status, [*fields, (b"content-length", b"%d" % len(body))])
+            await send({"type": "http.response.body", "body": body})
         else:
             await respond(send, 405, [*PLAIN_TEXT, (b"allow", b"GET")], b"Method Not Allowed\n")
 
