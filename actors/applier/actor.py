@@ -725,7 +725,7 @@ class ApplierActor:
         return []
 
     def _advance_reads(self, store: MvccStore) -> list[Effect]:
-        return self._reads.advance(store, self._status_fields())
+        return self._reads.advance(store, self._status_fields()) + self._defragment(store)
 
     def _oldest_needed(self, store: MvccStore) -> int:
         return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._scheduler.now))

@@ -57,7 +57,7 @@ class ReadQueue:
         self._postponed: dict[Ticket, ReadJob] = {}
         """Responses of commands that wait for `resume`, the oldest first."""
         self._after_compaction: dict[Ticket, tuple[int, bytes]] = {}
-        """Hashes. They stop a compaction, so they would do that without end if they could begin during one."""
+        """Hashes, which would stop a compaction without end, and defragmentations, which would free too little."""
         self.defragmentations: list[Ticket] = []
         """Requests that the applier carries out itself."""
 
@@ -221,10 +221,10 @@ class ReadQueue:
     ) -> None:
         if not isinstance(result, ReadJob):
             self._start(store, ticket, job_of(result), is_command=False)
+        elif store.compacting and (result.deferred or result.compaction_max == NO_COMPACTION):
+            self._after_compaction[ticket] = request
         elif result.deferred:
             self.defragmentations.append(ticket)
-        elif result.compaction_max == NO_COMPACTION and store.compacting:
-            self._after_compaction[ticket] = request
         else:
             self._start(store, ticket, result, is_command=False)
 

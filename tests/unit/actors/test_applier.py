@@ -785,6 +785,24 @@ def test_defragmentation_runs_in_background_and_frees_space(node: Node) -> None:
     assert [(late.ticket[2], late.code) for late in sent(effects, CallAnswered)] == [(0, 0), (1, 0)]
 
 
+def test_defragmentation_waits_for_a_running_compaction(node: Node) -> None:
+    for _ in range(4):
+        node.apply(node.puts(*[b"k"] * SLICE_ROWS))
+    store = node.actor.store
+    assert store is not None
+    before = store.size
+    node.apply(node.commands(CommandKind.COMPACT, CompactionRequest(revision=store.revision).SerializeToString()))
+    node.read(ReadKind.DEFRAGMENT, b"")
+    assert store.compacting
+    assert not node.background
+    effects = node.work()
+    node.background += [effect for effect in effects if isinstance(effect, RunInBackground)]
+    while node.background:
+        effects += node.run_background()
+    assert [late.code for late in sent(effects, CallAnswered)] == [ErrorCode.OK]
+    assert store.size < before / 100
+
+
 def test_stop_waits_for_one_table_of_a_defragmentation(node: Node) -> None:
     origin = Origin(MEMBER, GATEWAY, 1)
     body = DefragmentRequest().SerializeToString()
