@@ -35,8 +35,8 @@ COMPILED_MODULES: Final = {
     "actors/gateway": ("actor loop"),
     "actors/gateway/apis": ("rpc"),
     "actors/gateway/core": (
-        "admission authorization batches calls dispatcher early_replies late_answers lookups meter methods quota reads "
-        "router sharing streams watermark writes"
+        "admission authorization batches calls dispatcher early_replies late_answers lookups meter methods order quota "
+        "reads router sharing streams watermark writes"
     ),
     "actors/gateway/services": ("lease"),
     "actors/gateway/services/kv": ("methods validation"),

@@ -76,6 +76,8 @@ class Call:
         self.deadline = deadline
         self.credentials = credentials
         self.on_answer = on_answer
+        self.is_new_work = call_id is not None
+        """Whether it is a client's call, or a step with which such a call begins."""
         self.identity = NO_IDENTITY
         self.is_open = False
         self.is_finished = False
@@ -91,6 +93,8 @@ class Call:
         """Gets the answer to the current step, instead of the caller."""
         self.begin_again: Callable[[Call], None] | None = None
         """Called if the current step succeeds, when that only precedes the first one."""
+        self.leave_line: Callable[[Call], None] | None = None
+        """Called at its end, if it has kept a place in the `WriteOrder`."""
         self.kind = 0
         self.request = b""
         """With `kind`, what the current step sends in its batch."""
@@ -113,7 +117,7 @@ class Call:
     @property
     def can_be_refused(self) -> bool:
         """Not the gateway's own calls, which clean up or check health, nor those whose retry would overtake others."""
-        return self.id is not None and not self.credentials.is_node and not self.credentials.holder.has_one_queue
+        return self.is_new_work and not self.credentials.is_node and not self.credentials.holder.has_one_queue
 
 
 class WaitingRoom(Protocol):
@@ -248,10 +252,12 @@ class Calls:
             holder, 1, len(call.body), len(response), self.scheduler.now - call.began_at
         ):
             self.meter.report(self._activity(call, code, response))
-        if code == _REFUSED:
+        if code == _REFUSED and not (call.is_new_work and call.id is None):  # or it would count twice
             self.meter.count_overload(holder)
         self.close(call)
         call.is_finished = True
+        if call.leave_line is not None:
+            call.leave_line(call)
         if call.steps is not None:
             call.steps.close()
         # A batch without an answer keeps the call, but counts only `request`.

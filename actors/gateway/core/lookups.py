@@ -3,10 +3,8 @@ a key above `limits.max_key_bytes` is allowed if it exists already.
 
 They wait before the log and go one at a time: a read of their keys, then the command. Reads in parallel would all see
 the store before the first command. Copies that fit into the quota even with the largest values do not wait.
-Invariant: the later commands of a ZeroMQ client do not overtake one that waits here.
 """
 
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -15,7 +13,7 @@ import msgpack
 from actors.gateway.core.calls import Call, Calls, Steps
 from actors.gateway.core.methods import Lookup, Route, linearizable
 from actors.gateway.core.quota import Quota
-from actors.gateway.core.sharing import Holder
+from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TurnHook
 from config.cluster import LimitsConfig
 from protocol.commands import ReadKind
@@ -31,8 +29,8 @@ class Lookups:
         self, limits: LimitsConfig, calls: Calls, quota: Quota, ask: Callable[[Call, Route, bytes], None]
     ) -> None:
         """`ask` is `Core.ask`."""
-        self._queues: dict[Holder, deque[tuple[Call, Route, bytes]]] = {}
-        """In the order of their turns. That of the current call stays, even if it is empty."""
+        self._turns: FairQueue[Call] = FairQueue()
+        self._commands: dict[Call, tuple[Route, bytes]] = {}
         self._current: Call | None = None
         self._limits = limits
         self._calls = calls
@@ -44,13 +42,10 @@ class Lookups:
     def takes(self, call: Call, route: Route, body: bytes) -> bool:
         """Return whether an open call must wait; if so, it is asked again later."""
         lookup = route.lookup
-        if (lookup is None and not self._queues) or call is self._current:
+        if lookup is None or call is self._current or self._can_skip(call, lookup):
             return False
-        holder = call.credentials.holder
-        is_behind = holder.has_one_queue and holder in self._queues
-        if not is_behind and (lookup is None or self._can_skip(call, lookup)):
-            return False
-        self._queues.setdefault(holder, deque()).append((call, route, body))
+        self._turns.append(call.credentials.holder.path, call)
+        self._commands[call] = (route, body)
         self._hook.plan()
         return True
 
@@ -62,15 +57,12 @@ class Lookups:
         return not self._too_long(lookup) and self._quota.promise(call, copied_bytes_max)
 
     def _begin_next(self) -> bool:
-        while self._queues and self._current is None:
-            holder = next(iter(self._queues))
-            queue = self._queues.pop(holder)
-            if queue:
-                self._queues[holder] = queue
-                call, route, body = queue.popleft()
-                self._calls.refuse_if_late(call)
-                if call.is_open:
-                    self._begin(call, route, body)
+        while self._turns and self._current is None:
+            call = self._turns.popleft()
+            route, body = self._commands.pop(call)
+            self._calls.refuse_if_late(call)
+            if call.is_open:
+                self._begin(call, route, body)
         return False
 
     def _begin(self, call: Call, route: Route, body: bytes) -> None:
@@ -96,8 +88,9 @@ class Lookups:
             self._hook.plan()
 
     def waiting_calls(self) -> list[Call]:
-        return [call for queue in self._queues.values() for call, _, _ in queue]
+        return list(self._commands)
 
     def drop_closed(self) -> None:
-        for holder, queue in self._queues.items():
-            self._queues[holder] = deque([each for each in queue if each[0].is_open])
+        for call in [call for call in self._commands if not call.is_open]:
+            self._turns.discard(call)
+            del self._commands[call]

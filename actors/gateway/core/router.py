@@ -28,6 +28,7 @@ from actors.gateway.core.methods import (
     internal,
     linearizable,
 )
+from actors.gateway.core.order import WriteOrder
 from actors.gateway.core.quota import Quota
 from actors.gateway.core.reads import Reads
 from actors.gateway.core.spools import ClientSpools
@@ -114,6 +115,7 @@ class Core:
         late = LateAnswers(calls, watermark, self.spools)
         self._early = EarlyReplies(identity, watermark, self.access)
         self.quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
+        self.order = WriteOrder(calls, self.ask)
         self._lookups = Lookups(config.limits, calls, self.quota, self.ask)
         self.writes = Writes(calls, numbers, watermark, late, self._early, self.quota, self.has_leader)
         self.reads = Reads(calls, numbers, watermark, late, self.metrics, election_timeout_ms, self.has_leader)
@@ -149,12 +151,16 @@ class Core:
         self.calls.add(call_id, call)
         self.route(call)
 
-    def request(self, method: Method, body: bytes, credentials: Credentials, on_answer: OnAnswer) -> None:
+    def request(
+        self, method: Method, body: bytes, credentials: Credentials, on_answer: OnAnswer, *, is_new_work: bool = False
+    ) -> None:
         """Make a request of the gateway's own, with the credentials of the client that caused it.
 
-        `on_answer` is called exactly once, possibly within this call.
+        `on_answer` is called exactly once, possibly within this call. Only new work is refused for its delay.
         """
-        self.route(Call(None, method, body, None, credentials, on_answer, self.scheduler.now))
+        call = Call(None, method, body, None, credentials, on_answer, self.scheduler.now)
+        call.is_new_work = is_new_work
+        self.route(call)
 
     def cancel(self, call_id: int) -> None:
         """Forget a call whose client is gone; its command may still be applied."""
@@ -212,10 +218,11 @@ class Core:
         """Begin a call again after this member has caught up, because its copy of the auth store may be too old."""
         self.ask(call, BARRIER, b"")
         call.begin_again = self._route_again
+        self.order.keep_place(call)
 
     def _route_again(self, call: Call) -> None:
         call.credentials = call.credentials._replace(has_caught_up=True)
-        self.route(call)
+        self.order.after_detour(call, self.route)
 
     # --- for services ------------------------------------------------------------------------------
 
@@ -268,7 +275,13 @@ class Core:
         self.open(call)
         if is_over_quota:
             self.quota.refuse_after_alarm(call)
-        elif not self._lookups.takes(call, route, body):
+        elif self.order.lines and self.order.takes(call, route, body):
+            return
+        elif self._lookups.takes(call, route, body):
+            self.order.keep_place(call)
+        else:
+            if self.order.lines:
+                self.order.leave(call)
             call.can_scan = route.can_scan
             self.writes.add(call, route.kind, body)
 

@@ -39,11 +39,9 @@ class Holder:
         "has_one_queue",
         "id",
         "in_bytes",
-        "is_checking",
         "is_stranger",
         "kept_bytes",
         "leases",
-        "on_checked",
         "out_bytes",
         "path",
         "peer",
@@ -68,9 +66,6 @@ class Holder:
         """Whether the client has made no call yet, or none with valid credentials while authentication is enabled."""
         self.has_one_queue = False
         """As over ZeroMQ: its writes keep their order, and what its streams have not read counts together."""
-        self.is_checking = False
-        """Whether the check of its last call goes on in later turns, so that the next call would overtake it."""
-        self.on_checked: Callable[[], None] | None = None
         self.user = ""
         self.group: Path = (None, address, self.second)
         """The same for connections that cannot be told apart."""

@@ -74,7 +74,7 @@ def _add_candidate(key: bytes, lease: int, value: bytes) -> Steps[tuple[int, rpc
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
     request = rpc.TxnRequest(compare=[created_at(key, 0)], success=[put], failure=[get])
-    answer = yield from ask(TXN, request, rpc.TxnResponse, repeatable=True)
+    answer = yield from ask(TXN, request, rpc.TxnResponse, repeatable=True, is_new_work=True)
     if answer.succeeded:
         return answer.header.revision, answer.header, True
     return answer.responses[0].response_range.kvs[0].create_revision, answer.header, False

@@ -32,6 +32,7 @@ class StoreRequest(NamedTuple):
 
     method: Method
     body: bytes
+    is_new_work: bool
 
 
 class WaitForEvents(NamedTuple):
@@ -61,7 +62,9 @@ _RETRIED_ERRORS: Final = frozenset(
 )
 
 
-def ask(method: Method, request: Message, response: type[M], *, repeatable: bool) -> Steps[M]:
+def ask(
+    method: Method, request: Message, response: type[M], *, repeatable: bool, is_new_work: bool = False
+) -> Steps[M]:
     """Make a request to the store and return the response.
 
     Args:
@@ -69,6 +72,7 @@ def ask(method: Method, request: Message, response: type[M], *, repeatable: bool
         request: the protobuf request.
         response: the class of the response.
         repeatable: repeat the request if a change of leader leaves its outcome unknown.
+        is_new_work: the flow can do without it, so it is refused under overload, and left out if the client is gone.
 
     Raises:
         ClientError: the store has returned an error.
@@ -76,9 +80,10 @@ def ask(method: Method, request: Message, response: type[M], *, repeatable: bool
     body = request.SerializeToString()
     while True:
         try:
-            answer: bytes = yield StoreRequest(method, body)
+            answer: bytes = yield StoreRequest(method, body, is_new_work)
         except ClientError as refused:
             if repeatable and refused.code in _RETRIED_ERRORS:
+                is_new_work = False  # the flow must learn what the first attempt has done
                 continue
             raise
         return response.FromString(answer)
@@ -189,11 +194,11 @@ class _Session:
             self.stream.fail(error)
             self._end(ErrorCode.INTERNAL)
         else:
-            if isinstance(step, StoreRequest):
-                on_answer = partial(self.stream.run, self._on_answer)
-                self._shared.core.request(step.method, step.body, self.stream.head.credentials, on_answer)
-            elif self._has_ended:
+            if self._has_ended and (isinstance(step, WaitForEvents) or step.is_new_work):
                 self._run_next_step(CallEnded())
+            elif isinstance(step, StoreRequest):
+                on_answer, credentials = partial(self.stream.run, self._on_answer), self.stream.head.credentials
+                self._shared.core.request(step.method, step.body, credentials, on_answer, is_new_work=step.is_new_work)
             else:
                 self._awaited = step
                 self.resume()

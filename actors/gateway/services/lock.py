@@ -57,7 +57,7 @@ def _join_queue(prefix: bytes, key: bytes, lease: int) -> Steps[tuple[int, rpc.R
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
     first = rpc.RequestOp(request_range=oldest_key_request(prefix))
     request = rpc.TxnRequest(compare=[created_at(key, 0)], success=[put, first], failure=[get, first])
-    answer = yield from ask(TXN, request, rpc.TxnResponse, repeatable=True)
+    answer = yield from ask(TXN, request, rpc.TxnResponse, repeatable=True, is_new_work=True)
     created: int = answer.header.revision
     if not answer.succeeded:
         created = answer.responses[0].response_range.kvs[0].create_revision
@@ -78,7 +78,8 @@ def session_lease(lease: int) -> Steps[tuple[int, bool]]:
     if lease:
         return lease, False
     # Not repeated: a lease of an unknown grant expires.
-    granted = yield from ask(GRANT, rpc.LeaseGrantRequest(TTL=SESSION_TTL_S), rpc.LeaseGrantResponse, repeatable=False)
+    request = rpc.LeaseGrantRequest(TTL=SESSION_TTL_S)
+    granted = yield from ask(GRANT, request, rpc.LeaseGrantResponse, repeatable=False, is_new_work=True)
     return granted.ID, True
 
 

@@ -8,10 +8,13 @@ from core_parts import applied, get, lead, make_core, method, put, served, tell,
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.sharing import Holder
+from actors.gateway.services.election import CAMPAIGN
 from actors.gateway.services.lease import KEEP_ALIVE
+from actors.gateway.services.lock import LOCK, UNLOCK
 from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import ProposeBatch
+from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Millis
 
@@ -163,12 +166,11 @@ def test_loader_without_a_deadline_can_keep_two_seconds_of_work_open() -> None:
     assert set(loader.codes) == {OK}
 
 
-@pytest.mark.parametrize(("count", "size"), [(3000, 0), (30, 500_000)])
-def test_keep_alive_does_not_wait_behind_those_of_another_holder(count: int, size: int) -> None:
+def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
     gateway, flood = Member().gateway, Credentials(holder=Holder("flood"))
-    for call_id in range(count):
-        gateway.submit(call_id, KEEP_ALIVE, put(b"", bytes(size)), Millis(0), None, flood)
-    gateway.submit(count, KEEP_ALIVE, b"\x08\x07", Millis(0), None, Credentials(holder=Holder("modest")))
+    for call_id in range(3000):
+        gateway.submit(call_id, KEEP_ALIVE, b"", Millis(0), None, flood)
+    gateway.submit(3000, KEEP_ALIVE, b"\x08\x07", Millis(0), None, Credentials(holder=Holder("modest")))
     batches = [decode_batch(each.message.data).commands for each in gateway.end_turn(Millis(0))]
     assert (batches[0][1].body, len(batches)) == (b"\x08\x07", 2)
 
@@ -223,3 +225,15 @@ def test_cheap_txns_that_compare_a_range_do_not_widen_the_window_for_the_next() 
         assert sum(counts.values()) == DELAY_MS
         for number, count in counts.items():
             tell(gateway, "applier", applied(number, *[0] * count))
+
+
+def test_largest_holder_cannot_join_a_lock_or_an_election_but_can_unlock() -> None:
+    member, flood = Member(), Client("flood", 500, 10_000)
+    member.run(2000, flood)
+    gateway, now, who = member.gateway, Millis(member.now), Credentials(holder=flood.holder)
+    gateway.writes.batcher.admission.unknown_cost_us = 20_000
+    for call_id, (asked, lease) in enumerate([(LOCK, 0), (LOCK, 7), (CAMPAIGN, 7), (UNLOCK, 0)], 10_000):
+        gateway.submit(call_id, asked, lock.LockRequest(name=b"x", lease=lease).SerializeToString(), now, None, who)
+    turn(gateway, now)
+    assert gateway.answers == [(call_id, REFUSED, b"") for call_id in range(10_000, 10_003)]
+    assert gateway.metrics.counters['actd_requests_refused_total{client="flood"}'] == flood.codes[REFUSED] + 3

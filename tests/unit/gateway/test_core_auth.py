@@ -7,6 +7,7 @@ from core_parts import ME, MEMBERS, applied, get, lead, make_core, method, only_
 from actors.gateway.actor import Gateway
 from actors.gateway.core.credentials import NO_CREDENTIALS, NODE_CREDENTIALS, Credentials, read_credentials
 from actors.gateway.core.methods import RequiredAccess
+from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.auth.passwords import BcryptPasswords
 from actors.gateway.services.auth.service import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX, VERIFY_PASSWORD, Authenticator
@@ -500,3 +501,24 @@ def test_members_change_only_after_the_copy_has_caught_up(core: Gateway, *, was_
     call(core, 1, "MemberRemove", rpc.MemberRemoveRequest(ID=5).SerializeToString(), who, "Cluster")
     (barrier,) = decode_batch(only_turn(core).data).commands
     assert (decode_with_identity(barrier.body) if was_enabled else barrier).kind == ReadKind.BARRIER
+
+
+@pytest.mark.parametrize("first", ["put", "cancelled put", "get"])
+def test_zeromq_write_stays_behind_a_call_whose_token_is_not_applied_yet(core: Gateway, first: str) -> None:
+    """A read passes, and no write waits for the answer to the first call."""
+    bob = Credentials("bob.6", holder=Holder())
+    bob.holder.has_one_queue = True
+    call(core, 1, "Range" if first == "get" else "Put", get(b"1"), bob)
+    number, _ = bare_command(core)
+    changed(core, ("bob", "bob.6"), at=6)
+    call(core, 2, "Put", put(b"2"), bob)
+    call(core, 3, "Range", get(serializable=True), bob)
+    assert only_command(core)[1][1] == ReadKind.RANGE
+    if first == "cancelled put":
+        core.cancel(1)
+    else:
+        tell(core, "applier", served(number, (0, b"")))
+    call(core, 4, "Put", put(b"4"), bob)
+    [writes] = [decode_batch(batch.data).commands for batch in turn(core) if batch.kind == "ProposeBatch"]
+    keys = [rpc.PutRequest.FromString(decode_with_identity(body)[2]).key for _, body in writes]
+    assert keys == ([b"1", b"2", b"4"] if first == "put" else [b"2", b"4"])

@@ -34,7 +34,7 @@ class LargeTxns:
 
     def _add(self, call: Call) -> None:
         self._core.open(call)
-        call.credentials.holder.is_checking = True
+        self._core.order.keep_place(call)
         self._new.append(call.credentials.holder.path, call)
         self._task.plan()
 
@@ -53,8 +53,8 @@ class LargeTxns:
         else:
             (call, steps), self._parsed = self._parsed, None
         if not call.is_open or self._step(call, steps):
-            _end_check(call)
-        elif self._parsed is None and not (is_new and self._long):
+            return self._has_work()
+        if self._parsed is None and not (is_new and self._long):
             self._parsed = (call, steps)
         else:
             self._long.append(call.credentials.holder.path, call)
@@ -69,7 +69,7 @@ class LargeTxns:
             self._core.calls.close(call)
             # From the beginning, because the client's token may have become invalid meanwhile.
             call.method = TXN._replace(check=lambda _body, _operations_max: route)
-            self._core.route(call)
+            self._core.order.after_detour(call, self._core.route)
         except Exception as error:  # noqa: BLE001 - only this txn fails
             self._core.calls.fail(call, ClientError(ErrorCode.MALFORMED) if isinstance(error, DecodeError) else error)
         else:
@@ -84,11 +84,3 @@ class LargeTxns:
             if not call.is_open:
                 self._new.discard(call)
                 self._long.discard(call)
-                _end_check(call)
-
-
-def _end_check(call: Call) -> None:
-    holder = call.credentials.holder
-    holder.is_checking = False
-    if holder.on_checked is not None:
-        holder.on_checked()

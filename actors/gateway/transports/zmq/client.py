@@ -125,7 +125,7 @@ class ZmqClient:
         """Whether `submit` has yielded because its next call must wait."""
         self._budget = budget
         self._dispatcher = dispatcher
-        self._on_output = holder.on_checked = on_output
+        self._on_output = on_output
         self._calls: dict[int, tuple[int, int]] = {}
         """The dispatcher's call id and the call's amount in the budget."""
         self._held = 0
@@ -150,7 +150,7 @@ class ZmqClient:
                 yield
             method = METHODS_BY_NUMBER.get(number)
             amount = budget.amount_of(len(body) + len(self.credentials.token))
-            while self.holder.is_checking or not budget.has_room(self._held, amount):
+            while not budget.has_room(self._held, amount):
                 self.is_full = True
                 yield
                 self.is_full = False
@@ -207,7 +207,7 @@ class ZmqClient:
         """Cancel everything, and drop what is not sent."""
         self.cancel([*self._calls, *self._streams])
         assert self._held == 0, "the open calls are miscounted"
-        self._replies, self._frames, self.holder.on_checked = [], [], None
+        self._replies, self._frames = [], []
         self._outbox.clear()
 
     # --- streams ----------------------------------------------------------------------------------
