@@ -16,7 +16,7 @@ from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp,
 from storage.mvcc import history
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "unit" / "gateway"))
-from watch_world import WatchClient, WatchWorld
+from watch_world import HUB_STEP_S, WatchClient, WatchWorld
 
 KEYS = [b"a", b"aa", b"ab", b"b", b"c"]
 keys = st.sampled_from(KEYS)
@@ -31,7 +31,7 @@ TIGHT = (
     (events, "EVENT_CREDIT_BYTES", 400),
     (hub, "CONSUMED_STEP_BYTES", 100),
     (hub, "JOB_WATCHERS_MAX", 3),
-    (hub, "COST_PER_TURN", 7),
+    (hub, "TURN_S", 2 * HUB_STEP_S),
     (delivery, "ENCODED_COST_MAX", 2),
     (streams, "HIGH_WATER_BYTES", 200),
     (streams, "BURST_BYTES", 300),

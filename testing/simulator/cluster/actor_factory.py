@@ -3,6 +3,7 @@
 Only this module calls the constructors of production actors. Tests of the checkers replace single methods.
 """
 
+import itertools
 import random
 from collections.abc import Callable
 from functools import partial
@@ -13,12 +14,14 @@ from actors.gateway.actor import Gateway
 from actors.gateway.services.auth.service import Authenticator
 from actors.raft.actor import RaftActor
 from actors.runtime.actor import Actor
+from actors.runtime.scheduler import TURN_S
 from actors.snapshot_export import SnapshotExporter
 from actors.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from actors.wal import WalActor
 from config.cluster import ClusterConfig
 from protocol.messages.lifecycle import SpawnRequested
 from protocol.node import NodeIdentity
+from storage.engine.engine import SLICE_ROWS
 from storage.hash import hash_slices
 from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.clients.history import Call
@@ -59,6 +62,8 @@ class ProductionActorFactory:
     def make_gateway(self, node: Machine, identity: NodeIdentity) -> Actor:
         gateway = Gateway(identity, self._config, node.faulty_disk.disk, self.make_authenticator(node))
         gateway.unix_ns = lambda: node.unix_ms() * 1_000_000
+        # A turn has a slice of steps, so with small limits even the few watchers of a run need several turns.
+        gateway.watch.hub.clock = itertools.count(0.0, TURN_S / SLICE_ROWS).__next__
         return gateway
 
     def make_authenticator(self, node: Machine) -> Authenticator | None:

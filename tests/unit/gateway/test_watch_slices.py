@@ -5,7 +5,7 @@ from collections.abc import Callable
 from types import FrameType
 
 import pytest
-from watch_world import WatchClient, WatchWorld
+from watch_world import HUB_STEP_S, WatchClient, WatchWorld
 
 from actors.gateway.core.sharing import Holder
 from actors.gateway.services.watch import delivery, hub
@@ -23,8 +23,8 @@ NO_DELETE = [rpc.WatchCreateRequest.NODELETE]
 @pytest.fixture(name="world")
 def world_with_keys(monkeypatch: pytest.MonkeyPatch) -> WatchWorld:
     """A store with `KEYS` keys from revision 2 on, and turns that are short."""
-    monkeypatch.setattr(hub, "COST_PER_TURN", 200)
     monkeypatch.setattr(hub, "JOB_WATCHERS_MAX", 50)
+    monkeypatch.setattr(hub, "TURN_S", 20 * HUB_STEP_S)
     monkeypatch.setattr(delivery, "ENCODED_COST_MAX", 2000)
     world = WatchWorld(progress_interval_ms=1000)
     puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"k%03d" % number)) for number in range(KEYS)]

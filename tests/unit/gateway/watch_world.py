@@ -4,6 +4,7 @@
 Tests control the queues, so any message can be late. The model compares whole states of the store, not its event log.
 """
 
+import itertools
 import random
 from collections import deque
 from typing import Any, Final, NamedTuple
@@ -30,6 +31,8 @@ from testing.simulator.storage.store_driver import StoreDriver
 
 ALL: Final = b"\x00"
 INVALID_WATCH_ID: Final = -1
+
+HUB_STEP_S = 5e-6
 
 
 class Change(NamedTuple):
@@ -194,6 +197,7 @@ class WatchWorld:
         )
         lead(self.core, 3)
         self.core.watermark.revision = Revision(1)
+        self.core.watch.hub.clock = itertools.count(0.0, HUB_STEP_S).__next__
         self.core.watch.max_response_bytes = max_response_bytes
         self.table, self.spools, self.hub = self.core.streams, self.core.spools, self.core.watch.hub
         self.now = Millis(0)

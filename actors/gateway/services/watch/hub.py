@@ -7,8 +7,8 @@ log in slices for up to `JOB_WATCHERS_MAX` watchers (READING) until they are syn
 at the cursor of the watcher whose turn it is, and takes others with the same or a later cursor. A job whose slice ends
 inside a revision is *unfinished*; such jobs alternate with new ones, because one revision can have a thousand slices.
 
-All work that grows with the number of watchers is a *task*: a generator that yields the cost of its last step. Tasks
-run one after the other, `COST_PER_TURN` in each turn, so a message of the applier is handled as if it had come later.
+All work that grows with the number of watchers is a *task*: a generator that yields after each short step. Tasks
+run one after the other, for `TURN_S` in each turn, so a message of the applier is handled as if it had come later.
 
 Invariants:
 * a watcher gets the events of each revision together, in order, once, without gaps, or is cancelled as compacted;
@@ -26,6 +26,7 @@ from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.streams import Stream
 from actors.gateway.services.watch.delivery import Delivery, LargeRevision
 from actors.gateway.services.watch.responses import VARIANT, WITH_PREVIOUS, Chunk, Event, watch_id_field
+from actors.runtime.scheduler import TURN_S
 from protocol.errors import ClientError, ErrorCode
 from protocol.message import LocalMessage
 from protocol.messages.gateway_applier import (
@@ -54,14 +55,10 @@ UNFINISHED_JOBS_MAX: Final = 4
 """Each keeps a revision in memory or in spools. One `Holder.group` has at most one."""
 CONSUMED_STEP_BYTES: Final = 1024 * 1024
 """The gateway acknowledges published events to the applier in steps of this size."""
-COST_PER_TURN: Final = 10_000
-"""The work of tasks in one turn, in events to encode: some milliseconds."""
-WATCHER_COST: Final = 5
-"""The cost of one response, or of changing the state of one watcher."""
 KEY_BYTES_PER_WATCHER: Final = 256
 """A watcher counts once more against the limit for each this many bytes of its keys."""
 
-Steps = Iterator[int]
+Steps = Iterator[None]
 
 
 class WatcherState(Enum):
@@ -173,7 +170,9 @@ class WatchHub:
         """While there are any, `work` must be called in each turn."""
         self.on_work: Callable[[], None] = lambda: None
         """Called when a task is left for later turns, or a session begins."""
-        self._cost_left = COST_PER_TURN
+        self.clock: Callable[[], float] = lambda: 0.0
+        """As `Scheduler.clock`."""
+        self._left_s = TURN_S
         self._published: list[EventsApplied] = []
         """The messages of the last task if that has not begun; it takes the next message too."""
         self._is_delivering = False
@@ -327,7 +326,7 @@ class WatchHub:
             if watcher.state is WatcherState.BEHIND:
                 del owner.behind[watcher]
                 self._enqueue(watcher)
-            yield WATCHER_COST
+            yield
 
     # --- tasks -------------------------------------------------------------------------------------
 
@@ -342,17 +341,16 @@ class WatchHub:
 
     def work(self) -> None:
         """Continue the tasks in a new turn."""
-        self._cost_left = COST_PER_TURN
+        self._left_s = TURN_S
         self._run_tasks()
 
     def _run_tasks(self) -> None:
-        while self.tasks and self._cost_left > 0:
+        ends_at_s = self.clock() + self._left_s
+        while self.tasks and self._left_s > 0:
             # A task that has raised an exception is exhausted, and is removed in the next turn.
-            cost = next(self.tasks[0], None)
-            if cost is None:
+            if next(self.tasks[0], True):
                 self.tasks.popleft()
-            else:
-                self._cost_left -= cost
+            self._left_s = ends_at_s - self.clock()
 
     # --- for the applier ---------------------------------------------------------------------------
 
@@ -363,7 +361,7 @@ class WatchHub:
 
     def take(self) -> list[LocalMessage]:
         """Return the messages to the applier; called at the end of each turn."""
-        self._cost_left = COST_PER_TURN
+        self._left_s = TURN_S
         if self._requested_previous is not None and not self.watchers and not self._waiting:
             self.outbox.append(UnsubscribeEvents(session=self._session))
             self._end_session()
@@ -410,7 +408,7 @@ class WatchHub:
             if owner in self._waiting:
                 del self._waiting[owner]
                 owner.stream.run(owner.resume)
-                yield 20 * WATCHER_COST
+                yield
 
     def on_applied(self, message: EventsApplied) -> None:
         """Send published events to the synced watchers."""
@@ -441,7 +439,7 @@ class WatchHub:
             if message.through > through:
                 events += [event for event in _events_of(message.records, message.previous) if event.main > through]
                 through = message.through
-            yield len(message.records)
+            yield
         yield from self._send_live(events, through)
         yield from self._report_progress()
 
@@ -454,7 +452,7 @@ class WatchHub:
     def _report_progress(self) -> Steps:
         for owner in list(self._pending):
             owner.on_progress()
-            yield WATCHER_COST
+            yield
 
     def on_read(self, message: EventsRead) -> None:
         """Send a slice of the log to the watchers of the current job."""
@@ -533,7 +531,7 @@ class WatchHub:
                     if watcher.state is WatcherState.SYNCED and watcher.next <= revision:
                         self._skipped.add(watcher)
                         self._fall_behind(watcher, first)
-                    yield WATCHER_COST
+                    yield
         finally:
             self._is_delivering = False
 
@@ -557,11 +555,8 @@ class WatchHub:
         for group, low, high in index.match(delivery.keys):
             for watcher in list(group):
                 if watcher.state is state and watcher.next <= through:
-                    cost = delivery.cost
                     self._send(watcher, delivery, low, high)
-                    yield WATCHER_COST + delivery.cost - cost
-                else:
-                    yield 1
+                yield
 
     def _send(self, watcher: Watcher, delivery: Delivery, low: int, high: int) -> None:
         """Send responses while the stream is writable; leave the rest to the log."""
@@ -672,7 +667,7 @@ class WatchHub:
         index: KeyRanges[dict[Watcher, None]] = KeyRanges()
         for watcher in watchers if ended else []:
             _group_in(index, watcher)[watcher] = None
-            yield WATCHER_COST
+            yield
         yield from self._deliver(index, ended, message.next_main - 1, WatcherState.READING)
         self._read_on(watchers, message, self._kept(events[len(ended) :], watchers))
 
@@ -704,7 +699,7 @@ class WatchHub:
                 elif chunk is not None:
                     watcher.owner.send_events(watcher, chunk)
                     self.delivered += len(chunk.ends)
-                yield WATCHER_COST
+                yield
 
     def _read_on(
         self, watchers: list[Watcher], message: EventsRead, incomplete_revision: list[Event] | LargeRevision[Watcher]

@@ -19,7 +19,7 @@ from actors.gateway.core.methods import AtLearner, StreamMethod, internal, seria
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import FairQueue
 from actors.gateway.core.streams import Stream, StreamHandler
-from actors.gateway.services.watch.hub import WATCHER_COST, Steps, Watcher, WatcherState, WatchHub
+from actors.gateway.services.watch.hub import Steps, Watcher, WatcherState, WatchHub
 from actors.gateway.services.watch.responses import (
     CREATED,
     INVALID_WATCH_ID,
@@ -55,8 +55,6 @@ WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
 """A stream ends if more bytes of its requests than this wait for the store."""
 REQUEST_OVERHEAD_BYTES: Final = 100
 """Added to the size of each waiting request."""
-RESUMED_PER_TURN_MAX: Final = 64
-"""Waiting requests that a stream handles in one turn."""
 COPIED_EVENTS_BYTES_MAX: Final = 2048
 """Smaller events are copied for each watcher; larger ones are shared between streams."""
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -114,7 +112,7 @@ class ProgressNotifications:
                 watcher.flags &= ~SENT_SINCE_CHECK
             elif watcher.flags & PROGRESS and hub.is_up_to_date(watcher):
                 stream.send(self._header(hub.live) + watch_id_field(watcher.watch_id))
-            yield WATCHER_COST
+            yield
         self._plan(stream.call_id, now)
 
     def _plan(self, call_id: int, now: Millis) -> None:
@@ -148,8 +146,9 @@ class WatchService:
         """Streams with waiting requests that can be handled now."""
         self._timer = Timer(core.scheduler, lambda: self.notifications.send_due(core.scheduler.now))
         self._task = Task(core.scheduler, self._work, is_bulk=True)
+        self._resumption = Task(core.scheduler, self._resume_next)
         self._hook = TurnHook(core.scheduler, self._end_turn)
-        hub.on_work = self._on_work
+        hub.on_work, hub.clock = self._on_work, self._clock
         core.streams.serve(WATCH, self._open)
         core.handlers.add(EventsSubscribed, lambda message: self._guard(lambda: hub.on_subscribed(message), None))
         core.handlers.add(EventsApplied, lambda message: self._guard(lambda: hub.on_applied(message), None))
@@ -172,21 +171,25 @@ class WatchService:
             for stream in self.hub.streams_of(watchers):
                 self.core.streams.abort(stream, ErrorCode.INTERNAL)
 
+    def _clock(self) -> float:
+        return self.core.scheduler.clock()
+
     def _on_work(self) -> None:
         self._hook.plan()
-        if self.hub.tasks or self._resuming:
+        if self.hub.tasks:
             self._task.plan()
 
     def _work(self) -> bool:
-        """Continue the hub's tasks and the waiting requests of one stream."""
-        if self.hub.tasks:
-            self._guard(self.hub.work, None)
-        if self._resuming:
-            resumed = self._resuming.popleft()
-            resumed.stream.run(resumed.resume)
+        self._guard(self.hub.work, None)
         self._hook.plan()
         self._task.note(is_behind=bool(self.hub.tasks))
-        return bool(self.hub.tasks or self._resuming)
+        return bool(self.hub.tasks)
+
+    def _resume_next(self) -> bool:
+        resumed = self._resuming.popleft()
+        resumed.stream.run(resumed.resume)
+        self._hook.plan()
+        return bool(self._resuming)
 
     def _end_turn(self) -> bool:
         core, hub = self.core, self.hub
@@ -211,9 +214,9 @@ class WatchService:
         metrics.counters["etcd_debugging_mvcc_events_total"] = self.hub.delivered
 
     def resume_later(self, stream: "WatchStream") -> None:
-        """Have `stream.resume` called in the next turn."""
+        """Have `stream.resume` called when it is its holder's turn."""
         self._resuming.append(stream.stream.head.credentials.holder.path, stream)
-        self._on_work()
+        self._resumption.plan()
 
     def closed(self, call_id: int) -> None:
         self._streams -= 1
@@ -298,7 +301,7 @@ class WatchStream:
     def _remove_watchers(self) -> Steps:
         while self._watchers:
             self._service.hub.remove(self._watchers.popitem()[1])
-            yield WATCHER_COST
+            yield
 
     def _take(self, request: rpc.WatchRequest) -> bool:
         """Handle a request; return False if it must wait."""
@@ -405,11 +408,10 @@ class WatchStream:
     # --- from the hub ------------------------------------------------------------------------------
 
     def resume(self) -> None:
-        for _ in range(min(RESUMED_PER_TURN_MAX, len(self._waiting_requests))):
-            if not self._waiting_requests or not self._take(self._waiting_requests[0]):
-                return
-            if self._waiting_requests:  # else the stream has ended
-                self._waiting_requests.popleft()
+        if self._waiting_requests and not self._take(self._waiting_requests[0]):
+            return
+        if self._waiting_requests:  # else the stream has ended
+            self._waiting_requests.popleft()
         if self._waiting_requests:
             self._service.resume_later(self)
         else:
