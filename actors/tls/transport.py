@@ -8,7 +8,7 @@ learn the reason (decision 18).
 
 Invariants:
 * a handshake takes at most `HANDSHAKE_MS_MAX`;
-* at most `HANDSHAKES_PER_TURN_MAX` handshakes begin in one turn of the loop;
+* handshakes begin in their share of the gateway's time;
 * nothing is read before the handshake begins, nor while the protocol above has paused reading;
 * a connection ends within `TRUST_CHECK_S` after its CA has left `trusted_ca_file`.
 """
@@ -26,13 +26,12 @@ import structlog
 from actors.links.sockets import describe_address
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.connection_errors import run_for
+from actors.runtime.scheduler import Scheduler, Task
 from actors.tls.contexts import CertificateRefused, ServerTls, reason_of
 from actors.tls.trust import TRUST_CHECK_S, TrustedConnections
 
 HANDSHAKE_MS_MAX: Final = 10_000
 """The time limit of a handshake."""
-HANDSHAKES_PER_TURN_MAX: Final = 4
-"""Each handshake needs a signature: about 0.3 ms with an elliptic key and 1 ms with RSA."""
 HALF_CLOSE_S: Final = 1.0
 """How long a refused client may take to read the reason."""
 READ_BYTES: Final = 256 * 1024
@@ -70,11 +69,20 @@ class Handshakes:
     It logs at most one failed handshake per `LOG_INTERVAL_S`.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, tls: ServerTls, metrics: ActorMetrics) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        tls: ServerTls,
+        metrics: ActorMetrics,
+        scheduler: Scheduler,
+        plan_turn: Callable[[], None],
+    ) -> None:
         self.loop = loop
         self.tls = tls
         self._metrics = metrics
         self._waiting: deque[Callable[[], None]] = deque()
+        self._task = Task(scheduler, self._begin_next)
+        self._plan_turn = plan_turn
         self._log = structlog.get_logger().bind(actor="gateway", listener="tls")
         self._logged_at = -LOG_INTERVAL_S
         self._unlogged = 0
@@ -82,16 +90,14 @@ class Handshakes:
         self._is_checking = False
 
     def schedule(self, begin: Callable[[], None]) -> None:
-        """Call `begin` in one of the next turns."""
+        """Call `begin` later, because its signature takes 0.3 ms with an elliptic key and 1 ms with RSA."""
         self._waiting.append(begin)
-        if len(self._waiting) == 1:
-            self.loop.call_soon(self._begin_waiting)
+        self._task.plan()
+        self._plan_turn()
 
-    def _begin_waiting(self) -> None:
-        for _ in range(min(HANDSHAKES_PER_TURN_MAX, len(self._waiting))):
-            self._waiting.popleft()()
-        if self._waiting:
-            self.loop.call_soon(self._begin_waiting)
+    def _begin_next(self) -> bool:
+        self._waiting.popleft()()
+        return bool(self._waiting)
 
     def finish(self, connection: "TlsConnection", handshake: ssl.SSLObject) -> str:
         """Return the user of a connection that OpenSSL has accepted. Raise as `ServerTls.identify`."""

@@ -26,6 +26,7 @@ from structlog.testing import capture_logs
 
 from actors.gateway.transports.listener.http2 import Http2Socket
 from actors.runtime.actor import ActorMetrics
+from actors.runtime.scheduler import Scheduler
 from actors.tls.contexts import Reloaded, ServerTls
 from actors.tls.transport import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
 from actors.tls.x509 import CertificateAndKey, cross_sign, issue, make_ca, write_file
@@ -462,16 +463,13 @@ def test_openssl_commands_in_documentation_work(tmp_path: Path) -> None:
 
 
 class StoppedLoop:
-    """A loop whose clock the test sets; scheduled functions are not called."""
+    """A loop whose clock the test sets."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
 
     def time(self) -> float:
         return self.now_s
-
-    def call_soon(self, function: Callable[[], None]) -> None:
-        """Do nothing."""
 
 
 class OpenSocket(asyncio.Transport):
@@ -511,7 +509,8 @@ class AcceptingListener:
 def test_handshake_over_time_limit_is_aborted(files: CertificateFiles, begun: bool) -> None:
     metrics, loop, transport = ActorMetrics(), StoppedLoop(), OpenSocket()
     tls = ServerTls(files.config(), files.cert_file, files.key_file, metrics)
-    connection = TlsConnection(AcceptingListener(), Handshakes(cast("asyncio.AbstractEventLoop", loop), tls, metrics))
+    handshakes = Handshakes(cast("asyncio.AbstractEventLoop", loop), tls, metrics, Scheduler(), lambda: None)
+    connection = TlsConnection(AcceptingListener(), handshakes)
     connection.connection_made(transport)
     if begun:
         connection.data_received(b"\x16\x03\x01\x02\x00")

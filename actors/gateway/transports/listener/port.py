@@ -134,7 +134,8 @@ class ClientPort:
         self._metrics = shared.dispatcher.core.metrics
         self._pages = pages
         self._limits = limits
-        self._handshakes = None if tls is None else Handshakes(self._loop, tls, self._metrics)
+        scheduler, plan_turn = shared.dispatcher.core.scheduler, shared.dispatcher.plan_turn
+        self._handshakes = None if tls is None else Handshakes(self._loop, tls, self._metrics, scheduler, plan_turn)
         self._tls_is_optional = tls_is_optional
         self._server: asyncio.Server | None = None
         self._sweeper: asyncio.TimerHandle | None = None
