@@ -17,7 +17,6 @@ Invariants:
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
-from itertools import islice
 from typing import Final, cast
 
 import google_crc32c
@@ -51,7 +50,6 @@ EARLY_CHUNKS_MAX: Final = 32
 CHUNK_BYTES_MAX: Final = 1 << 20
 """Limit of the data in one chunk: four times the sender's `CHUNK_BYTES`."""
 REPORT_INTERVAL_MS: Final = 10_000
-SLICES_PER_TURN: Final = 20
 OLD_SENDER_READING_MS: Final = PROGRESS_TIMEOUT_MS // 2
 """A sender of release 0.3 begins anew if the reading takes too long. The member's first scrub then reads the rest."""
 
@@ -82,8 +80,8 @@ class _ProgressReport:
 
 
 def _read_more(slices: Generator[None, None, None]) -> bool:
-    """Read the slices of one turn; return whether there are more."""
-    return len(list(islice(slices, SLICES_PER_TURN))) == SLICES_PER_TURN
+    """Read one slice, as all bulk work does in a turn; return whether there are more."""
+    return next(slices, True) is None
 
 
 def _chunks_of(file_bytes: int) -> int:

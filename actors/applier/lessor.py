@@ -52,14 +52,13 @@ from protocol.protobuf.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from protocol.types import Index, LeaseId, Millis, Term
+from storage.engine.engine import SLICE_ROWS
 from storage.leases import attached_count, lease_record, leases_from
 from storage.mvcc.apply import Result
 from storage.mvcc.records import LeaseRecord
 from storage.mvcc.store import MvccStore
 from storage.mvcc.write_batch import Reader
 
-LEASES_PER_SLICE: Final = 1000
-"""Leases that a new leader loads from the store in one call of `advance`."""
 ENTRIES_PER_SECOND: Final = 50
 """Upkeep entries per second during a mass expiry. Small entries delay puts less."""
 CHECKPOINTS_PER_EXPIRY: Final = 4
@@ -297,9 +296,9 @@ class Lessor:
         return timer
 
     def _load_leases(self, reader: Reader) -> None:
-        """Create timers for the next `LEASES_PER_SLICE` leases of the store."""
+        """Create timers for the next `SLICE_ROWS` leases of the store."""
         assert self._cursor is not None, "all leases are loaded"
-        found, after = leases_from(reader, self._cursor, LEASES_PER_SLICE)
+        found, after = leases_from(reader, self._cursor, SLICE_ROWS)
         for lease, record in found:
             if lease not in self._timers:
                 self._add_from_store(lease, record)

@@ -16,7 +16,6 @@ from storage.mvcc.values import with_value
 PAGE_SLICES: Final = 20
 PAGE_KEY_BYTES: Final = 256 * 1024
 """A page ends after so many slices of the log, or with the change whose key reaches this sum."""
-CHANGES_PER_SLICE: Final = 100
 
 
 def changes_slices(store: MvccStore, request: ChangesRequest) -> Slices:
@@ -45,7 +44,7 @@ def changes_slices(store: MvccStore, request: ChangesRequest) -> Slices:
         if is_wanted:
             changes.append(_change(engine, key, record))
             key_bytes += len(key)
-        if budget.is_spent_by(record) or (is_wanted and len(changes) % CHANGES_PER_SLICE == 0):
+        if budget.is_spent_by(record, lookups=int(is_wanted)):
             slices += 1
             yield None
     return encode(Changes(changes=tuple(changes), following=following, compacted=compacted))

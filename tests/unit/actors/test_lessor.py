@@ -5,11 +5,12 @@ from unittest import mock
 import pytest
 from lease_world import ELECTION_TIMEOUT_MS, LeaseWorld
 
-from actors.applier.lessor import ENTRIES_PER_SECOND, HEAP_SLACK, LEASES_PER_SLICE, _RightsChecks
+from actors.applier.lessor import ENTRIES_PER_SECOND, HEAP_SLACK, _RightsChecks
 from config.cluster import LeasesConfig
 from protocol.caller import Identity
 from protocol.entries import UPKEEP_ITEMS_MAX
 from protocol.types import Millis, Term
+from storage.engine.engine import SLICE_ROWS
 
 
 @pytest.fixture
@@ -267,7 +268,7 @@ def test_leases_with_many_keys_expire_at_a_lower_rate(world: LeaseWorld) -> None
 
 def test_new_leader_loads_leases_in_slices(world: LeaseWorld) -> None:
     """Requests for leases that are not loaded yet are answered correctly."""
-    count = 2 * LEASES_PER_SLICE + 1
+    count = 2 * SLICE_ROWS + 1
     for lease in range(1, count + 1):
         world.grant(lease, 10)
     world.elect()

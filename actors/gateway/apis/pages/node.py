@@ -28,13 +28,12 @@ from protocol.node import ETCD_VERSION, NodeIdentity
 from protocol.release import commit
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.versions import NEWEST, RELEASE, version_text
+from storage.engine.engine import SLICE_S
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 REPORTS_S_MAX: Final = 1.0
 """A scrape waits this long for the metrics of an actor that is busy or has ended."""
-RENDER_SLICE_S: Final = 0.0005
-"""After this time a scrape lets the gateway serve requests. A thread would keep the interpreter lock for 5 ms."""
 
 
 def node_pids() -> list[int]:
@@ -221,12 +220,12 @@ class NodeView:
         await self._update_metrics()
         self._core.measure()
         processes = await asyncio.to_thread(lambda: [*read_processes(node_pids()), *self.read_setup()])
-        pieces = []
-        slice_ends = time.monotonic() + RENDER_SLICE_S
+        pieces = []  # in slices, because a thread would keep the interpreter lock for 5 ms
+        slice_ends = time.monotonic() + SLICE_S
         for piece in self._page.render(processes):
             pieces.append(piece)
             if time.monotonic() > slice_ends:
                 await asyncio.sleep(0)
-                slice_ends = time.monotonic() + RENDER_SLICE_S
+                slice_ends = time.monotonic() + SLICE_S
         self._scrapes += 1
         return b"".join(pieces)
