@@ -74,7 +74,7 @@ def lease_ttl_s_min(config: RaftConfig) -> int:
 
 def _note_lease(holder: Holder, keep_alive: bytes) -> None:
     leases = holder.leases
-    if keep_alive not in leases and len(keep_alive) <= _KEEP_ALIVE_BYTES_MAX:
+    if keep_alive not in leases:
         if len(leases) == LEASES_PER_CONNECTION_MAX:
             del leases[next(iter(leases))]
         leases[keep_alive] = None
@@ -119,16 +119,21 @@ class LeaseService:
 
     def _keep_alive(self, call: Call) -> None:
         self._core.open(call)
-        _note_lease(call.credentials.holder, call.body)
-        self._batcher.add(call, _KEEP_ALIVE, call.body)
+        body = call.body
+        if len(body) > _KEEP_ALIVE_BYTES_MAX:  # only the leader checks rights, so a stranger could fill the link to it
+            body = rpc.LeaseKeepAliveRequest(ID=rpc.LeaseKeepAliveRequest.FromString(body).ID).SerializeToString()
+        _note_lease(call.credentials.holder, body)
+        self._batcher.add(call, _KEEP_ALIVE, body)
 
     def _time_to_live(self, call: Call) -> Steps:
         """Ask the lessor. This member's store adds the keys, because they may not fit into a message between nodes."""
         self._core.open(call)
-        self._batcher.add(call, int(ReadKind.LEASE_TIME_TO_LIVE), call.body)
+        request = rpc.LeaseTimeToLiveRequest.FromString(call.body)
+        request = rpc.LeaseTimeToLiveRequest(ID=request.ID, keys=request.keys)  # without padding
+        self._batcher.add(call, int(ReadKind.LEASE_TIME_TO_LIVE), request.SerializeToString())
         answer = yield
         response = rpc.LeaseTimeToLiveResponse.FromString(whole(answer))
-        if not response.grantedTTL or not rpc.LeaseTimeToLiveRequest.FromString(call.body).keys:
+        if not response.grantedTTL or not request.keys:
             return answer
         response.ClearField("header")
         return (yield from self._core.step(call, linearizable(ReadKind.LEASE_KEYS), response.SerializeToString()))

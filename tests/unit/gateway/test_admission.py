@@ -9,7 +9,7 @@ from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.sharing import Holder
 from actors.gateway.services.election import CAMPAIGN
-from actors.gateway.services.lease import KEEP_ALIVE
+from actors.gateway.services.lease import KEEP_ALIVE, TIME_TO_LIVE
 from actors.gateway.services.lock import LOCK, UNLOCK
 from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
@@ -173,6 +173,14 @@ def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
     gateway.submit(3000, KEEP_ALIVE, b"\x08\x07", Millis(0), None, Credentials(holder=Holder("modest")))
     batches = [decode_batch(each.message.data).commands for each in gateway.end_turn(Millis(0))]
     assert (batches[0][1].body, len(batches)) == (b"\x08\x07", 2)
+
+
+def test_lease_requests_go_to_the_leader_without_their_padding() -> None:
+    gateway = Member().gateway
+    for call_id, asked in enumerate([KEEP_ALIVE, TIME_TO_LIVE]):
+        gateway.submit(call_id, asked, b"\x08\x07\x10\x01\x78\x01" * 1000, Millis(0), None)
+    [effect] = gateway.end_turn(Millis(0))
+    assert [body for _, body in decode_batch(effect.message.data).commands] == [b"\x08\x07", b"\x08\x07\x10\x01"]
 
 
 def test_stall_under_overload_ends_with_its_cause() -> None:
