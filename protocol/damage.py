@@ -28,7 +28,7 @@ class Damage(StrEnum):
 
 @validated_by_position
 class Departure(NamedTuple):
-    """Where a member goes that gives up its timeline, and what only it has."""
+    """Where a member goes that gives up its timeline or its id, and what only it has."""
 
     timeline: TimelineId
     peer_urls: tuple[str, ...]
@@ -36,6 +36,15 @@ class Departure(NamedTuple):
     """As in `Damaged`."""
     awaits_add: bool = False
     """That cluster has no place for it, and so does not answer before an operator has added it."""
+
+
+def outlasts_restart(damage: Damage, departure: Departure | None, own: TimelineId) -> bool:
+    """Return whether the directory notes the cause of a halt, so that its next start goes on with the repair.
+
+    Each start finds a damaged log itself, and decides anew whether to leave its timeline `own`, or writes of its own.
+    """
+    is_choice = departure is not None and (departure.timeline != own or departure.unshared_after is not None)
+    return damage is Damage.OUTDATED or (damage is not Damage.LOG and not is_choice)
 
 
 class Damaged(StartRefused):

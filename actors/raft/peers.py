@@ -219,6 +219,10 @@ class PeerAddresses:
         announced_ms = ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         return self._planned_until > max(0, core.now - announced_ms)
 
+    def planned_urls(self, core: Raft) -> tuple[str, ...]:
+        """Return where the confirmed plan that is in use has the other members."""
+        return tuple([url for member, urls in self._planned.items() if member != core.member for url in urls])
+
     def address_of(self, core: Raft, member: MemberId) -> dict[str, object]:
         """Return the `peer_urls` argument for a helper that connects to `member`; empty if none is known."""
         urls = self.addresses(core).get(member)

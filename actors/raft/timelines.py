@@ -493,7 +493,9 @@ class Timelines:
             self._served_while_removed |= is_late and _has_leader(core)
             if decide(evidence) is Verdict.LEAVE:
                 reason = f"member {core.member:x} was replaced by a repair, and can return under a new id"
-                departure = Departure(self.own, (), 0) if self._served_while_removed else None
+                # At cluster version 0.3 no report says where the survivor of a recovery has moved.
+                urls, unshared_after = self._addresses.planned_urls(core), 0 if self._served_while_removed else None
+                departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
                 self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
     def on_replaced(self, core: Raft, now: Millis) -> None:

@@ -65,7 +65,7 @@ from actors.tls.certificates import is_self_signed, make_peer_certificate
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
-from protocol.damage import Damage, Damaged, Departure
+from protocol.damage import Damage, Damaged, Departure, outlasts_restart
 from protocol.errors import ActdError, DiskFailed, PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
@@ -616,12 +616,11 @@ class Supervisor:
         elif self._damaged is None:
             departure = self._departure = halted.departure
             self._damaged = Damaged(halted.damage, reason, departure and departure.unshared_after)
-            # Each start finds the others itself, and decides anew whether to leave its timeline.
-            if halted.damage is Damage.OUTDATED or (halted.damage is not Damage.LOG and departure is None):
-                self._directory.remember_loss(self._damaged)
             if departure is not None:  # whom to ask, if the node is killed while it moves its data
                 peers = tuple(dict.fromkeys((*self._directory.peers, *departure.peer_urls)))
                 self._directory.remember_peers(peers, self._directory.voters)
+            if outlasts_restart(halted.damage, departure, self._directory.memory.timeline):
+                self._directory.remember_loss(self._damaged)
 
     def _give_up(self, reason: str) -> None:
         if not self._failure:

@@ -12,7 +12,7 @@ from actors.runtime.bootstrap import Inquiry, JoinedCluster, Reach
 from actors.runtime.effects import SendPeer
 from actors.supervisor.repair import ASK_INTERVAL_MS, Repair
 from protocol.codec import decode
-from protocol.damage import Damage, Damaged, Departure, RepairStory
+from protocol.damage import Damage, Damaged, Departure, RepairStory, outlasts_restart
 from protocol.errors import DiskFailed, StartRefused
 from protocol.messages import peer
 from protocol.node import InitialCluster, InitialMember, Memory
@@ -66,7 +66,7 @@ class SelfRepair:
             raise SimulationFailed("only damage is repaired", f"{node.name} is whole, and halts: {damaged}")
         self.departure = departure
         damaged.unshared_after = departure and departure.unshared_after
-        if damaged.damage is Damage.OUTDATED or (damaged.damage is not Damage.LOG and departure is None):
+        if outlasts_restart(damaged.damage, departure, node.memory.timeline):
             self.refusal = damaged
         if is_stopping:
             node.lose_power("halted")

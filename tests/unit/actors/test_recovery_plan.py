@@ -1,0 +1,35 @@
+"""Plans of `actd recover` for members at new addresses, and what a member does under such a plan."""
+
+import pytest
+from test_peer_admission import bound_driver, raft_of
+from test_raft import N1, N3, STORES, RaftDriver
+
+from protocol.damage import Damage, Departure, outlasts_restart
+from protocol.messages import peer
+from protocol.timeline import TimelineId
+from protocol.types import NO_MEMBER
+
+
+def lose_leader(driver: RaftDriver) -> None:
+    while raft_of(driver).leader != NO_MEMBER:
+        driver.wait()
+
+
+@pytest.mark.parametrize("has_leader", [False, True])
+def test_removed_member_asks_at_the_addresses_of_a_plan_unless_it_had_a_leader(*, has_leader: bool) -> None:
+    """With a leader, the plan is that of a drill."""
+    driver = bound_driver()
+    if not has_leader:
+        lose_leader(driver)
+    plan = peer.RequestLogState(number=0, peer_urls=((N1, ("http://n1:2380",)), (N3, ("http://new3:2380",))))
+    driver.turn(plan, peer.PeerRefused(reason="", removed=True, may_return=True, store=STORES[N1]), sender=N3)
+    while not driver.halts():
+        driver.wait()
+    departure = driver.halts()[0].departure
+    assert (departure.peer_urls if departure else ()) == (() if has_leader else ("http://new3:2380",))
+    assert outlasts_restart(Damage.REMOVED, departure, driver.actor.timelines.own), "no later start has the plan"
+
+
+@pytest.mark.parametrize("departure", [Departure(TimelineId(2), (), None), Departure(TimelineId(1), (), 0)])
+def test_each_start_decides_anew_whether_to_leave_a_timeline_or_own_writes(departure: Departure) -> None:
+    assert not outlasts_restart(Damage.REMOVED, departure, TimelineId(1))
