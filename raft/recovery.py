@@ -79,6 +79,10 @@ def lacks_voter(configuration: Configuration, reached: Collection[MemberId]) -> 
     return any(voter not in reached for voter in configuration.all_voters())
 
 
+def _is_quorum(configuration: Configuration, members: Collection[MemberId]) -> bool:
+    return vote_result(configuration.voters, configuration.outgoing, dict.fromkeys(members, True)) is VoteResult.WON
+
+
 def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bool = False) -> Move | Restart:
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
 
@@ -96,24 +100,22 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
     urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
     moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
-    votes = {member: True for member in states if not (member in moves and lacks_voter(configuration, states))}
-    is_quorum = vote_result(configuration.voters, configuration.outgoing, votes) is VoteResult.WON
+    is_quorum = _is_quorum(configuration, states.keys() - moves if lacks_voter(configuration, states) else states)
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
     commit = max(state.commit for state in states.values())
-    behind = {member: True for member, state in states.items() if state.last.index < commit}
-    if not led and vote_result(configuration.voters, configuration.outgoing, behind) is VoteResult.WON:
+    if not led and _is_quorum(configuration, [member for member, state in states.items() if state.last.index < commit]):
         is_quorum = False  # only old copies can lack a committed entry together, and they could elect each other
     for member, state in states.items() if not led else ():
         if configuration.witnesses_of(member) and member in moves:
             is_quorum, best = False, state if state.last == best.last else best
-    if led and not is_quorum:
+    if led and not _is_quorum(configuration, states):
         raise RecoveryRefused(
             f"{led[0]} has a leader, so the cluster has a quorum that this member does not reach; repair the "
             "network. If the members were lost only seconds ago, try again"
         )
-    if is_quorum:
+    if led or is_quorum:
         # With a leader the table's URLs work. Nothing shows that of the others, which can be guessed, or a drill's.
-        if (led and not has_plan) or not moves:
+        if (led and not (has_plan and is_quorum)) or not moves:
             raise RecoveryRefused(
                 "the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults. For a member "
                 "that has moved, use `etcdctl member update`; for a copy, `actd fork`"

@@ -1,13 +1,17 @@
 """Plans of `actd recover` for members at new addresses, and what a member does under such a plan."""
 
+from dataclasses import replace
+
 import pytest
 from test_peer_admission import bound_driver, raft_of
-from test_raft import N1, N3, STORES, RaftDriver
+from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from protocol.damage import Damage, Departure, outlasts_restart
 from protocol.messages import peer
 from protocol.timeline import TimelineId
-from protocol.types import NO_MEMBER
+from protocol.types import NO_MEMBER, MemberId
+from protocol.versions import V0_4, Version
+from raft.recovery import RecoveryRefused, make_plan
 
 
 def lose_leader(driver: RaftDriver) -> None:
@@ -33,3 +37,20 @@ def test_removed_member_asks_at_the_addresses_of_a_plan_unless_it_had_a_leader(*
 @pytest.mark.parametrize("departure", [Departure(TimelineId(2), (), None), Departure(TimelineId(1), (), 0)])
 def test_each_start_decides_anew_whether_to_leave_a_timeline_or_own_writes(departure: Departure) -> None:
     assert not outlasts_restart(Damage.REMOVED, departure, TimelineId(1))
+
+
+def answers(hosts: str, leader: MemberId = NO_MEMBER, version: Version = V0_4) -> dict[MemberId, peer.LogState]:
+    """Return the answers of the first of three voters, which the table has at n1, n2 and n3, from these hosts."""
+    core = raft_of(bound_driver())
+    table = replace(core.configuration, version=version).encode()
+    shared = {"number": 1, "leader": leader, "configuration": table, "last": core.log.last, "commit": core.commit}
+    return {
+        member: peer.LogState(member=member, name=f"n{member}", peer_urls=(f"http://{host}:2380",), **shared)
+        for member, host in zip((N1, N2, N3), hosts.split(), strict=False)
+    }
+
+
+@pytest.mark.parametrize("has_plan", [False, True])
+def test_moved_quorum_with_a_leader_is_told_to_update_its_members(*, has_plan: bool) -> None:
+    with pytest.raises(RecoveryRefused, match="member update"):
+        make_plan(N1, answers("new1 new2", leader=N2), has_plan=has_plan)
