@@ -14,7 +14,7 @@ from protocol.errors import ActdError
 from protocol.messages.peer import DamagedLogState, LogState
 from protocol.types import NO_MEMBER, MemberId
 from protocol.urls import parse_url
-from protocol.versions import NEWEST
+from protocol.versions import NEWEST, V0_4
 from raft.configuration import Configuration, MemberRecord
 from raft.quorum import VoteResult, vote_result
 
@@ -75,19 +75,36 @@ def displaced(members: dict[MemberId, MemberRecord], moves: Moves) -> Moves:
     return found
 
 
-def lacks_voter(configuration: Configuration, reached: Collection[MemberId]) -> bool:
-    return any(voter not in reached for voter in configuration.all_voters())
-
-
 def _is_quorum(configuration: Configuration, members: Collection[MemberId]) -> bool:
     return vote_result(configuration.voters, configuration.outgoing, dict.fromkeys(members, True)) is VoteResult.WON
+
+
+def _moves(members: dict[MemberId, MemberRecord], reached: Moves) -> Moves:
+    urls = {member: moved_urls(members[member], own) for member, own in reached.items() if member in members}
+    return {member: each for member, each in urls.items() if each != members[member].peer_urls}
+
+
+def uncounted(configuration: Configuration, reached: Moves, *, has_leader: bool = False) -> Moves:
+    """Return those of the members, `reached` at these URLs, that count for no quorum because they can be copies.
+
+    Their originals can work with a silent voter. Or these can be a quorum themselves, from which a move would take the
+    members that stay: only a new timeline shows that, and version 0.3 has none. A move of all members looks the same
+    after its first update, but then it `has_leader` among them.
+    """
+    members = configuration.members
+    moves = _moves(members, reached)
+    if any(voter not in reached for voter in configuration.all_voters()):
+        return moves
+    originals = moves.keys() - displaced(members, moves)  # none runs where another member has answered
+    can_split = _is_quorum(configuration, originals) and any(each in members for each in reached.keys() - moves)
+    return moves if can_split and configuration.version >= V0_4 and not has_leader else {}
 
 
 def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bool = False) -> Move | Restart:
     """Return what restores the cluster, given the answers that `asker` has got, its own among them.
 
-    A member at a new address is no part of a quorum while a voter is silent: it can be a copy, whose original is one
-    with that voter. Nor is an only voter that has moved: its learners cannot show that it has all entries.
+    The `uncounted` members are no part of a quorum. Nor is an only voter that has moved: its learners cannot show that
+    it has all entries.
     If the asker `has_plan` from an interrupted command, a leader may depend on addresses that are not in the table yet.
 
     Raises:
@@ -98,9 +115,9 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
     members = configuration.members
     if not set(members) <= set(configuration_of(states[asker]).members):
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
-    urls = {each: moved_urls(members[each], state.peer_urls) for each, state in states.items() if each in members}
-    moves = {member: each for member, each in urls.items() if each != members[member].peer_urls}
-    is_quorum = _is_quorum(configuration, states.keys() - moves if lacks_voter(configuration, states) else states)
+    urls = {member: state.peer_urls for member, state in states.items()}
+    moves, has_leader = _moves(members, urls), any(state.leader == member for member, state in states.items())
+    is_quorum = _is_quorum(configuration, states.keys() - uncounted(configuration, urls, has_leader=has_leader))
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
     commit = max(state.commit for state in states.values())
     if not led and _is_quorum(configuration, [member for member, state in states.items() if state.last.index < commit]):

@@ -22,11 +22,11 @@ from raft.recovery import (
     Restart,
     configuration_of,
     displaced,
-    lacks_voter,
     make_plan,
     moved_urls,
     named_urls,
     newest,
+    uncounted,
 )
 from tools.command import Command
 from tools.local_node import DataDir, Node, States, connected, table_of
@@ -64,18 +64,18 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         typer.echo("\nThe members that answer are a quorum. Nothing is lost.")
         return
     lost = ", ".join(sorted(names[member] for member in members if member not in states))
-    lost = lost or "the voter's earlier machine"
+    moved = _listed(list(uncounted(table_of(states), {each: state.peer_urls for each, state in states.items()})), names)
+    lost = lost or f"the earlier machines of {moved or 'the voters'}"
     typer.echo(
         f"\nWrites that only {lost} had after entry {plan.last.index} are lost, even if they were acknowledged.\n"
         "If these members can be started again, do that instead: it loses nothing. If they have new addresses, use\n"
         "--peer-urls. If they run where this member cannot reach them, stop them first.\n"
         "If the cluster has a backup, see whether that ends with a later entry: `actd backup list URL`."
     )
-    moved = [each for each in members if each in states and states[each].peer_urls != members[each].peer_urls]
-    if moved and lacks_voter(table_of(states), states):
+    if moved:
         typer.echo(
-            f"While a voter is silent, members at new addresses ({_listed(moved, names)}) count for no quorum.\n"
-            "They can be copies, and then the later writes of their originals are lost too."
+            f"Members at new addresses ({moved}) count for no quorum here, because they can be copies. Then the later\n"
+            "writes of their originals are lost too. If they have really moved, the newest log has all their writes."
         )
 
 

@@ -22,7 +22,7 @@ from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
 from raft.core import Raft
 from raft.membership import committed_configuration, refusal
-from raft.recovery import lacks_voter, moved_urls, named_urls
+from raft.recovery import Moves, moved_urls, named_urls, uncounted
 
 RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
 
@@ -45,7 +45,8 @@ class Recovery:
         self._repairs = repairs
         self._store = store
         self._backup = backup
-        self._plan_lacks_voter = False
+        self._plan: Moves = {}
+        self._is_uncounted = False
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
@@ -103,7 +104,7 @@ class Recovery:
 
         With that plan's addresses it could make a quorum on the old timeline, before the survivor has left that.
         """
-        return not (self._plan_lacks_voter and self._addresses.has_plan(core) and self._timelines.is_elsewhere(core))
+        return not (self._is_uncounted and self._addresses.has_plan(core) and self._timelines.is_elsewhere(core))
 
     def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
         self._timelines.speak(core)
@@ -143,8 +144,10 @@ class Recovery:
                 self._timelines.echo.on_planned(dict(message.peer_urls).get(core.member, ()))
             if len(message.peer_urls) > 1:
                 self._timelines.speak(core)
+                plan = {each: parse_peer_urls(urls[:ANNOUNCED_URLS_MAX]) or () for each, urls in message.peer_urls}
+                if plan != self._plan or not self._addresses.has_plan(core):  # once, because a move changes the table
+                    self._plan, self._is_uncounted = plan, core.member in uncounted(core.configuration, plan)
                 self._addresses.on_planned(core, message.peer_urls)
-                self._plan_lacks_voter = lacks_voter(core.configuration, dict(message.peer_urls))
         elif core.leader == NO_MEMBER and core.log.last == message.last and core.member in core.configuration.members:
             self._continue_alone(core, sender, now)
         is_damaged = self._store.damage is not None and core.version >= V0_4

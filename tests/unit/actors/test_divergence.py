@@ -506,7 +506,7 @@ def test_recover_moves_no_majority_that_lacks_a_committed_entry(behind: tuple[Me
     assert isinstance(make_plan(N1, states), kind)
 
 
-@pytest.mark.parametrize("moved", [(N1,), (N2,), (N1, N2)])
+@pytest.mark.parametrize("moved", [(N1,), (N2,), (N1, N2, N3)])
 @pytest.mark.parametrize(("reached", "kind"), [((N1, N2), Restart), ((N1, N2, N3), Move)])
 def test_member_at_a_new_address_counts_only_if_all_voters_answer(
     moved: tuple[MemberId, ...], reached: tuple[MemberId, ...], kind: type

@@ -10,8 +10,8 @@ from protocol.damage import Damage, Departure, outlasts_restart
 from protocol.messages import peer
 from protocol.timeline import TimelineId
 from protocol.types import NO_MEMBER, MemberId
-from protocol.versions import V0_4, Version
-from raft.recovery import RecoveryRefused, make_plan
+from protocol.versions import V0_3, V0_4, Version
+from raft.recovery import Move, RecoveryRefused, Restart, make_plan
 
 
 def lose_leader(driver: RaftDriver) -> None:
@@ -54,3 +54,42 @@ def answers(hosts: str, leader: MemberId = NO_MEMBER, version: Version = V0_4) -
 def test_moved_quorum_with_a_leader_is_told_to_update_its_members(*, has_plan: bool) -> None:
     with pytest.raises(RecoveryRefused, match="member update"):
         make_plan(N1, answers("new1 new2", leader=N2), has_plan=has_plan)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "version", "kind"),
+    [
+        ("new1 new2 n3", V0_4, Restart),
+        ("new1 new2 n3", V0_3, Move),
+        ("new1 new2 new3", V0_4, Move),
+        ("new1 n2 n3", V0_4, Move),
+        ("n2 n1 n3", V0_4, Move),
+        ("n2 new2 n3", V0_4, Move),
+    ],
+)
+def test_timeline_begins_if_originals_can_be_a_quorum_and_a_member_stays(
+    hosts: str, version: Version, kind: type
+) -> None:
+    assert isinstance(make_plan(N3, answers(hosts, version=version)), kind)
+
+
+def test_move_of_all_that_is_interrupted_after_one_update_is_finished_by_its_leader() -> None:
+    assert isinstance(make_plan(N3, answers("new1 new2 n3", leader=N1), has_plan=True), Move)
+
+
+def test_leader_among_the_originals_moves_no_member_to_its_copy() -> None:
+    states = answers("new1 new2 n3") | {N3: answers("n1 n2 n3", leader=N1)[N3]}
+    with pytest.raises(RecoveryRefused, match="has a quorum"):
+        make_plan(N3, states, has_plan=True)
+
+
+@pytest.mark.parametrize(("hosts", "elects"), [("new1 new2 n3", False), ("new1 new2 new3", True)])
+def test_moved_member_elects_only_in_a_plain_move_also_when_that_is_half_done(hosts: str, *, elects: bool) -> None:
+    driver = bound_driver()
+    lose_leader(driver)
+    core, urls = raft_of(driver), {member: state.peer_urls for member, state in answers(hosts).items()}
+    driver.actor.identity = driver.actor.identity._replace(peer_urls=urls[N1])
+    for _ in range(2):
+        driver.turn(peer.RequestLogState(number=0, peer_urls=tuple(urls.items())), sender=N3)
+        assert driver.actor.recovery.may_elect(core) == elects
+        core.configuration.members[N3] = core.configuration.members[N3]._replace(peer_urls=urls[N3])
