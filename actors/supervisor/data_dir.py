@@ -617,6 +617,8 @@ class DataDirectory:
                 (kept / WAL_DIR).unlink(missing_ok=True)
                 (kept / WAL_DIR).symlink_to(log.parent / mark_folder(disk, names, mark) / log.name)
                 PosixDisk(kept).sync_dir(".")
+            with suppress(OSError):  # nothing would release it there
+                (log / RESERVE_FILE).unlink()
             move_aside(disk, names, mark, supersedes=self.memory.has_caught_up)
         for name in (WAL_DIR, PARTIAL_DIR):
             if (self.path / name).is_symlink():

@@ -24,6 +24,7 @@ from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.engine.disk import Disk, PosixDisk
 from storage.kept_data import MARK_FILE, read_mark, unshared_folders
+from storage.volumes import RESERVE_FILE
 from storage.wal.writer import Wal, WalOwner
 from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
@@ -106,6 +107,16 @@ def test_data_of_a_member_that_has_never_caught_up_supersedes_no_folder(tmp_path
         assert repair_with_wal_dir(tmp_path, None, has_caught_up=has_caught_up)
         for place in ("data", "ssd"):
             assert sorted(int(each.suffix[1:]) for each in (tmp_path / place).rglob("damaged.*")) == left
+
+
+def test_reserve_in_wal_dir_is_not_kept_with_the_old_log(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.next_incarnation()
+        (directory.path / "wal" / RESERVE_FILE).touch()
+        directory.repair(granted(directory.store, None))
+    (kept,) = (tmp_path / "ssd").rglob("damaged.1/wal")
+    assert {each.suffix for each in kept.iterdir()} == {".wal"}
 
 
 def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path: Path) -> None:
