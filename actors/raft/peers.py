@@ -122,7 +122,7 @@ class PeerAddresses:
         """Further URLs of members, each with the end of its use."""
         self._confirmed: Addresses = {}
         """What each member has announced last, under this configuration."""
-        self._planned: Addresses = {}
+        self.planned: Addresses = {}
         """The URLs in a confirmed plan of `actd recover`. Until `_planned_until` they count instead of the table's."""
         self._planned_until = Millis(0)
         self._replaced: Addresses = {}
@@ -159,7 +159,7 @@ class PeerAddresses:
     def check(self, core: Raft) -> None:
         assert self.configuration is core.configuration, "the links follow the configuration"
         assert self._leaving_hook.is_planned == bool(self._leaving), "a member that leaves is told"
-        assert bool(self._announced or self._planned) == (self._expiry_timer.due is not None), "further URLs expire"
+        assert bool(self._announced or self.planned) == (self._expiry_timer.due is not None), "further URLs expire"
 
     def _tell_leaving_members(self, core: Raft, _now: Millis) -> bool:
         """Send the notice to members whose removal is committed now, and close their links."""
@@ -196,8 +196,8 @@ class PeerAddresses:
             if not self._announced[member]:
                 del self._announced[member]
         if core.now >= self._planned_until:
-            self._planned = {}
-        self._expiry_timer.set(core.now if self._announced or self._planned else None, deferrable=True)
+            self.planned = {}
+        self._expiry_timer.set(core.now if self._announced or self.planned else None, deferrable=True)
         peers = self.addresses(core)
         if peers != self._dialled:
             self._dialled = {**peers}
@@ -208,7 +208,7 @@ class PeerAddresses:
         """Return the URLs to try for each member."""
         records = core.configuration.returning | self._leaving | core.configuration.members
         urls = {member: connect_urls(record.peer_urls) for member, record in sorted(records.items())} | self._described
-        urls |= {member: each for member, each in self._planned.items() if member in core.configuration.members}
+        urls |= {member: each for member, each in self.planned.items() if member in core.configuration.members}
         taken = {url for each in urls.values() for url in each}
         for member, announced in self._announced.items():
             urls[member] = urls.get(member, ()) + tuple([url for url in announced if url not in taken])
@@ -218,10 +218,6 @@ class PeerAddresses:
         """Return whether the addresses of a confirmed plan are in use, or the announcements that it has caused."""
         announced_ms = ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         return self._planned_until > max(0, core.now - announced_ms)
-
-    def planned_urls(self, core: Raft) -> tuple[str, ...]:
-        """Return where the confirmed plan that is in use has the other members."""
-        return tuple([url for member, urls in self._planned.items() if member != core.member for url in urls])
 
     def address_of(self, core: Raft, member: MemberId) -> dict[str, object]:
         """Return the `peer_urls` argument for a helper that connects to `member`; empty if none is known."""
@@ -243,7 +239,7 @@ class PeerAddresses:
             return
         own, urls = members[core.member], self._actor.identity.peer_urls
         is_elsewhere = moved_urls(own, urls) != own.peer_urls
-        is_moving = is_elsewhere and (self._was_in_place or bool(self._planned))
+        is_moving = is_elsewhere and (self._was_in_place or bool(self.planned))
         if not is_moving:  # a node that has started elsewhere can be what its member has left behind
             urls = own.peer_urls if is_elsewhere else tuple(dict.fromkeys((*own.peer_urls, *urls)))
         message = peer.ConfirmMembership(term=core.term, peer_urls=urls, store=members[to].store)
@@ -270,8 +266,8 @@ class PeerAddresses:
         members = core.configuration.members
         valid = {each: parse_peer_urls(urls[:ANNOUNCED_URLS_MAX]) for each, urls in peer_urls if each in members}
         plan = {each: urls for each, urls in valid.items() if urls}
-        if core.leader == NO_MEMBER or self._planned:
-            self._planned = {each: connect_urls(moved_urls(members[each], urls)) for each, urls in plan.items()}
+        if core.leader == NO_MEMBER or self.planned:
+            self.planned = {each: connect_urls(moved_urls(members[each], urls)) for each, urls in plan.items()}
             self._planned_until = Millis(core.now + ANNOUNCED_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         for member, urls in plan.items():
             if member != core.member:

@@ -5,6 +5,8 @@ The command repeats its requests until it sees their effect. `raft.recovery` mak
 Invariant: until the operator has confirmed a plan, no member uses another address for raft.
 """
 
+from dataclasses import replace
+
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.peers import ANNOUNCED_URLS_MAX, PeerAddresses
@@ -20,9 +22,10 @@ from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
+from raft.configuration import Configuration
 from raft.core import Raft
 from raft.membership import committed_configuration, refusal
-from raft.recovery import Moves, moved_urls, named_urls, uncounted
+from raft.recovery import Moves, displaced, moved_urls, named_urls, uncounted
 
 RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
 
@@ -169,6 +172,17 @@ class Recovery:
         known = self._addresses.addresses(core).get(sender, ())
         self._send_to_urls(sender, known if self._actor.is_connected(sender) else (*known, *claimed), state)
 
+    def _as_planned(self, old: Configuration) -> Configuration:
+        """Return `old` with the plan's addresses for the members that a repair would not find by the table's.
+
+        Those are the ones whose address another member has, and at version 0.3 all: there a ticket can arrive over the
+        link for the notice of removal. The others keep theirs, so that an original there hears of the new timeline.
+        """
+        members, plan = dict(old.members), self._addresses.planned
+        for member in old.members if old.version < V0_4 else displaced(members, plan):
+            members[member] = members[member]._replace(peer_urls=moved_urls(members[member], plan.get(member, ())))
+        return replace(old, members=members)
+
     def _continue_alone(self, core: Raft, asker: MemberId, now: Millis) -> None:
         old = core.configuration
         record = old.members[core.member]
@@ -178,7 +192,7 @@ class Recovery:
         self._actor.emit(Log("warning", "continuing_alone", fields))
         # A change that is half done counts: whom an operator was removing stays out, and a spare has swapped roles.
         final = old.leave_joint() if old.joint else old
-        alone = alone.with_returning(final, [each for each in others if each in final.members])
+        alone = alone.with_returning(self._as_planned(final), [each for each in others if each in final.members])
         # At another address this can be a drill, and a machine without data cannot tell it from its own cluster.
         is_held = self._timelines.is_elsewhere(core) and old.version >= V0_4
         for member, awaited in alone.awaited().items():

@@ -494,7 +494,8 @@ class Timelines:
             if decide(evidence) is Verdict.LEAVE:
                 reason = f"member {core.member:x} was replaced by a repair, and can return under a new id"
                 # At cluster version 0.3 no report says where the survivor of a recovery has moved.
-                urls, unshared_after = self._addresses.planned_urls(core), 0 if self._served_while_removed else None
+                urls = tuple([url for each in self._addresses.planned.values() for url in each])
+                unshared_after = 0 if self._served_while_removed else None
                 departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
                 self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 

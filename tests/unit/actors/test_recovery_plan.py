@@ -7,9 +7,10 @@ from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from protocol.damage import Damage, Departure, outlasts_restart
+from protocol.entries import Entry, EntryKind
 from protocol.messages import peer
 from protocol.timeline import TimelineId
-from protocol.types import NO_MEMBER, MemberId
+from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_3, V0_4, Version
 from raft.recovery import Move, RecoveryRefused, Restart, make_plan
 
@@ -30,8 +31,24 @@ def test_removed_member_asks_at_the_addresses_of_a_plan_unless_it_had_a_leader(*
     while not driver.halts():
         driver.wait()
     departure = driver.halts()[0].departure
-    assert (departure.peer_urls if departure else ()) == (() if has_leader else ("http://new3:2380",))
+    assert (departure is not None and "http://new3:2380" in departure.peer_urls) != has_leader
     assert outlasts_restart(Damage.REMOVED, departure, driver.actor.timelines.own), "no later start has the plan"
+
+
+@pytest.mark.parametrize(
+    ("version", "own", "host"), [(V0_3, "n1", "new2"), (V0_3, "n2", "new2"), (V0_4, "n1", "n2"), (V0_4, "n2", "new2")]
+)
+def test_survivor_awaits_a_member_where_it_has_answered_unless_an_original_can_get_reports(
+    version: Version, own: str, host: str
+) -> None:
+    driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=version)
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
+    driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    driver.actor.identity = driver.actor.identity._replace(peer_urls=(f"http://{own}:2380",))
+    plan = peer.RequestLogState(number=0, peer_urls=((N1, (f"http://{own}:2380",)), (N2, ("http://new2:2380",))))
+    driver.turn(plan, peer.ContinueAlone(number=1, last=entry.position), sender=N2)
+    awaited = {member: record.peer_urls for member, record in raft_of(driver).configuration.awaited().items()}
+    assert awaited == {N2: (f"http://{host}:2380",), N3: ("http://n3:2380",)}
 
 
 @pytest.mark.parametrize("departure", [Departure(TimelineId(2), (), None), Departure(TimelineId(1), (), 0)])
