@@ -245,9 +245,9 @@ class PermissionChecks:
 
     def txn(self, identity: Identity, txn: rpc.TxnRequest, reader: Reader, checked_leases: set[int]) -> None:
         """Raise `ClientError` unless the user can do all compares and both branches. `checked_leases`: as for `put`."""
-        for compare in txn.compare:
+        for compare in txn.compare[:]:
             self.require_read(identity, compare.key, compare.range_end)
-        for operation in (*txn.success, *txn.failure):
+        for operation in txn.success[:] + txn.failure[:]:
             which = operation.WhichOneof("request")
             if which == "request_range":
                 self.require_read(identity, operation.request_range.key, operation.request_range.range_end)

@@ -37,6 +37,8 @@ scan ends at the first pair that decides.
 """
 SCAN_COST: Final = 100
 """The start of a scan counts as this number of pairs."""
+PAIR_BYTES: Final = 4096
+"""So many bytes of a compared value count as one more pair."""
 
 
 class RangeCompare(NamedTuple):
@@ -165,7 +167,7 @@ class Compares:
         field_of = self._value if compare.target == _VALUE else _FIELDS.get(compare.target)
         if field_of is None:
             return _fits(compare.result, 0, operand)
-        if not compare.range_end:
+        if not compare.range_end and (compare.target != _VALUE or self._pairs_left > 0):
             record = self._reader.get(KV + compare.key)
             holds = None if record is None else _fits(compare.result, field_of(record), operand)
         elif self._pairs_left > 0:
@@ -175,7 +177,9 @@ class Compares:
         return _holds_for_nothing(compare, operand) if holds is None else holds
 
     def _value(self, row: bytes) -> bytes:
-        return value_of(with_value(self._reader, row))
+        value = value_of(with_value(self._reader, row))
+        self._pairs_left -= len(value) // PAIR_BYTES
+        return value
 
     def _scan(self, compare: Compare, operand: Any, field_of: Callable[[bytes], Any]) -> bool | None:
         """Return whether a compare holds for each key of its range, or None if there are no keys."""
@@ -201,9 +205,9 @@ class Compares:
 
 
 def _compares_of_ranges(request: TxnRequest, target: int) -> Iterator[Compare]:
-    """Yield the compares of ranges by one field in all branches, also in nested txns."""
+    """Yield the compares of ranges by one field in all branches, also in nested txns. For values, a key is a range."""
     for compare in request.compare:
-        if compare.range_end and compare.target == target:
+        if compare.target == target and (compare.range_end or target == _VALUE):
             yield compare
     for operation in (*request.success, *request.failure):
         if operation.WhichOneof("request") == "request_txn":

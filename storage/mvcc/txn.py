@@ -5,12 +5,11 @@ Invariants: all compares, also those of nested txns, see the state before the tx
 operations can be done.
 """
 
-from collections.abc import Sequence
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from protocol.errors import ClientError, ErrorCode
-from protocol.protobuf.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
+from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from storage.engine.engine import SliceBudget
 from storage.mvcc.compare import SCANNED_PAIRS_MIN, Compares
 from storage.mvcc.encoding import inner_header_bytes
@@ -24,12 +23,22 @@ SEEK_ROWS: Final = 8
 """The start of a range of several keys costs as much as this number of rows."""
 
 
-class TxnPath(NamedTuple):
-    """The chosen branch of a txn. `nested` has an item per operation, which is None unless the operation is a txn."""
+class TxnPath:
+    """The chosen branch of a txn. Its operations are unpacked once, because each access to protobuf makes an object."""
 
-    succeeded: bool
-    operations: Sequence[RequestOp]
-    nested: list["TxnPath | None"]
+    def __init__(self, *, succeeded: bool) -> None:
+        self.succeeded = succeeded
+        self.operations: list[object] = []
+        """Requests, the `TxnPath` of each nested txn, and None for an empty operation."""
+
+    def flatten(self, into: list[object]) -> list[object]:
+        """Add the operations with those of nested txns in their places, and return `into`."""
+        for operation in self.operations:
+            if isinstance(operation, TxnPath):
+                operation.flatten(into)
+            else:
+                into.append(operation)
+        return into
 
 
 class StoreView(Protocol):
@@ -47,13 +56,12 @@ def choose(request: TxnRequest, reader: Reader, keys: KeyCount) -> TxnPath:
 
 
 def _choose(request: TxnRequest, compares: Compares) -> TxnPath:
-    succeeded = compares.hold(request.compare)
-    operations = request.success if succeeded else request.failure
-    nested = [
-        _choose(operation.request_txn, compares) if operation.WhichOneof("request") == "request_txn" else None
-        for operation in operations
-    ]
-    return TxnPath(succeeded, operations, nested)
+    path = TxnPath(succeeded=compares.hold(request.compare[:]))
+    for operation in (request.success if path.succeeded else request.failure)[:]:  # an iterator ends by an exception
+        name = operation.WhichOneof("request")
+        inner = None if name is None else getattr(operation, name)
+        path.operations.append(_choose(inner, compares) if isinstance(inner, TxnRequest) else inner)
+    return path
 
 
 def check_path(path: TxnPath, writer: KeyWriter, store: StoreView) -> None:
@@ -62,44 +70,26 @@ def check_path(path: TxnPath, writer: KeyWriter, store: StoreView) -> None:
     Raises:
         ClientError: for the first invalid put, otherwise for the first invalid range, which is etcd's order.
     """
-    _check_shape(path)
-    _check_puts(path, writer, set())
-    _check_ranges(path, store)
-
-
-def _check_shape(path: TxnPath) -> None:
-    for operation, nested in zip(path.operations, path.nested, strict=True):
-        name = operation.WhichOneof("request")
-        if name is None:
+    operations = path.flatten([])
+    for operation in operations:
+        if isinstance(operation, PutRequest):
+            check_put_shape(operation)
+        elif isinstance(operation, RangeRequest):
+            check_range_shape(operation)
+        elif not isinstance(operation, DeleteRangeRequest):
             raise ClientError(ErrorCode.KEY_NOT_FOUND)
-        if nested is not None:
-            _check_shape(nested)
-        elif name == "request_put":
-            check_put_shape(operation.request_put)
-        elif name == "request_range":
-            check_range_shape(operation.request_range)
-        elif not operation.request_delete_range.key:
+        elif not operation.key:
             raise ClientError(ErrorCode.EMPTY_KEY)
-
-
-def _check_puts(path: TxnPath, writer: KeyWriter, checked_leases: set[int]) -> None:
-    for operation, nested in zip(path.operations, path.nested, strict=True):
-        if nested is not None:
-            _check_puts(nested, writer, checked_leases)
-        elif operation.WhichOneof("request") == "request_put":
-            put = operation.request_put
-            check_put_key(put, writer)
-            if put.lease not in checked_leases:
-                check_put_lease(put, writer)
-                checked_leases.add(put.lease)
-
-
-def _check_ranges(path: TxnPath, store: StoreView) -> None:
-    for operation, nested in zip(path.operations, path.nested, strict=True):
-        if nested is not None:
-            _check_ranges(nested, store)
-        elif operation.WhichOneof("request") == "request_range":
-            check_revision_in_txn(operation.request_range.revision, store.revision, store.compacted)
+    checked_leases: set[int] = set()
+    for operation in operations:
+        if isinstance(operation, PutRequest):
+            check_put_key(operation, writer)
+            if operation.lease not in checked_leases:
+                check_put_lease(operation, writer)
+                checked_leases.add(operation.lease)
+    for operation in operations:
+        if isinstance(operation, RangeRequest):
+            check_revision_in_txn(operation.revision, store.revision, store.compacted)
 
 
 class TxnRun:
@@ -117,20 +107,20 @@ class TxnRun:
     def run(self, path: TxnPath) -> Encoded:
         """Do the operations in order; return `succeeded` and the responses, without header."""
         responses: list[Encoded] = [b"\x10\x01"] if path.succeeded else []
-        for operation, nested in zip(path.operations, path.nested, strict=True):
-            name = operation.WhichOneof("request")
-            if nested is not None:
+        for operation in path.operations:
+            if isinstance(operation, TxnPath):
                 # The response of a nested txn has an empty header, as in etcd.
-                field, body = b"\x22", joined([b"\x0a\x00", self.run(nested)])
-            elif name == "request_put":
+                field, body = b"\x22", joined([b"\x0a\x00", self.run(operation)])
+            elif isinstance(operation, PutRequest):
                 self.puts += 1
-                field, body = b"\x12", self._changed(do_put(operation.request_put, self._writer, self._room))
-            elif name == "request_delete_range":
+                field, body = b"\x12", self._changed(do_put(operation, self._writer, self._room))
+            elif isinstance(operation, DeleteRangeRequest):
                 self.deletes += 1
-                deleted = do_delete(operation.request_delete_range, self._writer, self._room)
+                deleted = do_delete(operation, self._writer, self._room)
                 field, body = b"\x1a", self._changed(deleted)
             else:
-                field, body = b"\x0a", self._range(operation.request_range) if self._encode else b""
+                assert isinstance(operation, RangeRequest), "the path is checked"
+                field, body = b"\x0a", self._range(operation) if self._encode else b""
             if self._encode:
                 responses.append(framed(b"\x1a", framed(field, body)))
         return joined(responses)
@@ -160,13 +150,14 @@ class TxnRun:
                 room.left = 0
             slices.close()
             room.rows_left = 0
-        return Postponed(partial(self._read_later, request, header, (store.revision + 1, self._changes_made)))
+        body = request.SerializeToString()  # `request` would keep the whole parsed txn, up to thirty times its bytes
+        return Postponed(partial(self._read_later, body, header, (store.revision + 1, self._changes_made)))
 
-    def _read_later(self, request: RangeRequest, header: bytes, before: Position) -> Slices:
+    def _read_later(self, body: bytes, header: bytes, before: Position) -> Slices:
         """A generator, because a view is valid only in the turn in which it is made, and the caller may begin later."""
         # The request's revision was checked when the txn ran; a compaction since then waits for this read.
         view = View(self._writer.unwritten.engine, self._writer.keys, self._store.revision, 0)
-        return (yield from range_slices(request, view, header, before))
+        return (yield from range_slices(RangeRequest.FromString(body), view, header, before))
 
     def _revision(self) -> int:
         return self._store.revision + (self._changes_made > 0)
@@ -179,21 +170,7 @@ def read_only_txn(request: TxnRequest, writer: KeyWriter, store: StoreView, room
         ClientError: a range is refused.
     """
     path = choose(request, writer.unwritten.engine, writer.keys)
-    operations = _flat_ranges(path)
-    for operation in operations:
-        check_range_shape(operation)
-    for operation in operations:
-        check_revision_in_txn(operation.revision, store.revision, store.compacted)
+    if not all(isinstance(operation, RangeRequest) for operation in path.flatten([])):
+        raise ClientError(ErrorCode.MALFORMED)
+    check_path(path, writer, store)
     return TxnRun(writer, store, room, encode=True).run(path)
-
-
-def _flat_ranges(path: TxnPath) -> list[RangeRequest]:
-    ranges = []
-    for operation, nested in zip(path.operations, path.nested, strict=True):
-        if nested is not None:
-            ranges.extend(_flat_ranges(nested))
-        elif operation.WhichOneof("request") == "request_range":
-            ranges.append(operation.request_range)
-        else:
-            raise ClientError(ErrorCode.MALFORMED)
-    return ranges

@@ -116,7 +116,6 @@ def plain_verdict(txn: rpc.TxnRequest) -> TxnCheckResult:
         code,
         read_only=set(kinds) <= {"request_range"},
         has_put="request_put" in kinds,
-        has_keys=bool(txn.compare) or not set(kinds) <= {"request_txn"},
     )
 
 

@@ -35,7 +35,7 @@ compares = st.one_of(
             target=st.just(target),
             result=st.sampled_from(list(RESULTS)),
             key=st.sampled_from(KEYS),
-            range_end=st.sampled_from([b"\x00", *KEYS]),
+            range_end=st.sampled_from([b"", b"\x00", *KEYS]),
             **{name: st.sampled_from([b"", b"1", b"11", b"2"]) if target == Compare.VALUE else st.integers(-1, 9)},
         )
         for target, name in FIELDS.items()
@@ -45,7 +45,7 @@ compares = st.one_of(
 
 def holds(pairs: list[KeyValue], compare: Compare) -> bool:
     """Return whether a compare holds, by reading every pair."""
-    end = b"\xff" if compare.range_end == b"\0" else compare.range_end
+    end = b"\xff" if compare.range_end == b"\0" else compare.range_end or compare.key + b"\0"
     found = [pair for pair in pairs if compare.key <= pair.key < end]
     if not found and compare.target == Compare.VALUE:
         return False

@@ -191,11 +191,10 @@ def test_invalid_request_without_user_gets_the_validation_error(core: Gateway) -
     assert core.answers == [(1, ErrorCode.EMPTY_KEY, b"")]
 
 
-def test_txn_without_keys_needs_no_user(core: Gateway) -> None:
-    """As in etcd."""
+def test_txn_without_keys_needs_a_user_too(core: Gateway) -> None:
     body = rpc.TxnRequest(success=[rpc.RequestOp(request_txn=rpc.TxnRequest())]).SerializeToString()
-    call(core, 1, "Txn", body, NO_CREDENTIALS)
-    assert bare_command(core)[1] == (CommandKind.TXN, body)
+    call(core, 1, "Txn", body, NO_CREDENTIALS._replace(has_caught_up=True))
+    assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]
 
 
 def test_few_methods_are_open_to_others_than_root() -> None:

@@ -260,3 +260,13 @@ def test_cache_of_versions_counts_the_bytes_of_its_keys() -> None:
         writer.unwritten.clear()
         writer.trim_cache()
     assert len(writer._recent_versions) + len(writer._older_versions) <= 20
+
+
+@pytest.mark.sources
+def test_compares_do_not_read_a_large_value_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, sizes = Store(), []
+    store.apply(CommandKind.PUT, rpc.PutRequest(key=b"large", value=bytes(1_000_000)))
+    monkeypatch.setattr("storage.mvcc.compare.value_of", lambda row: sizes.append(len(row)) or row)
+    compare = rpc.Compare(key=b"large", target=rpc.Compare.VALUE, result=rpc.Compare.NOT_EQUAL)
+    store.apply(CommandKind.TXN, rpc.TxnRequest(compare=[compare] * 1000))
+    assert 1e6 < sum(sizes) < 2e8

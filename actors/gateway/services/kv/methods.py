@@ -65,10 +65,11 @@ def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Rou
     _require(result.code)
     if result.read_only:
         return (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
-    route = command(CommandKind.TXN, grows_store=result.has_put, needs_user=result.has_keys)
-    if result.lookup is None and not result.compares_range:
+    # etcd lets a stranger apply a txn without keys, which can take seconds.
+    route = command(CommandKind.TXN, grows_store=result.has_put, needs_user=True)
+    if result.lookup is None and not result.can_scan:
         return route
-    return route._replace(lookup=result.lookup, can_scan=result.compares_range)
+    return route._replace(lookup=result.lookup, can_scan=result.can_scan)
 
 
 def _check_txn(body: bytes, operations_max: int) -> Route | None:

@@ -139,10 +139,9 @@ class TxnCheckResult(NamedTuple):
     """No branch writes, so the txn needs no log entry (etcd-semantics, rule 20)."""
     has_put: bool = False
     """A branch has a put, so the quota applies."""
-    has_keys: bool = False
-    """The txn has a key, so it needs a user while authentication is enabled."""
     lookup: Lookup | None = None
-    compares_range: bool = False
+    can_scan: bool = False
+    """Its compares can read any amount: they have a range, or several values."""
 
 
 Steps = Generator[None, None, T]
@@ -159,7 +158,7 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
     if check.writes_twice:
         return TxnCheckResult(ErrorCode.DUPLICATE_KEY)
     lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys)) if check.copied_keys or check.long_keys else None
-    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, check.has_keys, lookup, check.compares_range)
+    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, lookup, check.long_compares > 1)
 
 
 class _TxnCheck:
@@ -167,10 +166,9 @@ class _TxnCheck:
 
     __slots__ = (
         "_until_pause",
-        "compares_range",
         "copied_keys",
-        "has_keys",
         "has_put",
+        "long_compares",
         "long_keys",
         "writes",
         "writes_twice",
@@ -180,8 +178,8 @@ class _TxnCheck:
         self.copied_keys: dict[bytes, None] = {}
         """Each once, because only one branch can put it."""
         self.long_keys: list[bytes] = []
-        self.compares_range = False
-        self.has_keys = False
+        self.long_compares = 0
+        """Those of a value; one of a range counts twice."""
         self.has_put = False
         self.writes = False
         """Whether there is any operation but ranges; like etcd, count each nested txn as a write."""
@@ -198,8 +196,7 @@ class _TxnCheck:
         for compare in compares:
             if not compare.key:
                 raise ClientError(ErrorCode.EMPTY_KEY)
-            self.compares_range = self.compares_range or bool(compare.range_end)
-        self.has_keys = self.has_keys or bool(compares)
+            self.long_compares += 2 if compare.range_end else int(compare.target == rpc.Compare.VALUE)
         self._until_pause -= 1 + len(compares)
         if self._until_pause <= 0:
             self._until_pause = OPERATIONS_PER_STEP
@@ -219,7 +216,6 @@ class _TxnCheck:
             code = ErrorCode.OK
             if request_type == "request_range":
                 code = check_range(operation.request_range)
-                self.has_keys = True
             elif request_type == "request_put":
                 code = self._put(operation.request_put, puts)
             elif request_type == "request_delete_range":
@@ -237,7 +233,7 @@ class _TxnCheck:
             self._until_pause -= 1
         if puts or deleted:
             self.has_put = self.has_put or bool(puts)
-            self.writes = self.has_keys = True
+            self.writes = True
         if self.writes_twice or (not nested and len(puts) + len(deleted) < (1 if inner else 2)):
             return NO_WRITES
         return (yield from self._join(puts, deleted, nested))
