@@ -20,6 +20,7 @@ from actors.gateway.apis.json.codec import json_codec
 from actors.gateway.apis.rpc import GrpcError
 from actors.gateway.services.table import METHODS_BY_NUMBER
 from actors.gateway.transports.grpc.framing import decompress_message
+from actors.gateway.transports.http2.limits import Expansion
 from protocol.commands import decode_batch, plain_put
 from protocol.errors import ClientError, Corruption
 from protocol.protobuf import rpc_pb2 as rpc
@@ -119,7 +120,7 @@ def _parts(number: int, body: bytes) -> None:
 def _inflate(number: int, body: bytes) -> None:
     try:
         message = decompress_message(
-            number & 3, body, (b"gzip", b"", b"identity", b"br")[number >> 6], MESSAGE_BYTES_MAX
+            number & 3, body, (b"gzip", b"", b"identity", b"br")[number >> 6], MESSAGE_BYTES_MAX, Expansion()
         )
     except GrpcError:
         return

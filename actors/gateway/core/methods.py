@@ -63,7 +63,7 @@ class Route(NamedTuple):
     grows_store: bool = False
     """Whether the quota applies."""
     needs_user: bool = False
-    """Whether the store always refuses the request without a user; the gateway then refuses it before the log."""
+    """Whether the gateway refuses it without a user, before the log."""
     is_long: bool = False
     """Whether it reads the whole store, so that the usual timeout does not apply."""
     can_scan: bool = False
@@ -122,6 +122,8 @@ class Method(NamedTuple):
     json_paths: tuple[str, ...] = ()
     """Its paths in the JSON gateway, after `/v3`."""
     at_learner: AtLearner = AtLearner.NEVER
+    is_release: bool = False
+    """Others wait for it, so it is never refused for its delay."""
 
     @property
     def path(self) -> bytes:

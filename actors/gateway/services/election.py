@@ -34,7 +34,9 @@ PROCLAIM: Final = Method(
     83, _ELECTION, "Proclaim", parsed(election.ProclaimRequest, None), STORE, ("/election/proclaim",)
 )
 LEADER: Final = Method(84, _ELECTION, "Leader", parsed(election.LeaderRequest, None), STORE, ("/election/leader",))
-RESIGN: Final = Method(85, _ELECTION, "Resign", parsed(election.ResignRequest, None), STORE, ("/election/resign",))
+RESIGN: Final = Method(
+    85, _ELECTION, "Resign", parsed(election.ResignRequest, None), STORE, ("/election/resign",), is_release=True
+)
 OBSERVE: Final = StreamMethod(120, _ELECTION, "Observe", ("/election/observe",))
 METHODS: Final = (CAMPAIGN, PROCLAIM, LEADER, RESIGN, OBSERVE)
 

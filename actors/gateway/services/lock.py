@@ -22,7 +22,9 @@ SESSION_TTL_S: Final = 60
 """TTL of the lease for a client without one; it gets no keep-alives."""
 
 LOCK: Final = Method(80, "v3lockpb.Lock", "Lock", parsed(lock.LockRequest, None), STORE, ("/lock/lock",))
-UNLOCK: Final = Method(81, "v3lockpb.Lock", "Unlock", parsed(lock.UnlockRequest, None), STORE, ("/lock/unlock",))
+UNLOCK: Final = Method(
+    81, "v3lockpb.Lock", "Unlock", parsed(lock.UnlockRequest, None), STORE, ("/lock/unlock",), is_release=True
+)
 METHODS: Final = (LOCK, UNLOCK)
 
 

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from actors.gateway.apis.rpc import GrpcError, parse_timeout
 from actors.gateway.transports.grpc.framing import MessageReader, frame_message, percent_encode
+from actors.gateway.transports.http2.limits import Expansion
 from protocol.errors import GrpcCode
 
 LIMIT = 1000
@@ -49,7 +50,7 @@ def test_error_text_is_percent_encoded_as_utf8() -> None:
 @settings(deadline=None)
 @given(st.binary(max_size=400), st.lists(st.integers(1, 50), max_size=20))
 def test_message_is_assembled_from_pieces(message: bytes, sizes: list[int]) -> None:
-    reader = MessageReader(b"", LIMIT)
+    reader = MessageReader(b"", LIMIT, Expansion())
     framed = frame_message(message)
     got = None
     position = 0
@@ -66,7 +67,7 @@ def test_message_is_assembled_from_pieces(message: bytes, sizes: list[int]) -> N
 
 def test_message_over_the_limit_is_refused_by_its_prefix() -> None:
     """Five bytes are enough to refuse a message. The error text is grpc-go's."""
-    reader = MessageReader(b"", LIMIT)
+    reader = MessageReader(b"", LIMIT, Expansion())
 
     with pytest.raises(GrpcError, match=r"grpc: received message larger than max \(4294967295 vs\. 1000\)") as caught:
         reader.feed(b"\0\xff\xff\xff\xff")
@@ -79,7 +80,7 @@ def compressed(data: bytes) -> bytes:
 
 
 def test_gzip_message_is_decompressed() -> None:
-    assert MessageReader(b"gzip", LIMIT).feed(compressed(gzip.compress(b"hello", mtime=0))) == b"hello"
+    assert MessageReader(b"gzip", LIMIT, Expansion()).feed(compressed(gzip.compress(b"hello", mtime=0))) == b"hello"
 
 
 @pytest.mark.parametrize(
@@ -98,6 +99,6 @@ def test_gzip_message_is_decompressed() -> None:
 def test_invalid_compressed_message_is_refused(encoding: bytes, framed: bytes, code: GrpcCode) -> None:
     """Compression that was not announced, is invalid, or expands over the limit is an error."""
     with pytest.raises(GrpcError) as caught:
-        MessageReader(encoding, LIMIT).feed(framed)
+        MessageReader(encoding, LIMIT, Expansion()).feed(framed)
 
     assert caught.value.code is code

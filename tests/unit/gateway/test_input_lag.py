@@ -1,11 +1,13 @@
 """Requests that queue before a gateway which cannot read them as fast as they come."""
 
+import gzip
 from collections import Counter, deque
 from typing import Any
 from unittest import mock
 
 import pytest
 from core_parts import method
+from hpack import Encoder
 
 from actors.gateway.apis.rpc import GrpcServerState, all_methods
 from actors.gateway.core.sharing import Holder
@@ -106,6 +108,31 @@ def test_refusal_of_the_core_stands_for_its_turn_and_for_calls_that_can_wait_no_
     client.now_ms += 1
     client.put(timeout=b"300m")
     assert client.admitted == 2
+
+
+def frame(kind: int, flags: int, stream_id: int, payload: bytes) -> bytes:
+    return wire.frame_header(len(payload), kind, flags, stream_id) + payload
+
+
+@pytest.mark.parametrize("way", ["calls", "messages", "headers"])
+def test_compressed_input_gets_the_turns_of_its_full_size(way: str) -> None:
+    client, encoder, packed = Socket(), Encoder(), gzip.compress(bytes(28_000 * (way != "headers")))
+    message = b"\x01" + len(packed).to_bytes(4) + packed
+    fields = [*PUT, (b"content-type", b"application/grpc"), (b"grpc-encoding", b"gzip")]
+    data = b""
+    if way == "messages":
+        fields[2] = (b":path", b"/etcdserverpb.Watch/Watch")
+        data = frame(wire.HEADERS, wire.END_HEADERS, 1, encoder.encode(fields)) + frame(wire.DATA, 0, 1, 40 * message)
+    for stream_id in () if data else range(1, 81, 2):
+        block = encoder.encode(fields + [(b"x", b"v" * 1000)] * 28 * (way == "headers"))
+        data += frame(wire.HEADERS, wire.END_HEADERS, stream_id, block)
+        data += frame(wire.DATA, wire.END_STREAM, stream_id, message)
+    client.dispatcher.receive_in_pieces = lambda _socket: False
+
+    client.socket.data_received(data)
+
+    assert len(list(iter(client.socket.receive_piece, False))) > 40 * 28_000 // wire.FRAME_BYTES_DEFAULT
+    assert client.admitted + client.dispatcher.stream_message.call_count == 40
 
 
 def test_client_that_always_has_more_to_send_gets_some_calls_through() -> None:

@@ -128,7 +128,7 @@ class GrpcConnection:
                 raise truncated(len(body))
             message = body[MESSAGE_PREFIX_BYTES : MESSAGE_PREFIX_BYTES + length]
             if flag:
-                message = decompress_message(flag, message, grpc_head.encoding, bytes_max)
+                message = decompress_message(flag, message, grpc_head.encoding, bytes_max, self._http2.expansion)
         except GrpcError as fault:
             self._refuse(stream_id, grpc_head, fault)
             return
@@ -159,7 +159,7 @@ class GrpcConnection:
         else:
             self._partial_requests[stream_id] = (
                 grpc_head,
-                MessageReader(grpc_head.encoding, self._shared.message_bytes_max),
+                MessageReader(grpc_head.encoding, self._shared.message_bytes_max, self._http2.expansion),
                 self._http2.lag.clock_ms - self._http2.lag.lag_ms,
             )
 
@@ -217,7 +217,7 @@ class GrpcConnection:
         entry.started += 1
         grpc_head.call_counts.streams += 1
         self._http2.allow_stall(stream_id)
-        reader = MessageReader(grpc_head.encoding, self._shared.message_bytes_max)
+        reader = MessageReader(grpc_head.encoding, self._shared.message_bytes_max, self._http2.expansion)
         head = StreamHead(
             grpc_head.require_leader, grpc_head.deadline(self._dispatcher.now_ms()), grpc_head.credentials
         )
@@ -239,7 +239,7 @@ class GrpcConnection:
                 stream.entry.received += 1
                 self._dispatcher.stream_message(stream.call_id, message)
                 messages_left -= 1
-                if not messages_left:
+                if not messages_left or self._http2.expansion.must_wait:
                     self.unprocessed_streams[stream_id] = None
                     return
                 message = stream.reader.feed(b"")
@@ -339,12 +339,13 @@ class GrpcConnection:
 
     def _is_late(self, grpc_head: GrpcRequestHead, waited_ms: int) -> bool:
         """Not without a timeout: then the wait is over, and no work is wasted."""
-        if grpc_head.timeout_ms is None or grpc_head.method is None or grpc_head.method.method is None:
+        method = None if grpc_head.method is None else grpc_head.method.method
+        if grpc_head.timeout_ms is None or method is None or method.is_release:
             return False
         limit_ms, now = min(self._shared.queue_ms_max, grpc_head.timeout_ms // 2), self._dispatcher.now_ms()
         holder = self.holder
         # The core would decide the same again, but takes several times as long.
-        if holder.refused_at == now and holder.refused is grpc_head.method.method and limit_ms < holder.queue_ms:
+        if holder.refused_at == now and holder.refused is method and limit_ms < holder.queue_ms:
             return True
         return waited_ms > DELAY_MS and self._http2.lag.refuses(waited_ms, limit_ms, grpc_head.timeout_ms, now)
 

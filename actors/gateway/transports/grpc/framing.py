@@ -23,6 +23,7 @@ from actors.gateway.apis.rpc import (
 from actors.gateway.core.credentials import NO_CREDENTIALS, read_credentials
 from actors.gateway.core.sharing import Holder
 from actors.gateway.transports.http2.headers import RequestHead, encode_fields
+from actors.gateway.transports.http2.limits import Expansion
 from protocol.errors import WIRE_ERRORS, ErrorCode, GrpcCode
 from protocol.types import Millis
 
@@ -178,13 +179,15 @@ def frame_message(message: bytes) -> bytes:
     return MESSAGE_PREFIX.pack(0, len(message)) + message
 
 
-def _inflate(data: bytes, bytes_max: int) -> bytes:
+def _inflate(data: bytes, bytes_max: int, expansion: Expansion) -> bytes:
     """Return the content of gzip `data`; stop when it exceeds `bytes_max`."""
     inflater = zlib.decompressobj(wbits=31)
     try:
         message = inflater.decompress(data, bytes_max + 1)
     except zlib.error as error:
+        expansion.owed_bytes += bytes_max
         raise GrpcError(GrpcCode.INTERNAL, f"grpc: failed to decompress the received message: {error}") from error
+    expansion.owed_bytes += len(message)
     if len(message) > bytes_max:
         text = f"grpc: received message after decompression larger than max {bytes_max}"
         raise GrpcError(GrpcCode.RESOURCE_EXHAUSTED, text)
@@ -202,7 +205,7 @@ def truncated(held: int) -> GrpcError:
     )
 
 
-def decompress_message(flag: int, data: bytes, encoding: bytes, bytes_max: int) -> bytes:
+def decompress_message(flag: int, data: bytes, encoding: bytes, bytes_max: int, expansion: Expansion) -> bytes:
     """Return a message without its compression.
 
     Raises:
@@ -214,15 +217,16 @@ def decompress_message(flag: int, data: bytes, encoding: bytes, bytes_max: int) 
         raise GrpcError(GrpcCode.INTERNAL, f"grpc: received unexpected payload format {flag}")
     if encoding in (b"", b"identity"):
         raise GrpcError(GrpcCode.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
-    return _inflate(data, bytes_max)
+    return _inflate(data, bytes_max, expansion)
 
 
 class MessageReader:
     """Assembles length-prefixed messages from pieces of any size."""
 
-    __slots__ = ("_bytes_max", "_data", "_encoding")
+    __slots__ = ("_bytes_max", "_data", "_encoding", "_expansion")
 
-    def __init__(self, encoding: bytes, bytes_max: int) -> None:
+    def __init__(self, encoding: bytes, bytes_max: int, expansion: Expansion) -> None:
+        self._expansion = expansion
         self._encoding = encoding
         self._bytes_max = bytes_max
         self._data = bytearray()
@@ -253,7 +257,7 @@ class MessageReader:
         if len(buffer) < end:
             return None
         message = decompress_message(
-            flag, bytes(memoryview(buffer)[MESSAGE_PREFIX_BYTES:end]), self._encoding, self._bytes_max
+            flag, bytes(memoryview(buffer)[MESSAGE_PREFIX_BYTES:end]), self._encoding, self._bytes_max, self._expansion
         )
         del buffer[:end]
         return message

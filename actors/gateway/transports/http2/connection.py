@@ -145,6 +145,7 @@ class Http2Connection:
         self._preface_seen = False
         self._settings_received = False
         self._decoder = HeaderDecoder(limits.header_list_bytes_max)
+        self.expansion = self._decoder.expansion
         self._header_block: _HeaderBlock | None = None
         self._deferred: dict[int, RequestHead] = {}
         """Requests that wait for their only DATA frame; empty whenever `receive` returns."""
@@ -218,7 +219,7 @@ class Http2Connection:
         unpack = FRAME_HEADER.unpack_from
         while size - position >= FRAME_HEADER_BYTES:
             word, flags, stream_id = unpack(data, position)
-            length = word >> 8
+            length: int = word >> 8
             if length > FRAME_BYTES_DEFAULT:
                 raise Http2ConnectionError(Http2ErrorCode.FRAME_SIZE_ERROR, f"frame of {length} bytes")
             start = position + FRAME_HEADER_BYTES
@@ -240,6 +241,9 @@ class Http2Connection:
                 self._receive_frame(kind, flags, stream_id, payload)
             if self.closed:
                 return size
+            if self.expansion.must_wait:
+                self._bytes_needed = 0
+                return position
         self._bytes_needed = FRAME_HEADER_BYTES
         return position
 
@@ -832,6 +836,11 @@ class Http2Connection:
             self.handler.on_closed()
 
     # --- limits -----------------------------------------------------------------------------------
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether `receive` has stopped for the `expansion`; it continues when it is called with no bytes."""
+        return not self._bytes_needed and not self.closed
 
     @property
     def missing_bytes(self) -> int:

@@ -15,7 +15,7 @@ from typing import Final
 from hpack.table import HeaderTable
 
 from actors.gateway.transports.http2.compression import FIELD_OVERHEAD_BYTES, HpackDecoder
-from actors.gateway.transports.http2.limits import HEADER_FIELDS_MAX
+from actors.gateway.transports.http2.limits import HEADER_FIELDS_MAX, Expansion
 
 VALID_VALUE_BYTES_MAX: Final = 256
 _NAME: Final = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
@@ -166,10 +166,6 @@ def _take_timeout(parts: list[bytes]) -> bytes:
     return b""
 
 
-def _fields_of(parts: list[bytes]) -> Fields:
-    return tuple(zip(parts[::2], parts[1::2], strict=True))
-
-
 class HeaderDecoder:
     """Decodes the header blocks of one connection, in the order of their arrival.
 
@@ -178,6 +174,7 @@ class HeaderDecoder:
 
     def __init__(self, list_bytes_max: int) -> None:
         self.cache: dict[bytes, RequestHead] = {}
+        self.expansion = Expansion()
         self._list_bytes_max = list_bytes_max
         # Beyond the decoder's limit the table is unusable and the connection ends; `list_bytes_max` ends one request.
         self._decoder = HpackDecoder(4 * list_bytes_max)
@@ -215,7 +212,7 @@ class HeaderDecoder:
     def _check(self, parts: list[bytes], *, is_kept: bool) -> RequestHead:
         if len(self._valid_fields) > VALID_FIELDS_KEPT_MAX:
             self._valid_fields.clear()
-        head = request_head(_fields_of(parts), self._list_bytes_max, self._valid_fields)
+        head = request_head(self._fields_of(parts), self._list_bytes_max, self._valid_fields)
         if is_kept and sum(map(len, parts)) <= CACHED_HEAD_BYTES // 2:
             if len(self._lists) >= CACHED_LISTS_MAX:
                 self._lists.clear()
@@ -228,13 +225,18 @@ class HeaderDecoder:
         Raises:
             Http2ConnectionError: the block cannot be decoded, so later blocks cannot be decoded either.
         """
-        for name, value in _fields_of(self._decode(block)):
+        for name, value in self._fields_of(self._decode(block)):
             if name[:1] == b":":
                 return "pseudo-header field in trailers"
             fault = field_fault(name, value)
             if fault:
                 return fault
         return ""
+
+    def _fields_of(self, parts: list[bytes]) -> Fields:
+        """Return the fields for a check, and count its work."""
+        self.expansion.owed_bytes += sum(map(len, parts)) + FIELD_OVERHEAD_BYTES * len(parts) // 2
+        return tuple(zip(parts[::2], parts[1::2], strict=True))
 
     def _decode(self, block: bytes) -> list[bytes]:
         changes = self._decoder.changes

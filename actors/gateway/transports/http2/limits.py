@@ -45,6 +45,25 @@ class Http2Limits(NamedTuple):
     """How long a client may take for its preface and SETTINGS, and for each header block."""
 
 
+class Expansion:
+    """The bytes that a connection's compressed input has become, for which it has not yet waited its turns.
+
+    Connections share the gateway in pieces of equal size, but gzip and HPACK can make one a thousand times as large.
+    """
+
+    def __init__(self) -> None:
+        self.owed_bytes = 0
+        self.bytes_per_turn: int | None = None
+        """Set by an owner that calls `pay`, and then continues the input."""
+
+    @property
+    def must_wait(self) -> bool:
+        return self.bytes_per_turn is not None and self.owed_bytes > self.bytes_per_turn
+
+    def pay(self) -> None:
+        self.owed_bytes -= self.bytes_per_turn or 0
+
+
 class TokenBucket:
     """A token bucket that requests and sent bytes fill as well as time."""
 

@@ -13,6 +13,7 @@ from actors.gateway.services.clients import ClientConnection
 from actors.gateway.transports.grpc.connection import GrpcConnection
 from actors.gateway.transports.http2.asgi import AsgiBridge, PageQueue
 from actors.gateway.transports.http2.connection import BANDWIDTH_PING_DELAY_S, Http2Connection
+from actors.gateway.transports.http2.frames import FRAME_BYTES_DEFAULT
 from actors.gateway.transports.http2.limits import Http2Limits
 from actors.runtime.connection_errors import run_for
 
@@ -54,6 +55,7 @@ class Http2Socket:
         self._scheduler = shared.dispatcher.core.scheduler
         self._lap_began_s = 0.0
         self._http2 = Http2Connection(self._dispatcher.now_ms(), limits)
+        self._http2.expansion.bytes_per_turn = FRAME_BYTES_DEFAULT
         bridge = AsgiBridge(pages, self._http2, self._schedule_flush, holder)
         self._http2.handler = self._grpc = GrpcConnection(shared, self._http2, bridge, self._schedule_flush, holder)
         transport.set_write_buffer_limits(WRITE_HIGH_BYTES, WRITE_LOW_BYTES)
@@ -66,12 +68,17 @@ class Http2Socket:
             self._receive_in_pieces(data)
             return
         self._receive(data)
-        if self._grpc.unprocessed_streams:
+        if self._has_work:
             self._receive_in_pieces(b"")
             return
         # Usually `data` is a request: its response marks this connection later.
         if self._http2.needs_flush:
             self._schedule_flush()
+
+    @property
+    def _has_work(self) -> bool:
+        """Whether something is left of the pieces so far."""
+        return self._http2.is_interrupted or bool(self._grpc.unprocessed_streams)
 
     def _receive(self, data: bytes) -> None:
         self._http2.receive(data, self._dispatcher.now_ms())
@@ -96,15 +103,19 @@ class Http2Socket:
 
     def receive_piece(self) -> bool:
         """Process the next piece; return whether there is more."""
-        if self._grpc.unprocessed_streams:
+        if self._http2.expansion.must_wait:
+            self._http2.expansion.pay()
+        elif self._grpc.unprocessed_streams:
             self._grpc.process_more()
+        elif self._http2.is_interrupted:
+            self._receive(b"")
         else:
             begin = self._read_to
             self._read_to += max(RECEIVE_PIECE_BYTES, self._http2.missing_bytes)
             self._receive(self._unread[begin : self._read_to])
         self._http2.note_wait(self._lap_ms())
         self._schedule_flush()
-        if self._read_to < len(self._unread) or self._grpc.unprocessed_streams:
+        if self._read_to < len(self._unread) or self._has_work:
             return True
         self._unread = b""
         self._read_to = 0
