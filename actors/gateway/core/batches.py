@@ -255,6 +255,7 @@ class Batcher:
         chosen, size, cost_us = [], 0, 0.0
         while backlog and len(chosen) < self._calls_max:
             call = backlog.peek()
+            self._calls.renew(call)
             if not call.is_open or admission.is_too_late(call, now):
                 admission.drop(call)
                 if call.is_open:

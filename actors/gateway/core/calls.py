@@ -173,6 +173,20 @@ class Calls:
         del self._buckets[call.bucket][call]
         self._set_timeout(call, LONG_TIMEOUT_MS)
 
+    def renew(self, call: Call) -> bool:
+        """Count the timeout of an unsent, ordered call from its holder's last write; return whether it has time left.
+
+        It is for a request that does not get through, and would leave holes in a long pipeline that does.
+        """
+        holder = call.credentials.holder
+        if not holder.has_one_queue or not call.is_open or call.sent_at is not None:
+            return False
+        due = holder.written_at + self._timeout_ms
+        if due > call.due and self._buckets[call.bucket][call] is ErrorCode.TIMEOUT:
+            del self._buckets[call.bucket][call]
+            self._set_timeout(call, due - self.scheduler.now)
+        return self.scheduler.now < call.due and self._buckets[call.bucket][call] is ErrorCode.TIMEOUT
+
     def _set_timeout(self, call: Call, timeout_ms: int) -> None:
         now, deadline = self.scheduler.now, call.deadline
         if deadline is not None and deadline < now + timeout_ms:
@@ -256,6 +270,8 @@ class Calls:
             self.meter.count_overload(holder)
         self.close(call)
         call.is_finished = True
+        if call.can_take_effect and not code:
+            holder.written_at = self.scheduler.now
         if call.leave_line is not None:
             call.leave_line(call)
         if call.steps is not None:
@@ -308,7 +324,7 @@ class Calls:
         Or under overload each would begin just before its deadline, and none would end.
         """
         now = self.scheduler.now
-        if call.is_open and call.due - now < min(needed_ms, now - call.began_at):
+        if call.is_open and not self.renew(call) and call.due - now < min(needed_ms, now - call.began_at):
             self.refuse(call)
 
     def _expire(self) -> None:
@@ -317,6 +333,7 @@ class Calls:
             waiting = self._buckets[bucket]
             while waiting:  # an `on_answer` can close and add calls
                 for call, code in list(waiting.items()):
+                    self.renew(call)
                     if call in waiting:
                         self.close(call)
                         waiting.pop(call, None)

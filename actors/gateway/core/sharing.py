@@ -53,6 +53,7 @@ class Holder:
         "second",
         "spill",
         "user",
+        "written_at",
     )
 
     def __init__(self, address: str = "", connected_at_ms: int = 0, common_name: str = "", peer: str = "") -> None:
@@ -76,6 +77,8 @@ class Holder:
         """Responses that are kept until the client has read them. Several holders can share one."""
         self.spill: tuple[ReferenceType[SpoolFile], int] | None = None
         """The file that takes its next unread response, and the size of that file (`ClientSpools.spill`)."""
+        self.written_at = 0
+        """When its last write was answered."""
         self.refused: object = None
         """The method of its last call that was not admitted: at `refused_at`, it would have waited for `queue_ms`."""
         self.refused_at = self.queue_ms = 0

@@ -2,15 +2,18 @@
 
 from collections import Counter, defaultdict, deque
 
+import psutil
 import pytest
 from core_parts import applied, get, lead, make_core, method, put, served, tell, turn
 
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.sharing import Holder
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.election import CAMPAIGN
 from actors.gateway.services.lease import KEEP_ALIVE, TIME_TO_LIVE
 from actors.gateway.services.lock import LOCK, UNLOCK
+from actors.gateway.services.watch.service import WATCH
 from protocol.commands import decode_batch
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import ProposeBatch
@@ -124,6 +127,15 @@ def test_queue_leaves_streams_free_so_that_none_hides_in_the_client() -> None:
     member, flood = Member(max_concurrent_streams=200), Client("flood", 1000, 2000)
     member.run(3000, flood)
     assert 100 < len(member.calls) - flood.codes.total() < 200
+
+
+@pytest.mark.parametrize(("is_stalled", "code"), [(False, OK), (True, ErrorCode.TIMEOUT)])
+def test_long_pipeline_times_out_only_if_it_does_not_move(code: ErrorCode, *, is_stalled: bool) -> None:
+    member, loader = Member(), Client("loader", 0, 50_000, timeout_ms=0)
+    loader.holder.has_one_queue, member.busy_until = True, 60_000 * is_stalled
+    member.call(loader, 400)
+    member.run(21_000)
+    assert loader.codes == {code: 400}
 
 
 def test_clients_that_give_up_early_do_not_fill_the_log() -> None:
@@ -245,3 +257,12 @@ def test_largest_holder_cannot_join_a_lock_or_an_election_but_can_unlock() -> No
     turn(gateway, now)
     assert gateway.answers == [(call_id, REFUSED, b"") for call_id in range(10_000, 10_003)]
     assert gateway.metrics.counters['actd_requests_refused_total{client="flood"}'] == flood.codes[REFUSED] + 3
+
+
+def test_watch_requests_that_wait_take_no_more_memory_than_is_counted() -> None:
+    gateway, body = Member().gateway, b"\x12\0\x0a\0" * 100_000  # each change of the oneof makes a new message
+    gateway.streams.open(1, WATCH, StreamHead(require_leader=False, deadline=None), Millis(0))
+    before = psutil.Process().memory_info().rss
+    for _ in range(10):
+        gateway.streams.message(1, body, Millis(0))
+    assert psutil.Process().memory_info().rss - before < 50e6

@@ -249,7 +249,8 @@ class WatchStream:
         self._service = service
         self._watchers: dict[int, Watcher] = {}
         self._next_id = 0
-        self._waiting_requests: deque[rpc.WatchRequest] = deque()
+        self._waiting_requests: deque[bytes] = deque()
+        """Not parsed, because that can take thirty times their bytes."""
         self._waiting_bytes = 0
         self._progress_from = 0
         """The lowest revision for the response to an open progress request; 0 if there is none."""
@@ -272,7 +273,7 @@ class WatchStream:
             return
         if not self._waiting_requests and self._take(request):
             return
-        self._waiting_requests.append(request)
+        self._waiting_requests.append(request.SerializeToString())
         self._waiting_bytes += len(body) + REQUEST_OVERHEAD_BYTES
         self.stream.keep(len(body) + REQUEST_OVERHEAD_BYTES)
         if self._waiting_bytes > WAITING_BYTES_MAX:
@@ -356,8 +357,8 @@ class WatchStream:
             watch_id = self._next_id
             self._next_id += 1
         flags = WITH_PREVIOUS * request.prev_kv | FRAGMENT * request.fragment | PROGRESS * request.progress_notify
-        for filter_type in request.filters:  # one that this build does not know filters nothing, as in etcd
-            flags |= _FILTERS.get(filter_type, 0)
+        for filter_type in _FILTERS.keys() & request.filters:  # an unknown one filters nothing, as in etcd
+            flags |= _FILTERS[filter_type]
         watcher = Watcher(self, watch_id, key, end, flags)
         current = hub.current
         if not hub.admit(watcher):
@@ -408,7 +409,7 @@ class WatchStream:
     # --- from the hub ------------------------------------------------------------------------------
 
     def resume(self) -> None:
-        if self._waiting_requests and not self._take(self._waiting_requests[0]):
+        if self._waiting_requests and not self._take(rpc.WatchRequest.FromString(self._waiting_requests[0])):
             return
         if self._waiting_requests:  # else the stream has ended
             self._waiting_requests.popleft()
