@@ -8,17 +8,14 @@ learn the reason (decision 18).
 
 Invariants:
 * a handshake takes at most `HANDSHAKE_MS_MAX`;
-* handshakes begin in their share of the gateway's time;
-* nothing is read before the handshake begins, nor while the protocol above has paused reading;
+* each step of a handshake waits for its turn, because it can take milliseconds;
+* nothing is read meanwhile, nor while the protocol above has paused reading;
 * a connection ends within `TRUST_CHECK_S` after its CA has left `trusted_ca_file`.
 """
 
 import asyncio
 import ssl
-from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, Protocol, cast
 
 import structlog
@@ -26,7 +23,6 @@ import structlog
 from actors.links.sockets import describe_address
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.connection_errors import run_for
-from actors.runtime.scheduler import Scheduler, Task
 from actors.tls.contexts import CertificateRefused, ServerTls, reason_of
 from actors.tls.trust import TRUST_CHECK_S, TrustedConnections
 
@@ -58,46 +54,30 @@ class TlsListener(Protocol):
 
     def protocol_after_handshake(self, common_name: str) -> asyncio.Protocol: ...
 
+    def plan_handshake(self, connection: "TlsConnection") -> None:
+        """Have `continue_handshake` called, unless the connection is removed before."""
+        ...
+
     def protocol_without_tls(self) -> asyncio.Protocol | None:
         """Return the protocol for a connection that does not use TLS; None if such connections are refused."""
         ...
 
 
 class Handshakes:
-    """Schedules and counts the handshakes of one port, and closes the connections of a CA that was removed.
+    """Counts the handshakes of one port, and closes the connections of a CA that was removed.
 
     It logs at most one failed handshake per `LOG_INTERVAL_S`.
     """
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        tls: ServerTls,
-        metrics: ActorMetrics,
-        scheduler: Scheduler,
-        plan_turn: Callable[[], None],
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, tls: ServerTls, metrics: ActorMetrics) -> None:
         self.loop = loop
         self.tls = tls
         self._metrics = metrics
-        self._waiting: deque[Callable[[], None]] = deque()
-        self._task = Task(scheduler, self._begin_next)
-        self._plan_turn = plan_turn
         self._log = structlog.get_logger().bind(actor="gateway", listener="tls")
         self._logged_at = -LOG_INTERVAL_S
         self._unlogged = 0
         self.trusted: TrustedConnections[TlsConnection] = TrustedConnections(tls.context)
         self._is_checking = False
-
-    def schedule(self, begin: Callable[[], None]) -> None:
-        """Call `begin` later, because its signature takes 0.3 ms with an elliptic key and 1 ms with RSA."""
-        self._waiting.append(begin)
-        self._task.plan()
-        self._plan_turn()
-
-    def _begin_next(self) -> bool:
-        self._waiting.popleft()()
-        return bool(self._waiting)
 
     def finish(self, connection: "TlsConnection", handshake: ssl.SSLObject) -> str:
         """Return the user of a connection that OpenSSL has accepted. Raise as `ServerTls.identify`."""
@@ -182,13 +162,10 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         if self._app_protocol is not None:
             self._incoming.write(data)
             self._read()
-        elif self._ssl is not None:
-            self._incoming.write(data)
-            self._continue_handshake()
-        elif data[0] == _HANDSHAKE_RECORD:
+        elif self._ssl is not None or data[0] == _HANDSHAKE_RECORD:
             self._incoming.write(data)
             self.raw.pause_reading()
-            self._handshakes.schedule(partial(run_for, self, self._begin_handshake))
+            self._listener.plan_handshake(self)
         elif (protocol := self._listener.protocol_without_tls()) is not None:
             self._listener.remove(self)
             self.raw.set_protocol(protocol)
@@ -220,16 +197,12 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
 
     # --- the handshake ----------------------------------------------------------------------------
 
-    def _begin_handshake(self) -> None:
+    def continue_handshake(self) -> None:
         if self._failed or self.raw.is_closing():
             return
-        context = self._handshakes.tls.context()
-        self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        if self._ssl is None:
+            self._ssl = self._handshakes.tls.context().wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.raw.resume_reading()
-        self._continue_handshake()
-
-    def _continue_handshake(self) -> None:
-        assert self._ssl is not None, "the handshake has not begun"
         try:
             self._ssl.do_handshake()
         except ssl.SSLWantReadError:

@@ -9,6 +9,7 @@ import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import cast
 from unittest import mock
@@ -26,7 +27,6 @@ from structlog.testing import capture_logs
 
 from actors.gateway.transports.listener.http2 import Http2Socket
 from actors.runtime.actor import ActorMetrics
-from actors.runtime.scheduler import Scheduler
 from actors.tls.contexts import Reloaded, ServerTls
 from actors.tls.transport import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
 from actors.tls.x509 import CertificateAndKey, cross_sign, issue, make_ca, write_file
@@ -418,6 +418,22 @@ def test_unfinished_handshakes_do_not_block_new_clients(files: CertificateFiles)
         wait_until(lambda: not gateway.client_port.undetected, WAIT_S)
 
 
+def test_addresses_take_turns_with_their_handshakes(files: CertificateFiles) -> None:
+    order: list[str] = []
+
+    def connect_all() -> None:
+        for address in ["10.0.0.1"] * 50 + ["10.0.0.2"]:
+            connection = mock.Mock(TlsConnection, buffered_bytes=0, continue_handshake=partial(order.append, address))
+            gateway.client_port.admit(connection, asyncio.Transport({"peername": (address, 1)}))
+            connection.close = partial(gateway.client_port.remove, connection)
+            gateway.client_port.plan_handshake(connection)
+
+    with echo_gateway(tls=files.config()) as gateway:
+        gateway.client_port._loop.call_soon_threadsafe(connect_all)
+        wait_until(lambda: len(order) == 51, WAIT_S)
+    assert order[1] == "10.0.0.2"
+
+
 def test_concurrent_handshakes_all_succeed(files: CertificateFiles) -> None:
     context = files.context()
     with echo_gateway(tls=files.config()) as gateway:
@@ -497,6 +513,9 @@ class AcceptingListener:
     def remove(self, _connection: object) -> None:
         """Do nothing."""
 
+    def plan_handshake(self, _connection: object) -> None:
+        """Do nothing."""
+
     def protocol_after_handshake(self, _common_name: str) -> asyncio.Protocol:
         """Fail the test: no handshake is finished."""
         raise AssertionError("a handshake was finished")
@@ -509,7 +528,7 @@ class AcceptingListener:
 def test_handshake_over_time_limit_is_aborted(files: CertificateFiles, begun: bool) -> None:
     metrics, loop, transport = ActorMetrics(), StoppedLoop(), OpenSocket()
     tls = ServerTls(files.config(), files.cert_file, files.key_file, metrics)
-    handshakes = Handshakes(cast("asyncio.AbstractEventLoop", loop), tls, metrics, Scheduler(), lambda: None)
+    handshakes = Handshakes(cast("asyncio.AbstractEventLoop", loop), tls, metrics)
     connection = TlsConnection(AcceptingListener(), handshakes)
     connection.connection_made(transport)
     if begun:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, cast
 
 from actors.gateway.apis.rpc import GrpcServerState
-from actors.gateway.core.sharing import Holder, SharedLimit, address_of
+from actors.gateway.core.sharing import FairQueue, Holder, SharedLimit, address_of
 from actors.gateway.services.clients import ClientConnection
 from actors.gateway.transports.http1.socket import Http1Socket
 from actors.gateway.transports.http2.asgi import PageQueue
@@ -22,6 +22,7 @@ from actors.gateway.transports.http2.limits import Http2Limits
 from actors.gateway.transports.listener.http2 import Http2Socket
 from actors.links.sockets import describe_address
 from actors.runtime.connection_errors import run_for
+from actors.runtime.scheduler import Task
 from actors.runtime.sockets import BACKLOG_CONNECTIONS, listen, log_free_port, remove_socket_file
 from actors.tls.contexts import ServerTls
 from actors.tls.transport import Handshakes, TlsConnection
@@ -134,8 +135,9 @@ class ClientPort:
         self._metrics = shared.dispatcher.core.metrics
         self._pages = pages
         self._limits = limits
-        scheduler, plan_turn = shared.dispatcher.core.scheduler, shared.dispatcher.plan_turn
-        self._handshakes = None if tls is None else Handshakes(self._loop, tls, self._metrics, scheduler, plan_turn)
+        self._handshakes = None if tls is None else Handshakes(self._loop, tls, self._metrics)
+        self._shaking: FairQueue[TlsConnection] = FairQueue()
+        self._handshake_task = Task(shared.dispatcher.core.scheduler, self._continue_handshake)
         self._tls_is_optional = tls_is_optional
         self._server: asyncio.Server | None = None
         self._sweeper: asyncio.TimerHandle | None = None
@@ -210,6 +212,17 @@ class ClientPort:
         self.undetected[connection] = None
         return True
 
+    def plan_handshake(self, connection: TlsConnection) -> None:
+        self._shaking.append(self._limit.holder_of(connection).path, connection)
+        self._handshake_task.plan()
+        self._dispatcher.plan_turn()
+
+    def _continue_handshake(self) -> bool:
+        if self._shaking:
+            connection = self._shaking.popleft()
+            run_for(connection, connection.continue_handshake)
+        return bool(self._shaking)
+
     def protocol_after_handshake(self, common_name: str) -> asyncio.Protocol:
         return _Undetected(self, common_name)
 
@@ -248,3 +261,5 @@ class ClientPort:
         self.connections.pop(connection, None)
         self.undetected.pop(connection, None)
         self._limit.release(connection)
+        if isinstance(connection, TlsConnection):
+            self._shaking.discard(connection)
