@@ -8,7 +8,7 @@ to `DELAY_MS`, whoever else uses the applier. All other calls wait in the gatewa
 
 A queue that does not empty although answers arrive is *standing*, as in CoDel (RFC 8289). Only then are calls refused:
 a new one whose turn would come too late, which happens to the largest holders first, and a waiting one whose answer
-would come after its deadline.
+would come after its deadline, or whose turn has come too late although it was admitted.
 Invariant: without answers nothing is refused, because silence is no evidence of load.
 """
 
@@ -67,6 +67,7 @@ class Admission:
         """The age of the backlog at the last answer."""
         self._refuses_until = 0
         """Until then an empty queue is the effect of refusals, and not the end of the overload."""
+        self._refuses_since = 0
         self._quantum_us = 0.0
         """A holder's turn has as much work as the costliest call of the last turns."""
         self._taken_us = 0.0
@@ -159,14 +160,22 @@ class Admission:
         if queue_ms <= max(0, limit_ms):
             return False
         holder.refused, holder.refused_at, holder.queue_ms = call.method, now, queue_ms
+        if now >= self._refuses_until:
+            self._refuses_since = now
         self._refuses_until = now + STANDING_MS
         return True
 
     def is_too_late(self, call: Call, now: Millis) -> bool:
-        """Whether the answer to a call that is sent now would come after its deadline. A holder's last is tried."""
-        if not self.is_standing or not now < call.due < now + self._round_trip_ms:
+        """Whether a call that is sent now would miss its deadline, or was admitted in error.
+
+        That happens when an overload begins, and when the store becomes slower. A holder's last call is tried.
+        """
+        if not self.is_standing or call.due <= now:
             return call.due <= now
-        return self.backlog.standing_of(call.credentials.holder.path)[0] > 1
+        holder = call.credentials.holder
+        is_flood = holder.refused_at >= max(self._refuses_since + STANDING_MS, call.queued_at) and call.can_be_refused
+        is_stale = is_flood and now - call.queued_at > self._queue_ms_max + 2 * DELAY_MS
+        return (is_stale or call.due < now + self._round_trip_ms) and self.backlog.standing_of(holder.path)[0] > 1
 
     # --- the backlog -------------------------------------------------------------------------------
 

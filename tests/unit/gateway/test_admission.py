@@ -138,6 +138,15 @@ def test_long_pipeline_times_out_only_if_it_does_not_move(code: ErrorCode, *, is
     assert loader.codes == {code: 400}
 
 
+def test_queue_of_a_flood_with_a_long_deadline_is_short_after_its_first_seconds() -> None:
+    member, flood = Member(), Client("flood", 500, 20_000, timeout_ms=30_000)
+    member.run(2500, flood)
+    flood.latencies_ms.clear()
+    member.run(3000, flood)
+    assert flood.codes[OK] > 140
+    assert max(flood.latencies_ms[OK]) < 1000
+
+
 def test_clients_that_give_up_early_do_not_fill_the_log() -> None:
     member = Member()
     member.run(10_000, Client("hasty", 50, 200_000, timeout_ms=20))
