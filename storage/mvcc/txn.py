@@ -17,7 +17,15 @@ from storage.mvcc.key_count import KeyCount
 from storage.mvcc.postponed import Encoded, Postponed, Room, Slices, framed, joined
 from storage.mvcc.range import Position, View, check_range_shape, check_revision_in_txn, range_slices
 from storage.mvcc.write_batch import Reader
-from storage.mvcc.writer import KeyWriter, check_put_key, check_put_lease, check_put_shape, do_delete, do_put
+from storage.mvcc.writer import (
+    EmptiedRanges,
+    KeyWriter,
+    check_put_key,
+    check_put_lease,
+    check_put_shape,
+    do_delete,
+    do_put,
+)
 
 SEEK_ROWS: Final = 8
 """The start of a range of several keys costs as much as this number of rows."""
@@ -101,6 +109,7 @@ class TxnRun:
         self._room = room
         self._encode = encode
         self._changes_made = 0
+        self._emptied = EmptiedRanges()
         self.puts = 0
         self.deletes = 0
 
@@ -113,10 +122,12 @@ class TxnRun:
                 field, body = b"\x22", joined([b"\x0a\x00", self.run(operation)])
             elif isinstance(operation, PutRequest):
                 self.puts += 1
+                if self.deletes:
+                    self._emptied.note_put(operation.key)
                 field, body = b"\x12", self._changed(do_put(operation, self._writer, self._room))
             elif isinstance(operation, DeleteRangeRequest):
                 self.deletes += 1
-                deleted = do_delete(operation, self._writer, self._room)
+                deleted = do_delete(operation, self._writer, self._room, self._emptied)
                 field, body = b"\x1a", self._changed(deleted)
             else:
                 assert isinstance(operation, RangeRequest), "the path is checked"

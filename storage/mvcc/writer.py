@@ -7,6 +7,7 @@ Invariants: the changes of one main revision have sub-revisions 0, 1, 2, ...; th
 version before it; a superseded version has exactly one entry in the `v` table.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
@@ -22,6 +23,7 @@ from storage.mvcc.key_count import KeyCount
 from storage.mvcc.postponed import Encoded, Postponed, Room, Slices, joined
 from storage.mvcc.records import (
     KV,
+    KV_END,
     LOG,
     PUT,
     TOMBSTONE,
@@ -29,6 +31,7 @@ from storage.mvcc.records import (
     attachment_key,
     create_revision_and_version,
     frame,
+    kv_bounds,
     lease_key,
     lease_of,
     log_key,
@@ -262,13 +265,40 @@ def do_put(put: PutRequest, writer: KeyWriter, room: Room) -> Encoded:
     return _replaced_pairs(writer, b"\x12", writer.sub - 1)
 
 
-def do_delete(request: DeleteRangeRequest, writer: KeyWriter, room: Room) -> Encoded:
+class EmptiedRanges:
+    """The ranges that a txn has deleted. A second scan of one would find nothing, but pass all its tombstones again."""
+
+    def __init__(self) -> None:
+        self._bounds: list[bytes] = []
+        """Starts and ends in turn, as `kv_bounds`."""
+
+    def add(self, start: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
+        """Note a deletion, and return the parts of it that can have keys."""
+        low, high = kv_bounds(start, end)
+        if low >= high:
+            return []
+        first, last = bisect_left(self._bounds, low), bisect_right(self._bounds, high)
+        begin, finish = [] if first % 2 else [low], [] if last % 2 else [high]
+        gaps = begin + self._bounds[first:last] + finish
+        self._bounds[first:last] = begin + finish
+        parts = zip(gaps[::2], gaps[1::2], strict=True)
+        return [(lower[1:], None if upper == KV_END else upper[1:]) for lower, upper in parts if lower < upper]
+
+    def note_put(self, key: bytes) -> None:
+        at = bisect_right(self._bounds, KV + key)
+        if at % 2:
+            self._bounds[at:at] = [KV + key, KV + key + b"\x00"]
+
+
+def do_delete(
+    request: DeleteRangeRequest, writer: KeyWriter, room: Room, emptied: EmptiedRanges | None = None
+) -> Encoded:
     """Delete the range; return the response without header (etcd-semantics, rule 15)."""
     start, end = request_bounds(request.key, request.range_end)
     first = writer.sub
     previous: list[bytes] = []
     fits = request.prev_kv
-    for row_key, record in _live_pairs(writer, start, end):
+    for row_key, record in _live_pairs(writer, start, end, emptied):
         writer.delete(row_key[1:], record)
         fits = fits and room.take(record_bytes(record))
         if fits:
@@ -300,11 +330,14 @@ def _replaced_pair_slices(engine: Engine, tag: bytes, bounds: tuple[bytes, bytes
     return b"".join(fields)
 
 
-def _live_pairs(writer: KeyWriter, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+def _live_pairs(
+    writer: KeyWriter, start: bytes, end: bytes | None, emptied: EmptiedRanges | None
+) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows of a range while the caller deletes them. Blocks without live keys are skipped."""
     if end == start + b"\x00":
         record = writer.record(start)
         if record is not None:
             yield KV + start, record
         return
-    yield from writer.keys.live_pairs(writer.unwritten, start, end)
+    for first, last in [(start, end)] if emptied is None else emptied.add(start, end):
+        yield from writer.keys.live_pairs(writer.unwritten, first, last)
