@@ -67,6 +67,7 @@ from protocol.messages.raft_applier import (
     InstallSnapshot,
     OpenStore,
     OwnLeadershipChanged,
+    ReadBacklog,
     ServeLeaseRequests,
     ServeReads,
     SnapshotInstalled,
@@ -947,7 +948,9 @@ class ApplierActor:
 
 
 def _follows_entries(message: Message, source: Source) -> bool:
-    return isinstance(message, StopActor) or (source.actor == "raft" and not isinstance(message, EntriesDelayed))
+    return isinstance(message, StopActor) or (
+        source.actor == "raft" and not isinstance(message, EntriesDelayed | ReadBacklog)
+    )
 
 
 def _is_compacting(store: MvccStore) -> bool:
