@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.meter import Activity, Meter
-from actors.gateway.core.methods import Method
+from actors.gateway.core.methods import Method, Route
 from actors.gateway.core.sharing import NODE, SharedLimit
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
@@ -85,6 +85,8 @@ class Call:
         self.due = 0
         """When its current step expires."""
         self.cost = _NO_COST
+        self.route: Route | None = None
+        """The result of its check. One barrier can let a thousand calls begin again in the same turn."""
         self.can_scan = False
         """As in its `Route`."""
         self.queued_at = now
@@ -277,7 +279,7 @@ class Calls:
         if call.steps is not None:
             call.steps.close()
         # A batch without an answer keeps the call, but counts only `request`.
-        call.body = b""
+        call.body, call.route = b"", None
         if call.credentials.token:
             call.credentials = call.credentials._replace(token="")
         if call.id is not None:

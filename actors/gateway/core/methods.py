@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
@@ -81,8 +81,17 @@ def with_key(route: Route, key: bytes, *, is_copied: bool = False) -> Route:
     return route._replace(lookup=Lookup((key,) if is_copied else (), (key,) if is_long else ()))
 
 
-def command(kind: CommandKind, *, grows_store: bool = False, needs_user: bool = False) -> Route:
-    return Route(Queue.COMMANDS, int(kind), grows_store, needs_user)
+_OPEN_TO_STRANGERS: Final = (
+    CommandKind.ASSIGN_TOKEN,
+    CommandKind.ASSIGN_HASHED_TOKEN,
+    CommandKind.V2,
+    CommandKind.AS_NODE,
+)
+"""The store would also apply their txns without keys, as etcd does, but those can take seconds."""
+
+
+def command(kind: CommandKind, *, grows_store: bool = False) -> Route:
+    return Route(Queue.COMMANDS, int(kind), grows_store, kind not in _OPEN_TO_STRANGERS)
 
 
 def linearizable(kind: ReadKind) -> Route:
@@ -93,6 +102,7 @@ def serializable(kind: ReadKind, *, is_long: bool = False) -> Route:
     return Route(Queue.SERIALIZABLE, int(kind), is_long=is_long)
 
 
+M = TypeVar("M", bound=Message)
 Check = Callable[[bytes, int], Route | None]
 """Gets a request and the limit of operations of a txn, and raises `ClientError` or `DecodeError` for an invalid one.
 
@@ -108,6 +118,17 @@ def parsed(request: type[Message], route: Route | None) -> Check:
         return route
 
     return check
+
+
+def parse_to_keep(request: type[M], body: bytes) -> M:
+    """Parse a request that waits. Unknown and overwritten fields would stay in its memory, with many times their size.
+
+    Raises:
+        DecodeError: it is malformed.
+    """
+    padded = request.FromString(body)
+    padded.DiscardUnknownFields()
+    return request.FromString(padded.SerializeToString())
 
 
 class Method(NamedTuple):

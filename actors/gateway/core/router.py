@@ -152,13 +152,20 @@ class Core:
         self.route(call)
 
     def request(
-        self, method: Method, body: bytes, credentials: Credentials, on_answer: OnAnswer, *, is_new_work: bool = False
+        self,
+        method: Method,
+        body: bytes,
+        credentials: Credentials,
+        on_answer: OnAnswer,
+        *,
+        is_new_work: bool = False,
+        deadline: Millis | None = None,
     ) -> None:
         """Make a request of the gateway's own, with the credentials of the client that caused it.
 
         `on_answer` is called exactly once, possibly within this call. Only new work is refused for its delay.
         """
-        call = Call(None, method, body, None, credentials, on_answer, self.scheduler.now)
+        call = Call(None, method, body, deadline, credentials, on_answer, self.scheduler.now)
         call.is_new_work = is_new_work
         self.route(call)
 
@@ -197,7 +204,7 @@ class Core:
         if admission.is_standing and call.can_be_refused and admission.refuses_unchecked(call, self.scheduler.now):
             raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
         try:
-            route = method.check(call.body, self._txn_operations_max)
+            route = call.route = call.route or method.check(call.body, self._txn_operations_max)
         except DecodeError:
             raise ClientError(ErrorCode.MALFORMED) from None
         if self._is_restricted and not credentials.is_node and not self._learner_serves(method.at_learner, route):
@@ -267,7 +274,7 @@ class Core:
         if is_over_quota and self.quota.is_raised:
             raise ClientError(ErrorCode.NO_SPACE)
         if route.needs_user and self.access.enabled and not call.identity.revision:
-            # The store would refuse it as well, but requests without credentials would fill the log of every node.
+            # Requests without credentials would fill the log of every node.
             if call.credentials.has_caught_up:
                 raise ClientError(ErrorCode.USER_EMPTY)
             self._route_after_barrier(call)

@@ -92,7 +92,9 @@ def _proclaim_unless_equal(
     return header
 
 
-def _proclaim_value(key: bytes, created: int, lease: int, value: bytes) -> Steps[rpc.ResponseHeader]:
+def _proclaim_value(
+    key: bytes, created: int, lease: int, value: bytes, *, is_new_work: bool = False
+) -> Steps[rpc.ResponseHeader]:
     """Change a candidate's value.
 
     Raises:
@@ -100,7 +102,7 @@ def _proclaim_value(key: bytes, created: int, lease: int, value: bytes) -> Steps
     """
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     request = rpc.TxnRequest(compare=[created_at(key, created)], success=[put])
-    answer = yield from ask(TXN, request, rpc.TxnResponse, repeatable=True)
+    answer = yield from ask(TXN, request, rpc.TxnResponse, repeatable=True, is_new_work=is_new_work)
     if not answer.succeeded:
         raise ClientError(ErrorCode.NOT_ELECTED)
     return answer.header
@@ -111,7 +113,7 @@ def _proclaim(request: election.ProclaimRequest, respond: Respond) -> Flow:
         raise ClientError(ErrorCode.LEADER_KEY_MISSING)
     leader = request.leader
     lease, _ = yield from session_lease(leader.lease)
-    header = yield from _proclaim_value(leader.key, leader.rev, lease, request.value)
+    header = yield from _proclaim_value(leader.key, leader.rev, lease, request.value, is_new_work=True)
     respond(election.ProclaimResponse(header=header))
 
 
@@ -126,7 +128,9 @@ def _resign(request: election.ResignRequest, respond: Respond) -> Flow:
 
 
 def _leader(request: election.LeaderRequest, respond: Respond) -> Flow:
-    found = yield from ask(RANGE, oldest_key_request(queue_prefix(request.name)), rpc.RangeResponse, repeatable=True)
+    found = yield from ask(
+        RANGE, oldest_key_request(queue_prefix(request.name)), rpc.RangeResponse, repeatable=True, is_new_work=True
+    )
     if not found.kvs:
         raise ClientError(ErrorCode.NOBODY_ELECTED)
     respond(election.LeaderResponse(header=found.header, kv=found.kvs[0]))

@@ -16,9 +16,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from actors.gateway.core.calls import Call
-from actors.gateway.core.methods import Method, StreamMethod
+from actors.gateway.core.methods import Method, StreamMethod, parse_to_keep
 from actors.gateway.core.router import Core
 from actors.gateway.core.streams import Pieces, Stream, StreamHead
+from actors.gateway.services.kv.methods import RANGE
 from actors.gateway.services.watch.hub import Watcher, WatchHub
 from actors.gateway.services.watch.responses import Chunk
 from protocol.errors import ClientError, ErrorCode
@@ -129,7 +130,7 @@ class _Session:
         self.behind: dict[Watcher, None] = {}
         self.lagging: dict[Watcher, None] = {}
         self._shared = shared
-        self._begin: Callable[[bytes], Flow] = lambda body: begin(request.FromString(body), self._respond)
+        self._begin: Callable[[bytes], Flow] = lambda body: begin(parse_to_keep(request, body), self._respond)
         self._flow: Flow | None = None
         self._awaited: WaitForEvents | None = None
         """A wait that starts when the hub is ready for watchers."""
@@ -197,8 +198,12 @@ class _Session:
             if self._has_ended and (isinstance(step, WaitForEvents) or step.is_new_work):
                 self._run_next_step(CallEnded())
             elif isinstance(step, StoreRequest):
-                on_answer, credentials = partial(self.stream.run, self._on_answer), self.stream.head.credentials
-                self._shared.core.request(step.method, step.body, credentials, on_answer, is_new_work=step.is_new_work)
+                on_answer, head = partial(self.stream.run, self._on_answer), self.stream.head
+                # A flow must learn the outcome of its writes, also after its deadline.
+                deadline = head.deadline if step.is_new_work and step.method is RANGE else None
+                self._shared.core.request(
+                    step.method, step.body, head.credentials, on_answer, is_new_work=step.is_new_work, deadline=deadline
+                )
             else:
                 self._awaited = step
                 self.resume()

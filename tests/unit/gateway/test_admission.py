@@ -8,9 +8,12 @@ from core_parts import applied, get, lead, make_core, method, put, served, tell,
 
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
 from actors.gateway.core.credentials import Credentials
+from actors.gateway.core.methods import Method, StreamMethod
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import StreamHead
-from actors.gateway.services.election import CAMPAIGN
+from actors.gateway.services.auth.service import AUTHENTICATE
+from actors.gateway.services.election import CAMPAIGN, LEADER, OBSERVE
+from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.lease import KEEP_ALIVE, TIME_TO_LIVE
 from actors.gateway.services.lock import LOCK, UNLOCK
 from actors.gateway.services.watch.service import WATCH
@@ -268,10 +271,23 @@ def test_largest_holder_cannot_join_a_lock_or_an_election_but_can_unlock() -> No
     assert gateway.metrics.counters['actd_requests_refused_total{client="flood"}'] == flood.codes[REFUSED] + 3
 
 
-def test_watch_requests_that_wait_take_no_more_memory_than_is_counted() -> None:
-    gateway, body = Member().gateway, b"\x12\0\x0a\0" * 100_000  # each change of the oneof makes a new message
-    gateway.streams.open(1, WATCH, StreamHead(require_leader=False, deadline=None), Millis(0))
+@pytest.mark.parametrize("asked", [WATCH, OBSERVE, RANGE_STREAM, AUTHENTICATE], ids=lambda asked: asked.name)
+def test_requests_that_wait_take_no_more_memory_than_is_counted(asked: Method | StreamMethod) -> None:
+    """Each change of a oneof makes a new message, and each unknown field a new block."""
+    gateway, body = Member().gateway, (b"\x12\0\x0a\0" if asked is WATCH else b"\x78\0\x0a\1a") * 100_000
     before = psutil.Process().memory_info().rss
-    for _ in range(10):
-        gateway.streams.message(1, body, Millis(0))
+    for call_id in range(20):
+        if isinstance(asked, Method):
+            gateway.submit(call_id, asked, body, Millis(0), None)
+        else:
+            gateway.streams.open(call_id, asked, StreamHead(), Millis(0))
+            gateway.streams.message(call_id, body, Millis(0))
     assert psutil.Process().memory_info().rss - before < 50e6
+
+
+def test_reads_of_streams_and_flows_can_be_refused_and_end_at_their_deadline() -> None:
+    gateway, who = Member().gateway, Credentials(holder=Holder("reader"))
+    gateway.submit(1, LEADER, get(), Millis(0), Millis(300), who)
+    gateway.streams.open(2, RANGE_STREAM, StreamHead(deadline=Millis(300), credentials=who), Millis(0))
+    gateway.streams.message(2, get(), Millis(0))
+    assert [(call.due, call.can_be_refused) for call in gateway.calls.all_open()] == [(300, True)] * 2

@@ -197,6 +197,12 @@ def test_txn_without_keys_needs_a_user_too(core: Gateway) -> None:
     assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]
 
 
+def test_strangers_get_no_command_into_the_log(core: Gateway) -> None:
+    for call_id, asked in enumerate(METHODS.values()):
+        core.submit(call_id, asked, b"", Millis(0), None, NO_CREDENTIALS._replace(has_caught_up=True))
+    assert not core.writes.batcher.waiting
+
+
 def test_few_methods_are_open_to_others_than_root() -> None:
     open_to = {
         required_access: sorted(each.name for each in METHODS.values() if each.access is required_access)

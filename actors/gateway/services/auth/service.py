@@ -19,7 +19,17 @@ from google.protobuf.message import Message
 
 from actors.gateway.core.authorization import Tokens
 from actors.gateway.core.calls import Call, Steps
-from actors.gateway.core.methods import STORE, Method, RequiredAccess, Route, command, internal, linearizable, parsed
+from actors.gateway.core.methods import (
+    STORE,
+    Method,
+    RequiredAccess,
+    Route,
+    command,
+    internal,
+    linearizable,
+    parse_to_keep,
+    parsed,
+)
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import FairQueue, SharedLimit
 from actors.gateway.services.auth.passwords import BcryptPasswords, Passwords
@@ -197,7 +207,7 @@ class AuthService:
 
     def _authenticate(self, call: Call) -> Steps:
         """Read the stored hash, check the password, make a token; start again if users have changed meanwhile."""
-        core, request = self._core, rpc.AuthenticateRequest.FromString(call.body)
+        core, request = self._core, parse_to_keep(rpc.AuthenticateRequest, call.body)
         name, password = request.name, request.password
         while True:
             revision, hashed = msgpack.unpackb(whole((yield from self._read_hash(call, name))))
@@ -226,7 +236,7 @@ class AuthService:
         return response.SerializeToString()
 
     def _verify_password(self, call: Call) -> Steps:
-        request = rpc.AuthenticateRequest.FromString(call.body)
+        request = parse_to_keep(rpc.AuthenticateRequest, call.body)
         revision, hashed = msgpack.unpackb(whole((yield from self._read_hash(call, request.name))))
         if not self._passwords.has_verified(request.password, hashed):
             yield from self._workers.run(call, request.name, partial(self._match, request.password, hashed))
@@ -255,7 +265,7 @@ class AuthService:
 
     def _add_user(self, call: Call) -> Steps:
         """Add a user with the client's hash, with a new hash of the client's password, or without a password."""
-        request = rpc.AuthUserAddRequest.FromString(call.body)
+        request = parse_to_keep(rpc.AuthUserAddRequest, call.body)
         if request.options.no_password:
             request.password = request.hashedPassword = ""
         elif request.password or not request.hashedPassword:
@@ -263,7 +273,7 @@ class AuthService:
         return (yield from self._core.step(call, command(CommandKind.USER_ADD), request.SerializeToString()))
 
     def _change_password(self, call: Call) -> Steps:
-        request = rpc.AuthUserChangePasswordRequest.FromString(call.body)
+        request = parse_to_keep(rpc.AuthUserChangePasswordRequest, call.body)
         if request.password:
             yield from self._hash_password(call, request)
         return (

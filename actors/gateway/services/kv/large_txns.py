@@ -65,10 +65,9 @@ class LargeTxns:
         try:
             next(steps)
         except StopIteration as end:
-            route: Route = end.value
+            call.route = end.value
             self._core.calls.close(call)
             # From the beginning, because the client's token may have become invalid meanwhile.
-            call.method = TXN._replace(check=lambda _body, _operations_max: route)
             self._core.order.after_detour(call, self._core.route)
         except Exception as error:  # noqa: BLE001 - only this txn fails
             self._core.calls.fail(call, ClientError(ErrorCode.MALFORMED) if isinstance(error, DecodeError) else error)

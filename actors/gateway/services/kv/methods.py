@@ -23,11 +23,11 @@ from storage.mvcc.guarded_put import guarded_put
 TXN_BYTES_AT_ONCE_MAX: Final = 64 * 1024
 """A larger txn is left to `LargeTxns`, because even parsing it would delay other requests."""
 
-_PUT: Final = command(CommandKind.PUT, grows_store=True, needs_user=True)
-_DELETE: Final = command(CommandKind.DELETE_RANGE, needs_user=True)
+_PUT: Final = command(CommandKind.PUT, grows_store=True)
+_DELETE: Final = command(CommandKind.DELETE_RANGE)
 _RANGE: Final = linearizable(ReadKind.RANGE)
 _SERIALIZABLE_RANGE: Final = serializable(ReadKind.RANGE)
-_TXN_WITH_PUT: Final = command(CommandKind.TXN, grows_store=True, needs_user=True)
+_TXN_WITH_PUT: Final = command(CommandKind.TXN, grows_store=True)
 
 
 def _require(code: ErrorCode) -> None:
@@ -65,8 +65,7 @@ def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Rou
     _require(result.code)
     if result.read_only:
         return (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
-    # etcd lets a stranger apply a txn without keys, which can take seconds.
-    route = command(CommandKind.TXN, grows_store=result.has_put, needs_user=True)
+    route = command(CommandKind.TXN, grows_store=result.has_put)
     if result.lookup is None and not result.can_scan:
         return route
     return route._replace(lookup=result.lookup, can_scan=result.can_scan)

@@ -11,7 +11,7 @@ from functools import partial
 from google.protobuf.message import DecodeError
 
 from actors.gateway.core.calls import OnAnswer
-from actors.gateway.core.methods import Method
+from actors.gateway.core.methods import Method, parse_to_keep
 from actors.gateway.core.router import Core
 from actors.gateway.core.streams import Stream
 from actors.gateway.services.kv import validation
@@ -46,7 +46,7 @@ class _RangeStream(ServerStream):
         if self._request is not None:
             return
         try:
-            request = self._request = rpc.RangeRequest.FromString(body)
+            request = self._request = parse_to_keep(rpc.RangeRequest, body)
         except DecodeError:
             self._stream.end(ErrorCode.MALFORMED)
             return
@@ -72,7 +72,8 @@ class _RangeStream(ServerStream):
 
     def _ask(self, method: Method, body: bytes, on_answer: OnAnswer) -> None:
         measured = partial(self._stream.run, self._on_answer, self._core.scheduler.now, on_answer)
-        self._core.request(method, body, self._stream.head.credentials, measured)
+        head, is_first = self._stream.head, not self._header.revision
+        self._core.request(method, body, head.credentials, measured, is_new_work=is_first, deadline=head.deadline)
 
     def _on_answer(self, asked_at: Millis, on_answer: OnAnswer, code: int, body: bytes) -> None:
         if self._stream.outcome is not None:

@@ -52,7 +52,13 @@ def _run(core: Core, stream: Stream, reads: _Reads, code: int, response: bytes |
     except StopIteration:
         stream.end()
     else:
-        core.request(method, body, stream.head.credentials, partial(stream.run, _run, core, stream, reads))
+        core.request(
+            method,
+            body,
+            stream.head.credentials,
+            partial(stream.run, _run, core, stream, reads),
+            deadline=stream.head.deadline,
+        )
 
 
 def _measure(core: Core, stream: Stream, request: DiskUsageRequest, viewer: Viewer) -> _Reads:

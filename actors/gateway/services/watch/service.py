@@ -55,6 +55,8 @@ WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
 """A stream ends if more bytes of its requests than this wait for the store."""
 REQUEST_OVERHEAD_BYTES: Final = 100
 """Added to the size of each waiting request."""
+FILTERS_MAX: Final = 1000
+"""There are two kinds, but a request has room for millions."""
 COPIED_EVENTS_BYTES_MAX: Final = 2048
 """Smaller events are copied for each watcher; larger ones are shared between streams."""
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -391,6 +393,8 @@ class WatchStream:
 
     def _refusal(self, request: rpc.WatchCreateRequest, key: bytes, end: bytes | None) -> str:
         """Return etcd's text for why a watcher cannot be created, or ""."""
+        if len(request.filters) > FILTERS_MAX:
+            return WIRE_ERRORS[ErrorCode.REQUEST_TOO_LARGE].text
         if end and end <= key:
             return EMPTY_RANGE
         if request.watch_id and request.watch_id in self._watchers:

@@ -43,6 +43,7 @@ REPLY_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
 """Replies, or messages of a stream, in one frame. A larger reply is sent in pieces, a larger message alone."""
 ITEMS_PER_STEP: Final = 32
 """Calls or messages of one frame that are processed before the next check of the time."""
+SMALL_ITEM_BYTES: Final = 1024
 PIECE_BYTES_MAX: Final = 1024 * 1024
 """Larger copies would block the loop."""
 PIECES_IN_FLIGHT_BYTES: Final = 4 * 1024 * 1024
@@ -53,6 +54,11 @@ STREAMS_OPEN_MAX: Final = 10_000
 SMALL_SHARE: Final = 1000
 """A client with less than this part of the `CallBudget` never waits, whatever the others hold."""
 _TEXTS: Final[dict[int, bytes]] = {int(code): error.text.encode() for code, error in WIRE_ERRORS.items()}
+
+
+def _begins_step(position: int, body: bytes) -> bool:
+    """A large request can take long to parse, so it has a step of its own."""
+    return position % ITEMS_PER_STEP == 0 or (position > 1 and len(body) > SMALL_ITEM_BYTES)
 
 
 class ClientTooSlow(Exception):
@@ -146,7 +152,7 @@ class ZmqClient:
         now = self._dispatcher.now_ms()
         calls, budget = self._calls, self._budget
         for position, (call_id, number, wait_ms, body) in enumerate(batch.calls, 1):
-            if position % ITEMS_PER_STEP == 0:
+            if _begins_step(position, body):
                 yield
             method = METHODS_BY_NUMBER.get(number)
             amount = budget.amount_of(len(body) + len(self.credentials.token))
@@ -233,7 +239,7 @@ class ZmqClient:
         if stream is None:
             return
         for position, body in enumerate(messages, 1):
-            if position % ITEMS_PER_STEP == 0:
+            if _begins_step(position, body):
                 yield
             if len(body) > self._budget.body_bytes_max:
                 self._dispatcher.cancel(stream.call)
