@@ -135,6 +135,11 @@ def test_compressed_input_gets_the_turns_of_its_full_size(way: str) -> None:
     assert client.admitted + client.dispatcher.stream_message.call_count == 40
 
 
+def test_calls_with_a_long_timeout_can_wait_longer_to_be_read() -> None:
+    lag = InputLag(100)
+    assert not any(lag.refuses(4000, 500, 30_000, now) for now in range(5000))
+
+
 def test_client_that_always_has_more_to_send_gets_some_calls_through() -> None:
     lag = InputLag(100)
     admitted = [now for now in range(5000) if not lag.refuses(600, 500, 3000, now)]

@@ -51,7 +51,8 @@ class InputLag:
 
     def refuses(self, waited_ms: int, limit_ms: int, timeout_ms: int, now: int) -> bool:
         """Decide whether a request has waited too long in a standing queue. `now` is the gateway's time."""
-        if waited_ms <= limit_ms and not (self._is_full and self.lag_ms > 2 * DELAY_MS):
+        # A burst of large bodies looks like a flood here, so it may take a part of a long timeout.
+        if waited_ms <= max(limit_ms, timeout_ms // 6) and not (self._is_full and self.lag_ms > 2 * DELAY_MS):
             return False
         if now - self._late_at > STANDING_MS:
             self._late_since = float(now)
