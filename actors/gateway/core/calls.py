@@ -167,7 +167,7 @@ class Calls:
         if not self._limit.take(call.credentials.holder, call, max(self._bytes_max, size * self._calls_max)):
             raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
         call.is_open = True
-        call.can_take_effect = False
+        call.can_take_effect, call.sent_at = False, None
         self._set_timeout(call, LONG_TIMEOUT_MS if is_long else self._timeout_ms)
 
     def extend(self, call: Call) -> None:

@@ -81,10 +81,13 @@ class Quota:
             self._promised_bytes += size
         return True
 
-    def applied(self, batch: Batch, index: Index, commands: Batcher) -> None:
+    def applied(self, batch: Batch, results: tuple[tuple[int, bytes], ...], index: Index, commands: Batcher) -> None:
         """Count the batch in the entry `index`, unless the store has reported its size since."""
         if index > self._reported:
             self._used_bytes += batch.size + len(batch.calls) * PUT_OVERHEAD_BYTES
+            for at, (code, _) in enumerate(results):
+                if code and code not in (ErrorCode.PENDING, ErrorCode.QUEUED):  # denied puts raise no alarm
+                    self._used_bytes -= len(batch.calls[at].request) + PUT_OVERHEAD_BYTES
         elif commands.waiting and self.would_exceed(0, 0):
             self._raise()  # those that wait were admitted while there was room
         if self._promised:

@@ -94,7 +94,7 @@ class Writes:
 
     def _answer(self, batch: Batch, results: tuple[tuple[int, bytes], ...]) -> None:
         self.batcher.answered(batch.number)
-        self._quota.applied(batch, self._watermark.applied, self.batcher)
+        self._quota.applied(batch, results, self._watermark.applied, self.batcher)
         for call in batch.calls:
             call.is_unapplied = False
         self._late.answer_batch(batch, results, is_read=False)

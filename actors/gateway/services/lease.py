@@ -12,7 +12,7 @@ from typing import Final
 
 from actors.gateway.core.batches import Batch, Batcher
 from actors.gateway.core.calls import Call, Steps
-from actors.gateway.core.methods import STORE, Method, StreamMethod, command, linearizable, parsed
+from actors.gateway.core.methods import STORE, Method, StreamMethod, command, linearizable, parse_to_keep, parsed
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Stream
@@ -105,7 +105,7 @@ class LeaseService:
 
     def _grant(self, call: Call) -> None:
         """Add an id to a grant without one, and raise a TTL that is too short (etcd-semantics, rule 45)."""
-        core, request = self._core, rpc.LeaseGrantRequest.FromString(call.body)
+        core, request = self._core, parse_to_keep(rpc.LeaseGrantRequest, call.body)
         if request.TTL > LEASE_TTL_S_MAX:
             raise ClientError(ErrorCode.LEASE_TTL_TOO_LARGE)
         request.TTL = max(request.TTL, lease_ttl_s_min(core.config.raft))

@@ -291,3 +291,12 @@ def test_reads_of_streams_and_flows_can_be_refused_and_end_at_their_deadline() -
     gateway.streams.open(2, RANGE_STREAM, StreamHead(deadline=Millis(300), credentials=who), Millis(0))
     gateway.streams.message(2, get(), Millis(0))
     assert [(call.due, call.can_be_refused) for call in gateway.calls.all_open()] == [(300, True)] * 2
+
+
+def test_denied_puts_do_not_add_up_to_the_quota() -> None:
+    gateway = make_core(quota_bytes=100_000)
+    lead(gateway, 1)
+    for call_id in range(10):
+        gateway.submit(call_id, method("Put"), put(b"k", bytes(30_000)), Millis(0), None)
+        tell(gateway, "applier", applied(turn(gateway)[0].batch_number, int(ErrorCode.PERMISSION_DENIED)))
+    assert [code for _, code, _ in gateway.answers] == [ErrorCode.PERMISSION_DENIED] * 10
