@@ -140,6 +140,15 @@ def test_calls_with_a_long_timeout_can_wait_longer_to_be_read() -> None:
     assert not any(lag.refuses(4000, 500, 30_000, now) for now in range(5000))
 
 
+def test_lag_of_a_flood_rises_while_no_ping_is_acknowledged() -> None:
+    lag = InputLag(100)
+    assert any(lag.refuses(600, 500, 3000, now) for now in range(2000))
+    lag.on_acknowledged(lag.advance(100, 0) or b"", 0)
+    assert lag.lag_ms == 0
+    lag.advance(1000, 0)
+    assert lag.lag_ms > 900
+
+
 def test_client_that_always_has_more_to_send_gets_some_calls_through() -> None:
     lag = InputLag(100)
     admitted = [now for now in range(5000) if not lag.refuses(600, 500, 3000, now)]

@@ -29,12 +29,16 @@ class InputLag:
         self._is_full = False
         """Whether the client is near its limit of streams, for which requests wait where no PING does."""
         self._in_a_row = 0
-        self._probed_at = 0.0
+        self._probed_at = self._answered_to = 0.0
+        self._has_flooded = False
+        """Then a missing acknowledgement counts too: grpcio sends them between megabytes. Before, it can be a burst."""
         self._late_since = self._late_at = -2.0 * STANDING_MS
 
     def advance(self, waited_ms: float, requests: int) -> bytes | None:
         """Let the clock run; return the payload of a PING if one is due. `requests` counts those read so far."""
         self.clock_ms += waited_ms
+        if self._has_flooded:
+            self.lag_ms = max(self.lag_ms, self.clock_ms - self._answered_to - DELAY_MS)
         if self.clock_ms - self._probed_at < DELAY_MS:
             return None
         self._probed_at = self.clock_ms
@@ -47,6 +51,7 @@ class InputLag:
     def on_acknowledged(self, payload: bytes, requests: int) -> None:
         sent_at, requests_before = _PROBE.unpack(payload)
         self.lag_ms = float((int(self.clock_ms) - sent_at) & _MASK)
+        self._answered_to = self.clock_ms - self.lag_ms
         self._is_full = 2 * ((requests - requests_before) & _MASK) > self._streams_max
 
     def refuses(self, waited_ms: int, limit_ms: int, timeout_ms: int, now: int) -> bool:
@@ -58,4 +63,7 @@ class InputLag:
             self._late_since = float(now)
         self._late_at = float(now)
         self._in_a_row = (self._in_a_row + 1) % (REFUSALS_IN_A_ROW_MAX + 1)
-        return now - self._late_since >= STANDING_MS and (2 * waited_ms > timeout_ms or self._in_a_row > 0)
+        if now - self._late_since < STANDING_MS:
+            return False
+        self._has_flooded = True
+        return 2 * waited_ms > timeout_ms or self._in_a_row > 0
