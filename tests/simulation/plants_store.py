@@ -256,12 +256,16 @@ class _CompactsLate(ProductionActorFactory):
 @planted("a txn's revisions checked against the progress of the member's own compaction", WITHOUT_FAULTS, DIFFERS)
 def checks_txns_by_compaction_progress(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """Members with different compaction progress give different results (etcd#18667)."""
-    original = txn._check_ranges
+    original = txn.check_path
 
-    def check_ranges(path: Any, store: Any) -> None:
-        original(path, SimpleNamespace(revision=store.revision, compacted=getattr(store, "finished", store.compacted)))
+    def check_path(path: Any, writer: Any, store: Any) -> None:
+        original(
+            path,
+            writer,
+            SimpleNamespace(revision=store.revision, compacted=getattr(store, "finished", store.compacted)),
+        )
 
-    monkeypatch.setattr(txn, "_check_ranges", check_ranges)
+    monkeypatch.setattr("storage.mvcc.apply.check_path", check_path)
     return _CompactsLate
 
 

@@ -102,6 +102,7 @@ def serializable(kind: ReadKind, *, is_long: bool = False) -> Route:
     return Route(Queue.SERIALIZABLE, int(kind), is_long=is_long)
 
 
+_SMALL_REQUEST_BYTES: Final = 256
 M = TypeVar("M", bound=Message)
 Check = Callable[[bytes, int], Route | None]
 """Gets a request and the limit of operations of a txn, and raises `ClientError` or `DecodeError` for an invalid one.
@@ -127,6 +128,8 @@ def parse_to_keep(request: type[M], body: bytes) -> M:
         DecodeError: it is malformed.
     """
     padded = request.FromString(body)
+    if len(body) <= _SMALL_REQUEST_BYTES:
+        return padded
     padded.DiscardUnknownFields()
     return request.FromString(padded.SerializeToString())
 

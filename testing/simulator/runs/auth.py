@@ -21,7 +21,6 @@ from testing.simulator.runs.phases import CONVERGED_WITHIN_TIMEOUTS, LIVE_WITHIN
 from testing.simulator.runs.report import Report, new_report, reporting
 from testing.simulator.runs.status_lines import Show
 
-_NEED_USER: Final = frozenset({"Auth/UserChangePassword", "KV/Put", "KV/DeleteRange", "KV/Txn"})
 _NEVER_LOGGED: Final = frozenset({ErrorCode.INVALID_AUTH_TOKEN, ErrorCode.AUTH_FAILED, ErrorCode.AUTH_NOT_ENABLED})
 
 
@@ -105,8 +104,8 @@ def _check_answers(world: World, actor_factory: AuthActorFactory) -> dict[str, i
         expected = model.answers.get(call.unique_suffix)
         counts["denied"] += code == ErrorCode.PERMISSION_DENIED
         counts["checked"] += not code
-        # Reads find out that a user does not exist before a password is hashed or a key is written: no entry then.
-        unlogged = code in _NEVER_LOGGED or (call.name in _NEED_USER and code == ErrorCode.USER_EMPTY)
+        # The gateway refuses a command without a user before the log.
+        unlogged = code in _NEVER_LOGGED or code == ErrorCode.USER_EMPTY
         if code != expected and not (expected is None and unlogged):
             text = f"{call.name} of {call.client.user} was answered {code}, the model has {expected}"
             raise SimulationFailed("responses match the model", text)
