@@ -56,6 +56,16 @@ def name_with_another_revision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Archive, "write_log", lambda *a: write_log(*a[:3], a[3]._replace(revision=a[3].revision + 1)))
 
 
+def restore_reads_half_a_file(patch: pytest.MonkeyPatch) -> None:
+    """Only the restore does, because a leader whose own check fails begins a new generation."""
+
+    class Hasty(Archive):
+        def entries(self, log, part, data):
+            return entries(self, log, part, data[: len(data) // 2])
+
+    patch.setattr("testing.simulator.runs.backup.Archive", Hasty)
+
+
 def replay_decides_on_leases(patch: pytest.MonkeyPatch) -> None:
     """Gardener #1046: leases do not end where they did in the cluster."""
 
@@ -93,7 +103,8 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "rule"),
     [
-        (name_with_another_revision, "what is restorable restores"),
+        (name_with_another_revision, "a cluster keeps its generation"),
+        (restore_reads_half_a_file, "what is restorable restores"),
         (replay_decides_on_leases, "a restore has the cluster's state"),
         (failed_upload_counts_as_done, "the backup has what it reports"),
         (clean_up_takes_too_much, "a kept moment loses no part"),
