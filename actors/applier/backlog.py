@@ -26,8 +26,7 @@ from storage.spool import FREE_BYTES_MIN
 from storage.wal.format import Frame, pack_frame, read_frame, unpack_frame
 
 BLOCK_BYTES: Final = 1 << 20
-READ_BYTES_MAX: Final = 6 << 20
-"""More than the entries of two turns, which a read takes at most. Clients wait for it here and in raft."""
+READ_BYTES_MAX: Final = 24 << 20
 LIMIT_BYTES_MIN: Final = 1 << 30
 """Above this, a backlog is at most as large as the store: a follower that is further behind cannot catch up."""
 
