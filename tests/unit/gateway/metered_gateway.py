@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
+from itertools import pairwise
 from random import Random
 from types import FrameType
 from typing import Any
@@ -139,15 +140,20 @@ class MeteredGateway:
         self.zmq_endpoint = ZmqEndpoint(self.gateway.dispatcher, identity, config, node.zmq)
         self.endpoint = f"tcp://{node.zmq}"
         self.calls = 0
+        self._ends: list[int] = []
+        """`calls` at the end of each turn."""
 
     def turn(self) -> int:
-        """Run one turn of the loop; return the number of function calls."""
-        before = self.calls
+        """Run the loop as briefly as uvloop can, which is for two turns; return the number of function calls."""
+        before, end_turn = self.calls, GatewayLoop._end_turn.__code__
+        self._ends = [before]
         if self.core.unanswered:
             self.gateway.dispatcher.mark_dirty(self)
 
-        def count(_frame: FrameType, event: str, _argument: object) -> None:
+        def count(frame: FrameType, event: str, _argument: object) -> None:
             self.calls += event in ("call", "c_call")
+            if event == "return" and frame.f_code is end_turn:
+                self._ends.append(self.calls)
 
         self.loop.call_soon(self.loop.stop)
         sys.setprofile(count)
@@ -167,7 +173,7 @@ class MeteredGateway:
         for _ in range(TURNS_MAX):
             busy = client.talk()
             calls = self.turn()
-            yield calls
+            yield from (end - begin for begin, end in pairwise([*self._ends, self.calls]))
             quiet = 0 if busy or calls > QUIET_CALLS else quiet + 1
             if quiet == QUIET_TURNS:
                 return
@@ -244,6 +250,8 @@ class Client:
 def metered_gateway() -> Iterator[MeteredGateway]:
     made = MeteredGateway()
     made.gateway.core.scheduler.clock = lambda: 1 + made.calls * CALL_S
+    began_s = int(made.loop.time())  # in real time, calls would count as slow on a slow machine, and cost more
+    made.gateway.dispatcher._time = lambda: began_s + made.calls * CALL_S
     asyncio.set_event_loop(made.loop)
     made.client_port.start()
     made.zmq_endpoint.start()

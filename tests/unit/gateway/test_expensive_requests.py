@@ -10,7 +10,7 @@ from testing.fuzz.expensive_requests import EXPENSIVE_REQUESTS, ExpensiveRequest
 
 pytestmark = pytest.mark.sources
 SIZE = 8_000
-CALLS_PER_TURN_MAX = 170_000
+CALLS_PER_TURN_MAX = 140_000
 """Some tens of milliseconds: two time slices of 10 ms, and the step that each has begun."""
 CALLS_MIN = 50_000
 """Less work than this is not compared."""
