@@ -2,7 +2,8 @@
 
 A gateway admits what its own applier can do. Under lasting overload, a member that is a little slower, or has the
 watchers, would fall behind without end, and its clients with it. So it tells the others, whose gateways then see a
-slower applier. Invariant: no member takes more than a third of the others' rate, however slow it is.
+slower applier. Invariant: one member takes at most a third of the others' rate, however slow it is.
+If several are behind, it is rather this one that is fast, and it gives up more.
 """
 
 from typing import Final
@@ -11,10 +12,10 @@ from actors.applier.reports import REPORT_DELAY_MS
 from actors.runtime.effects import Effect
 from actors.runtime.scheduler import Scheduler, Task, Timer
 from protocol.messages.raft_applier import EntriesDelayed
-from protocol.types import Millis
+from protocol.types import MemberId, Millis
 
 PAUSE_RATIO: Final = 0.5
-"""The pause after work, relative to its duration."""
+"""The pause after work, relative to its duration, if one member is behind. It grows with the square of their number."""
 
 
 class Throttle:
@@ -25,12 +26,13 @@ class Throttle:
         self._applying = applying
         self._timer = Timer(scheduler, self._resume)
         self.tasks = [applying]
-        self._report_at = self._until = 0
+        self._report_at = 0
+        self._behind_until: dict[MemberId, int] = {}
         self._owed_ms = 0.0
 
     def on_delayed(self, message: EntriesDelayed) -> list[Effect]:
         if message.behind_ms > 2 * self._applying.behind_ms:  # or members that are all behind would wait for each other
-            self._until = self._scheduler.now + 3 * REPORT_DELAY_MS
+            self._behind_until[message.member] = self._scheduler.now + 3 * REPORT_DELAY_MS
         return []
 
     def on_applied(self, took_s: float) -> None:
@@ -43,8 +45,9 @@ class Throttle:
     def note_work(self, took_s: float) -> None:
         """Count an entry, or bulk work for which entries wait. That pauses too, or it would only fill their pauses."""
         now = self._scheduler.now
-        if now < self._until:
-            self._owed_ms += 1000 * took_s * PAUSE_RATIO
+        if self._behind_until:
+            self._behind_until = {member: until for member, until in self._behind_until.items() if now < until}
+            self._owed_ms += 1000 * took_s * PAUSE_RATIO * len(self._behind_until) ** 2
             if self._owed_ms >= 1:
                 self._timer.set(Millis(now + int(1000 * took_s + min(self._owed_ms, REPORT_DELAY_MS))))
                 self._owed_ms = 0.0

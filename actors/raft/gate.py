@@ -209,8 +209,8 @@ class PeerGate:
     def _on_full(self, _message: peer.VolumeFull, source: Source, _core: Raft, now: Millis) -> None:
         self._probes.on_volume_full(source.member, now)
 
-    def _on_behind(self, message: peer.ApplierBehind, _source: Source, _core: Raft, _now: Millis) -> None:
-        self._actor.scheduler.send("applier", EntriesDelayed(behind_ms=message.behind_ms))
+    def _on_behind(self, message: peer.ApplierBehind, source: Source, _core: Raft, _now: Millis) -> None:
+        self._actor.scheduler.send("applier", EntriesDelayed(behind_ms=message.behind_ms, member=source.member))
 
     def _on_description(self, message: peer.ClusterDescription, source: Source, core: Raft, _now: Millis) -> None:
         self._addresses.on_described(core, source.member, message)

@@ -6,7 +6,7 @@ The helper processes that send and receive snapshots use some of them too.
 from protocol.damage import RepairStory, StoreDamage
 from protocol.entries import Entry, LogMark, LogPosition
 from protocol.message import LocalMessage
-from protocol.types import Index, MemberId, Millis, Revision, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision, Term
 
 
 class OpenStore(LocalMessage):
@@ -145,9 +145,10 @@ class EntriesApplied(LocalMessage):
 
 
 class EntriesDelayed(LocalMessage):
-    """Entries wait for `behind_ms`: to raft in this member's applier, to the applier in that of another member."""
+    """Entries wait for `behind_ms`: to raft in this member's applier, to the applier in that of `member`."""
 
     behind_ms: int
+    member: MemberId = NO_MEMBER
 
 
 class FlushStore(LocalMessage):
