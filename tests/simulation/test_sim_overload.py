@@ -51,4 +51,5 @@ def test_goodput_of_costly_txns_holds() -> None:
     output = python("-m", "tools.simulate", "--overload", "--seed", str(seed), "--nodes", "1")
     goodputs = {int(load): int(percent) for load, percent in re.findall(r"^ +(\d+)x +(\d+)%", output, re.MULTILINE)}
     assert tuple(goodputs) == LOADS
-    assert min(goodputs.values()) >= 80
+    # At 1x some 75 calls arrive at random, so the goodput shows their number. The run's own rule covers that stage.
+    assert min(goodputs[load] for load in LOADS[1:]) >= 90

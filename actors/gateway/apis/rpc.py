@@ -202,7 +202,6 @@ class GrpcServerState:
         self.methods = methods
         self.health = health
         self.message_bytes_max = limits.max_request_bytes + RECEIVE_OVERHEAD_BYTES
-        self.queue_ms_max = limits.max_queue_delay_ms
         self.received_bytes = 0
         self.sent_bytes = 0
         self._call_counts: dict[str, CallCounts] = {}

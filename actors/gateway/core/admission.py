@@ -7,16 +7,16 @@ The *window* is the work in flight. By Little's law its delay is in proportion t
 to `DELAY_MS`, whoever else uses the applier. All other calls wait in the gateway, where their holders take turns.
 
 A queue that does not empty although answers arrive is *standing*, as in CoDel (RFC 8289). Only then are calls refused:
-a new one whose turn would come too late, which happens to the largest holders first, and a waiting one whose answer
-would come after its deadline, or whose turn has come too late although it was admitted.
+a new one by the rule of `StandingQueue`, which meets the largest holders first, and a waiting one whose answer would
+come after its deadline, or whose turn has come too late although it was admitted.
 Invariant: without answers nothing is refused, because silence is no evidence of load.
 """
 
 from collections.abc import Hashable
 from typing import Final
 
-from actors.gateway.core.calls import LONG_TIMEOUT_MS, TIMEOUT_BASE_MS, Call, Cost
-from actors.gateway.core.sharing import FairQueue
+from actors.gateway.core.calls import LONG_TIMEOUT_MS, Call, Cost, step_timeout_ms
+from actors.gateway.core.sharing import FairQueue, Holder
 from actors.runtime.scheduler import TURN_S
 from config.cluster import ClusterConfig
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX
@@ -40,34 +40,84 @@ def _kind_of(call: Call) -> Hashable:
     return holder.user, holder.address, call.method.name, len(call.body).bit_length(), call.can_scan
 
 
+def _weight_us(call: Call) -> float:
+    """Return the part of a full batch that a call takes, by its time, number or size."""
+    return max(call.cost.us, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
+
+
+class StandingQueue:
+    """Tells overload from a burst, for a batcher's backlog and for a connection's unread input.
+
+    Most clients do not retry, so a call is refused only after others have waited for a third of its timeout. From then
+    on the queue is kept short, until `STANDING_MS` pass without a refusal.
+    """
+
+    def __init__(self, delay_ms_max: int, streams_max: int) -> None:
+        self.delay_ms_max = delay_ms_max
+        self.since: int | None = None
+        self.is_standing = False
+        self.needed_ms = 0
+        """The shortest timeout with which the last refused call would have been admitted."""
+        self.refuses_since = 0
+        self._refuses_until = 0
+        self._streams_max = streams_max
+        self._waited_ms = self._longest_ms = 0
+
+    def note_wait(self, waited_ms: int, now: int) -> None:
+        """Note how long the oldest call has waited."""
+        self.since = now if self.since is None else self.since
+        self.is_standing = now - self.since >= STANDING_MS
+        self._waited_ms = waited_ms
+        self._longest_ms = max(waited_ms, self._longest_ms if now < self._refuses_until else 0)
+
+    def note_empty(self, now: int) -> None:
+        """That ends an overload, unless it is the effect of refusals."""
+        if now >= self._refuses_until:
+            self.forget()
+
+    def forget(self) -> None:
+        """Refuse nothing until the queue has stood again."""
+        self.since, self.is_standing, self._refuses_until = None, False, 0
+
+    def refuses(self, timeout_ms: int, expected_ms: int, streams: int, now: int) -> bool:
+        """Decide about a call that would wait for `expected_ms`, and whose connection has `streams` in the queue."""
+        if self.since is None or not self.is_standing:
+            return False
+        if 2 * streams > self._streams_max and self._waited_ms > DELAY_MS:
+            # Without free streams, calls wait in the client, where nothing measures for how long.
+            expected_ms = self._longest_ms = max(self._longest_ms, now - self.since)
+        sure_ms = min(expected_ms, self._longest_ms)
+        self.needed_ms = 3 * self._longest_ms if sure_ms > self.delay_ms_max else 2 * sure_ms
+        if max(0, timeout_ms) >= self.needed_ms:
+            return False
+        if now >= self._refuses_until:
+            self.refuses_since = now
+        self._refuses_until = now + STANDING_MS
+        return True
+
+
 class Admission:
     """The calls that wait for one batcher, and its window."""
 
     def __init__(self, config: ClusterConfig) -> None:
         self.backlog: FairQueue[Call] = FairQueue()
+        self.arrivals: dict[Holder, Call] = {}
+        """The last call of each holder that has entered the backlog since `take_sparse`."""
         self.window_us = DELAY_MS * 1000.0
-        self.is_standing = False
+        self.queue = StandingQueue(config.limits.max_queue_delay_ms, config.limits.max_concurrent_streams)
         self.unknown_cost_us = UNKNOWN_COST_US
-        self._queue_ms_max = config.limits.max_queue_delay_ms
-        self._streams_max = config.limits.max_concurrent_streams
+        self._timeout_ms = step_timeout_ms(config)
         self._round_trip_ms_max = config.raft.election_timeout_ms // 2
         self._way_ms = 0
         """What a batch needs outside of the applier if it is alone. More shows a queue at a disk, link or core."""
         self._costs: dict[Hashable, Cost] = {}
         self._backlog_us = 0.0
-        self._queued_since: Millis | None = None
-        """The first of the answers in a row that have found a backlog."""
         self._answered_at = Millis(0)
         self._elapsed_ms = 0.0
         self._worked_us = 1.0
         """With `_elapsed_ms`, the recent rate at which the backlog has moved."""
         self._round_trip_ms = 0
         """The last one, with a margin."""
-        self._waited_ms = 0
-        """The age of the backlog at the last answer."""
-        self._refuses_until = 0
-        """Until then an empty queue is the effect of refusals, and not the end of the overload."""
-        self._refuses_since = 0
         self._quantum_us = 0.0
         """A holder's turn has as much work as the costliest call of the last turns."""
         self._taken_us = 0.0
@@ -101,40 +151,33 @@ class Admission:
             self._backlog_us += (us - cost.us) * cost.waiting
             cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us), now
 
-    def on_answer(self, depth: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
-        """Adapt the window to the delays of a batch, with which `depth` times its work was in flight."""
+    def on_answer(self, inflight_us: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
+        """Adapt the window to the delays of a batch, with which `inflight_us` of work were in flight."""
         took_us = max(1, took_us)
         way_ms = max(0, round_trip_ms - waited_ms - took_us // 1000)
-        self._way_ms = way_ms if depth <= 1 else min(self._way_ms, way_ms)
+        self._way_ms = way_ms if inflight_us <= took_us else min(self._way_ms, way_ms)
         allowed_ms = min(2 * (self._way_ms + DELAY_MS), self._round_trip_ms_max)  # it can miss an fsync
         load = max((waited_ms + took_us / 1000) / DELAY_MS, round_trip_ms / allowed_ms)
-        fitting_us = depth * took_us / max(load, 0.5)  # it at most doubles in a round trip
+        fitting_us = inflight_us / max(load, 0.5)  # it at most doubles in a round trip
         self.window_us = max(fitting_us, TURN_US if load > 1 else self.window_us)
         elapsed_ms, self._answered_at = now - self._answered_at, now
         self._round_trip_ms = round_trip_ms + min(round_trip_ms, 2 * DELAY_MS)
-        self._note_empty(now)
-        self._waited_ms = now - next(iter(self.backlog)).queued_at if self.backlog else 0
-        if self._queued_since is not None:
+        if not self.backlog:
+            self.queue.note_empty(now)
+        if self.queue.since is None:
+            self._elapsed_ms, self._worked_us = 0.0, 1.0
+        else:
             kept = STANDING_MS / (STANDING_MS + elapsed_ms)
             self._elapsed_ms = self._elapsed_ms * kept + min(elapsed_ms, round_trip_ms)
             self._worked_us = self._worked_us * kept + took_us
-            self.is_standing = now - self._queued_since >= STANDING_MS
-        elif self.backlog:
-            self._queued_since, self._elapsed_ms, self._worked_us = now, 0.0, 1.0
-
-    def _note_empty(self, now: Millis) -> None:
-        if not self.backlog and now >= self._refuses_until:
-            self.forget_queue()
-
-    def forget_queue(self) -> None:
-        """Refuse nothing until the queue has stood again: it was empty, or has waited for a leader."""
-        self._queued_since, self.is_standing, self._refuses_until = None, False, 0
+        if self.backlog:
+            self.queue.note_wait(now - next(iter(self.backlog)).queued_at, now)
 
     # --- refusals ----------------------------------------------------------------------------------
 
-    def limit_ms(self, call: Call, now: Millis) -> int:
-        """Return how long a call may queue."""
-        return self._queue_ms_max if call.deadline is None else min(self._queue_ms_max, (call.deadline - now) // 2)
+    def timeout_ms(self, call: Call, now: Millis) -> int:
+        """Return the time that a new call has, by its deadline or by the server's timeout."""
+        return self._timeout_ms if call.deadline is None else min(self._timeout_ms, call.deadline - now)
 
     def refuses_unchecked(self, call: Call, now: Millis) -> bool:
         """As `refuses`, for a call whose route is not known yet, if similar ones wait here.
@@ -146,55 +189,77 @@ class Admission:
 
     def refuses(self, call: Call, cost: Cost, now: Millis) -> bool:
         """Decide whether a new call would wait too long in a standing queue."""
-        holder = call.credentials.holder
+        holder, queue = call.credentials.holder, self.queue
         own, rivals = self.backlog.standing_of(holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
-        is_small = 2 * (own + 1) * cost.sure_us * rivals < self._backlog_us  # it holds under half of its share
-        limit_ms = self.limit_ms(call, now)
-        # An estimate alone begins nothing. Bulk loaders have no deadline and no retry, but their queue does not grow.
-        begins_at_ms = max(limit_ms, TIMEOUT_BASE_MS // 2) if call.deadline is None else limit_ms
-        is_proven = now < self._refuses_until or self._waited_ms > begins_at_ms
-        queue_ms = int(ahead_us * self._elapsed_ms / self._worked_us) if is_proven and not is_small else 0
-        if 2 * own > self._streams_max and call.deadline is not None and self._waited_ms > DELAY_MS:
-            queue_ms = LONG_TIMEOUT_MS  # without free streams, calls would wait in the client, for an unknown time
-        if queue_ms <= max(0, limit_ms):
+        expected_ms = 0 if self._is_small(own + 1, rivals, cost) else int(ahead_us * self._elapsed_ms / self._worked_us)
+        if not queue.refuses(self.timeout_ms(call, now), expected_ms, 0 if call.deadline is None else own, now):
             return False
-        holder.refused, holder.refused_at, holder.queue_ms = call.method, now, queue_ms
-        if now >= self._refuses_until:
-            self._refuses_since = now
-        self._refuses_until = now + STANDING_MS
+        holder.refused, holder.refused_at = call.method, now
+        holder.needed_ms = LONG_TIMEOUT_MS if queue.needed_ms > self._timeout_ms else queue.needed_ms
         return True
+
+    def _is_small(self, calls: int, rivals: int, cost: Cost) -> bool:
+        """Whether a holder has under half of its share of the backlog, or no more than the next batch takes."""
+        return calls * cost.sure_us * rivals < max(self._backlog_us / 2, TURN_US)
 
     def is_too_late(self, call: Call, now: Millis) -> bool:
         """Whether a call that is sent now would miss its deadline, or was admitted in error.
 
-        That happens when an overload begins, and when the store becomes slower. A holder's last call is tried.
+        That happens when an overload begins, and when the store becomes slower.
+        The calls of a small holder are tried, and so is the last one of each.
         """
-        if not self.is_standing or call.due <= now:
+        holder, queue = call.credentials.holder, self.queue
+        if not queue.is_standing or call.due <= now:
             return call.due <= now
-        holder = call.credentials.holder
-        is_flood = holder.refused_at >= max(self._refuses_since + STANDING_MS, call.queued_at) and call.can_be_refused
-        is_stale = is_flood and now - call.queued_at > self._queue_ms_max + 2 * DELAY_MS
-        return (is_stale or call.due < now + self._round_trip_ms) and self.backlog.standing_of(holder.path)[0] > 1
+        is_flood = holder.refused_at >= max(queue.refuses_since + STANDING_MS, call.queued_at) and call.can_be_refused
+        is_stale = is_flood and now - call.queued_at > queue.delay_ms_max + 2 * DELAY_MS
+        if not is_stale and call.due >= now + self._round_trip_ms:
+            return False
+        own, rivals = self.backlog.standing_of(holder.path)
+        return own > 1 and not self._is_small(own, rivals, call.cost)
 
     # --- the backlog -------------------------------------------------------------------------------
 
     def hold(self, call: Call) -> None:
-        self._note_empty(call.queued_at)
+        if not self.backlog:
+            self.queue.note_empty(call.queued_at)
         self.backlog.append(call.credentials.holder.path, call)
+        self.arrivals[call.credentials.holder] = call
         call.cost.waiting += 1
         self._backlog_us += call.cost.us
 
     def take(self, call: Call) -> None:
         """Remove the call that `backlog.peek` has returned. Holders get equal parts of the batches."""
-        us = max(call.cost.us, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
+        us = _weight_us(call)
         self._taken_us += us
         if self._taken_us + us > self._quantum_us:
             self._taken_us, self._quantum_us = 0.0, max(min(us, TURN_US), self._quantum_us - us)
             self.backlog.popleft()
         self.drop(call)
 
+    def take_sparse(self, room_us: float, now: Millis) -> list[Call]:
+        """Remove the calls of small holders that fit into `room_us`, which pass a full window, as in RFC 8290.
+
+        If other members fill the log, the window is a single batch, and each holder's turn takes a round trip.
+        """
+        arrivals, self.arrivals = self.arrivals, {}
+        taken: list[Call] = []
+        for holder, last in arrivals.items():
+            own, rivals = self.backlog.standing_of(holder.path)
+            if rivals == 1 or own * _weight_us(last) > room_us or not self._is_small(own, rivals, last.cost):
+                continue
+            for call in self.backlog.items_beside(last):
+                if _weight_us(call) > room_us or call.due <= now:
+                    break
+                room_us -= _weight_us(call)
+                self.drop(call)
+                taken.append(call)
+        return [call for call in taken if call.is_open]
+
     def drop(self, call: Call) -> None:
+        if self.arrivals.get(call.credentials.holder) is call:
+            del self.arrivals[call.credentials.holder]
         self.backlog.discard(call)
         call.cost.waiting -= 1
         self._backlog_us = self._backlog_us - call.cost.us if self.backlog else 0.0

@@ -45,8 +45,10 @@ class Batch:
             self.cost_us += call.cost.us
             call.sent_at = now
         self.sent_at = now
-        self.depth = 1.0
-        """How many times its work was in flight when it had been sent."""
+        self.ahead_us = 0.0
+        """The work that was in flight when it was sent."""
+        self.sparse_us = 0.0
+        """Instead of `cost_us`, if it has passed a full window."""
         self.floor = Index(0)
         """For reads: `Watermark.floor` when they were sent."""
         self.crc = 0
@@ -161,7 +163,7 @@ class Batcher:
         now = call.queued_at = self._scheduler.now
         if not self._is_urgent:
             call.cost = self.admission.cost_of(call, now)
-        if self.admission.is_standing and call.can_be_refused and self.admission.refuses(call, call.cost, now):
+        if self.admission.queue.is_standing and call.can_be_refused and self.admission.refuses(call, call.cost, now):
             self._calls.refuse(call)
             return
         if call.identity.revision and self._as_user is not None:
@@ -189,7 +191,7 @@ class Batcher:
     def leader_changed(self) -> None:
         """Send as soon as there is a leader, and refuse nothing for the wait."""
         self.paused_until = Millis(0)
-        self.admission.forget_queue()
+        self.admission.queue.forget()
 
     def pause(self) -> None:
         """Send nothing for `RETRY_MS`, because a batch was refused."""
@@ -220,18 +222,33 @@ class Batcher:
             ):
                 if is_full:
                     self._hold_arrived()
+                    self._send_sparse(now)
                 return stalls_at
             calls = self._take(now)
             if calls:
-                batch = self._numbers.new_batch(calls, now)
-                self.inflight[batch.number] = batch
-                self.unanswered += len(calls)
-                self.unanswered_bytes += batch.size
-                self._inflight_us += batch.cost_us
-                batch.depth = self._inflight_us / max(batch.cost_us, 1.0)
                 self._progress_at, is_delaying = now, False
-                self._send(batch)
+                self._launch(self._numbers.new_batch(calls, now))
         return None
+
+    def _send_sparse(self, now: Millis) -> None:
+        """Such batches together have the work of a full one. Each counts as a tenth at least, for its messages."""
+        if not self.admission.arrivals or self.unanswered_bytes > self._bytes_max:
+            return
+        room_us = TURN_US
+        for batch in self.inflight.values():
+            room_us -= batch.sparse_us
+        if calls := self.admission.take_sparse(min(room_us, TURN_US * self._calls_max / COMMANDS_PER_BATCH_MAX), now):
+            batch = self._numbers.new_batch(calls, now)
+            batch.cost_us, batch.sparse_us = 0.0, max(batch.cost_us, TURN_US / 10)
+            self._launch(batch)
+
+    def _launch(self, batch: Batch) -> None:
+        self.inflight[batch.number] = batch
+        self.unanswered += len(batch.calls)
+        self.unanswered_bytes += batch.size
+        batch.ahead_us = self._inflight_us
+        self._inflight_us += batch.cost_us
+        self._send(batch)
 
     def _hold_arrived(self) -> None:
         for call in self._queue:
@@ -277,8 +294,10 @@ class Batcher:
         for call in batch.calls if took_us >= 1000 else ():
             call.store_ms += took_us // 1000
         self.admission.measure(batch.calls, took_us, now)
-        if not batch.is_in_doubt:
-            self.admission.on_answer(batch.depth, took_us, waited_ms, now - batch.sent_at, now)
+        if not batch.is_in_doubt and not batch.sparse_us:
+            # A batch that took long says little about the others: it can be tiny, and have lost the core.
+            inflight_us = took_us + batch.ahead_us * min(1.0, took_us / max(batch.cost_us, 1.0))
+            self.admission.on_answer(inflight_us, took_us, waited_ms, now - batch.sent_at, now)
 
     def answered(self, batch_number: int) -> Batch | None:
         """As `done`, for a batch whose answer has arrived."""

@@ -25,7 +25,6 @@ from protocol.types import Incarnation, Millis
 from storage.spool import Body, whole
 
 TIMEOUT_BASE_MS: Final = 5000
-"""A step times out after this and two election timeouts (etcd-semantics, rule 13)."""
 LONG_TIMEOUT_MS: Final = 3_600_000
 """The usual timeout is for a request that does not get through. etcd has none for long work on its response."""
 BUCKET_MS: Final = 100
@@ -38,6 +37,11 @@ OnAnswer = Callable[[int, bytes], None]
 """Receives the error code and, if that is OK, the whole response."""
 Steps = Generator[None, Body, Body]
 """The steps of a call: it opens the call and yields, gets the answer or a `ClientError`, and returns the response."""
+
+
+def step_timeout_ms(config: ClusterConfig) -> int:
+    """Return how long the server lets a call wait for a step (etcd-semantics, rule 13)."""
+    return TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
 
 
 class Cost:
@@ -142,7 +146,7 @@ class Calls:
         self.rooms: list[WaitingRoom] = []
         self.config = config
         self._metrics = metrics
-        self._timeout_ms = TIMEOUT_BASE_MS + 2 * config.raft.election_timeout_ms
+        self._timeout_ms = step_timeout_ms(config)
         self._calls_max = config.limits.max_pending_requests
         self._bytes_max = config.limits.max_pending_bytes
         self._limit: SharedLimit[Call] = SharedLimit(self._calls_max * self._bytes_max, self.evict)

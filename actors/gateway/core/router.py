@@ -200,8 +200,8 @@ class Core:
                 self._route_after_barrier(call)
                 return
             call.identity = identity
-        admission = self.writes.batcher.admission
-        if admission.is_standing and call.can_be_refused and admission.refuses_unchecked(call, self.scheduler.now):
+        admission, now = self.writes.batcher.admission, self.scheduler.now
+        if admission.queue.is_standing and call.can_be_refused and admission.refuses_unchecked(call, now):
             raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
         try:
             route = call.route = call.route or method.check(call.body, self._txn_operations_max)

@@ -42,10 +42,10 @@ class Holder:
         "is_stranger",
         "kept_bytes",
         "leases",
+        "needed_ms",
         "out_bytes",
         "path",
         "peer",
-        "queue_ms",
         "refused",
         "refused_at",
         "requests",
@@ -80,8 +80,8 @@ class Holder:
         self.written_at = 0
         """When its last write was answered."""
         self.refused: object = None
-        """The method of its last call that was not admitted: at `refused_at`, it would have waited for `queue_ms`."""
-        self.refused_at = self.queue_ms = 0
+        """The method of its last call that was not admitted: at `refused_at`, its timeout was under `needed_ms`."""
+        self.refused_at = self.needed_ms = 0
         self.requests = 0
         self.in_bytes = 0
         self.out_bytes = 0
@@ -301,6 +301,13 @@ class FairQueue(Generic[Item]):
                 return 0, rivals * (len(branch) + 1)
             branch, rivals = below, rivals * len(branch)
         return len(branch), rivals
+
+    def items_beside(self, item: Item) -> list[Item]:
+        """Return all items with the path of `item`, in their order."""
+        branch: Any = self._root
+        for part in self._paths[item]:
+            branch = branch[part]
+        return list(branch)
 
     def peek(self) -> Item:
         """Return the item that `popleft` would return."""

@@ -143,7 +143,7 @@ def test_long_pipeline_times_out_only_if_it_does_not_move(code: ErrorCode, *, is
 
 def test_queue_of_a_flood_with_a_long_deadline_is_short_after_its_first_seconds() -> None:
     member, flood = Member(), Client("flood", 500, 20_000, timeout_ms=30_000)
-    member.run(2500, flood)
+    member.run(4000, flood)
     flood.latencies_ms.clear()
     member.run(3000, flood)
     assert flood.codes[OK] > 140
@@ -183,11 +183,40 @@ def test_calls_that_only_wait_for_a_leader_are_not_refused(*, is_known: bool) ->
     assert set(client.codes) == {OK}
 
 
-def test_loader_without_a_deadline_can_keep_two_seconds_of_work_open() -> None:
-    member, loader = Member(), Client("loader", 100, 10_000, timeout_ms=0)
-    member.call(loader, 200)
-    member.run(6000, loader)
-    assert set(loader.codes) == {OK}
+@pytest.mark.parametrize("timeout_ms", [0, 30_000])
+@pytest.mark.parametrize("hasty_per_s", [0, 100])
+def test_patient_loader_can_keep_two_seconds_of_work_open(timeout_ms: int, hasty_per_s: int) -> None:
+    """Also while the calls of a client with a short deadline are refused."""
+    member, loader = Member(), Client("loader", 50 if hasty_per_s else 100, 10_000, timeout_ms)
+    hasty = Client("hasty", hasty_per_s, 10_000, 1500)
+    member.call(loader, loader.per_s * 9 // 5)
+    member.run(6000, loader, hasty)
+    assert (set(loader.codes), REFUSED in hasty.codes) == ({OK}, hasty_per_s > 0)
+
+
+def test_burst_that_takes_two_seconds_to_arrive_is_not_refused() -> None:
+    member, burst = Member(max_concurrent_streams=200), Client("burst", 100, 30_000, timeout_ms=30_000)
+    member.run(2000, burst)
+    member.run(5000)
+    assert burst.codes == {OK: 200}
+
+
+def test_client_whose_calls_fit_into_one_batch_is_not_refused_when_other_members_fill_the_log() -> None:
+    member, modest = Member(), Client("modest", 20, 200)
+    member.run(3000, Client("flood", 500, 10_000), modest)
+    member.commit_ms = 1100
+    member.run(8000, Client("flood", 5, 10_000), modest)
+    assert set(modest.codes) == {OK}
+
+
+def test_tiny_batch_that_takes_long_does_not_widen_the_window() -> None:
+    member, flood, modest = Member(), Client("flood", 200, 10_000), Client("modest", 10, 10)
+    modest.body = put(b"00010")
+    member.run(3000, flood, modest)
+    modest.body = put(b"20000")
+    for _ in range(10):
+        member.run(50, flood, modest)
+        assert member.busy_until - member.now < 3 * DELAY_MS
 
 
 def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
@@ -260,8 +289,8 @@ def test_cheap_txns_that_compare_a_range_do_not_widen_the_window_for_the_next() 
 
 
 def test_largest_holder_cannot_join_a_lock_or_an_election_but_can_unlock() -> None:
-    member, flood = Member(), Client("flood", 500, 10_000)
-    member.run(2000, flood)
+    member, flood = Member(), Client("flood", 500, 10_000, timeout_ms=0)
+    member.run(5000, flood)
     gateway, now, who = member.gateway, Millis(member.now), Credentials(holder=flood.holder)
     gateway.writes.batcher.admission.unknown_cost_us = 20_000
     for call_id, (asked, lease) in enumerate([(LOCK, 0), (LOCK, 7), (CAMPAIGN, 7), (UNLOCK, 0)], 10_000):

@@ -101,7 +101,7 @@ def test_lag_ends_with_the_flood() -> None:
 def test_refusal_of_the_core_stands_for_its_turn_and_for_calls_that_can_wait_no_longer() -> None:
     client = Socket()
     holder = client.socket.holder
-    holder.refused, holder.refused_at, holder.queue_ms = method("Put"), 0, 200
+    holder.refused, holder.refused_at, holder.needed_ms = method("Put"), 0, 400
     client.put(timeout=b"300m")
     assert client.admitted == 0
     client.put()
@@ -136,13 +136,13 @@ def test_compressed_input_gets_the_turns_of_its_full_size(way: str) -> None:
 
 
 def test_calls_with_a_long_timeout_can_wait_longer_to_be_read() -> None:
-    lag = InputLag(100)
-    assert not any(lag.refuses(4000, 500, 30_000, now) for now in range(5000))
+    lag = InputLag(Http2Limits())
+    assert not any(lag.refuses(4000, 30_000, now) for now in range(5000))
 
 
 def test_lag_of_a_flood_rises_while_no_ping_is_acknowledged() -> None:
-    lag = InputLag(100)
-    assert any(lag.refuses(600, 500, 3000, now) for now in range(2000))
+    lag = InputLag(Http2Limits())
+    assert any(lag.refuses(1100, 3000, now) for now in range(2000))
     lag.on_acknowledged(lag.advance(100, 0) or b"", 0)
     assert lag.lag_ms == 0
     lag.advance(1000, 0)
@@ -150,8 +150,8 @@ def test_lag_of_a_flood_rises_while_no_ping_is_acknowledged() -> None:
 
 
 def test_client_that_always_has_more_to_send_gets_some_calls_through() -> None:
-    lag = InputLag(100)
-    admitted = [now for now in range(5000) if not lag.refuses(600, 500, 3000, now)]
+    lag = InputLag(Http2Limits())
+    admitted = [now for now in range(5000) if not lag.refuses(1100, 3000, now)]
     assert 400 < sum(now > 1000 for now in admitted) < 600
 
 

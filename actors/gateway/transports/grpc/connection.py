@@ -342,12 +342,11 @@ class GrpcConnection:
         method = None if grpc_head.method is None else grpc_head.method.method
         if grpc_head.timeout_ms is None or method is None or method.is_release:
             return False
-        limit_ms, now = min(self._shared.queue_ms_max, grpc_head.timeout_ms // 2), self._dispatcher.now_ms()
-        holder = self.holder
+        holder, timeout_ms, now = self.holder, grpc_head.timeout_ms, self._dispatcher.now_ms()
         # The core would decide the same again, but takes several times as long.
-        if holder.refused_at == now and holder.refused is method and limit_ms < holder.queue_ms:
+        if holder.refused_at == now and holder.refused is method and timeout_ms - waited_ms < holder.needed_ms:
             return True
-        return waited_ms > DELAY_MS and self._http2.lag.refuses(waited_ms, limit_ms, grpc_head.timeout_ms, now)
+        return self._http2.lag.refuses(waited_ms, timeout_ms, now)
 
     def _refuse_call(self, stream_id: int, grpc_head: GrpcRequestHead, code: ErrorCode) -> None:
         entry = grpc_head.method

@@ -136,7 +136,7 @@ class Http2Connection:
         """Whether the owner must call `answer_delayed_ping` after `BANDWIDTH_PING_DELAY_S`."""
         self.unsent_bytes = 0
         """The queued DATA that is in memory; a spool is read frame by frame."""
-        self.lag = InputLag(limits.max_concurrent_streams)
+        self.lag = InputLag(limits)
         self._limits = limits
         self._started = self._now = now
 

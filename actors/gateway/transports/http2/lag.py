@@ -10,7 +10,8 @@ Times are of a clock that runs only while the gateway has unread input of the co
 from struct import Struct
 from typing import Final
 
-from actors.gateway.core.admission import DELAY_MS, STANDING_MS
+from actors.gateway.core.admission import DELAY_MS, STANDING_MS, StandingQueue
+from actors.gateway.transports.http2.limits import Http2Limits
 
 REFUSALS_IN_A_ROW_MAX: Final = 7
 """Of calls that can still be in time. Or a client that always has more to send would get nothing but refusals."""
@@ -21,18 +22,18 @@ _MASK: Final = (1 << 32) - 1
 class InputLag:
     """The queue before one connection."""
 
-    def __init__(self, streams_max: int) -> None:
+    def __init__(self, limits: Http2Limits) -> None:
         self.clock_ms = 0.0
         self.lag_ms = 0.0
         """How long the last acknowledgement has waited, less the time without input since then."""
-        self._streams_max = streams_max
-        self._is_full = False
-        """Whether the client is near its limit of streams, for which requests wait where no PING does."""
+        self._queue = StandingQueue(limits.max_queue_delay_ms, limits.max_concurrent_streams)
+        self._requests = 0
+        """Those that were before the last acknowledgement in the queue."""
         self._in_a_row = 0
         self._probed_at = self._answered_to = 0.0
         self._has_flooded = False
         """Then a missing acknowledgement counts too: grpcio sends them between megabytes. Before, it can be a burst."""
-        self._late_since = self._late_at = -2.0 * STANDING_MS
+        self._queued_at = 0
 
     def advance(self, waited_ms: float, requests: int) -> bytes | None:
         """Let the clock run; return the payload of a PING if one is due. `requests` counts those read so far."""
@@ -52,18 +53,18 @@ class InputLag:
         sent_at, requests_before = _PROBE.unpack(payload)
         self.lag_ms = float((int(self.clock_ms) - sent_at) & _MASK)
         self._answered_to = self.clock_ms - self.lag_ms
-        self._is_full = 2 * ((requests - requests_before) & _MASK) > self._streams_max
+        self._requests = (requests - requests_before) & _MASK
 
-    def refuses(self, waited_ms: int, limit_ms: int, timeout_ms: int, now: int) -> bool:
+    def refuses(self, waited_ms: int, timeout_ms: int, now: int) -> bool:
         """Decide whether a request has waited too long in a standing queue. `now` is the gateway's time."""
-        # A burst of large bodies looks like a flood here, so it may take a part of a long timeout.
-        if waited_ms <= max(limit_ms, timeout_ms // 6) and not (self._is_full and self.lag_ms > 2 * DELAY_MS):
+        if waited_ms <= 2 * DELAY_MS:  # within the error of the probes
             return False
-        if now - self._late_at > STANDING_MS:
-            self._late_since = float(now)
-        self._late_at = float(now)
-        self._in_a_row = (self._in_a_row + 1) % (REFUSALS_IN_A_ROW_MAX + 1)
-        if now - self._late_since < STANDING_MS:
+        if now - self._queued_at > STANDING_MS:
+            self._queue.note_empty(now)
+        self._queued_at = now
+        self._queue.note_wait(waited_ms, now)
+        if not self._queue.refuses(timeout_ms, waited_ms, self._requests, now):
             return False
         self._has_flooded = True
+        self._in_a_row = (self._in_a_row + 1) % (REFUSALS_IN_A_ROW_MAX + 1)
         return 2 * waited_ms > timeout_ms or self._in_a_row > 0

@@ -16,7 +16,8 @@ class Http2Limits(NamedTuple):
     """The limits of one connection."""
 
     max_concurrent_streams: int = 10_000
-    """In a node, the setting `limits.max_concurrent_streams` replaces this."""
+    max_queue_delay_ms: int = 500
+    """In a node, the settings in `limits` replace these two."""
     header_list_bytes_max: int = 32 * 1024
     """Size after decoding, counted as in RFC 9113; a larger list gets status 431."""
     header_block_bytes_max: int = 64 * 1024

@@ -120,7 +120,7 @@ class ClientPort:
         """With `tls`, plain-text connections are refused, unless `tls_is_optional`."""
         self.port = 0
         """The port in use after `start`; 0 for a socket file."""
-        self.http2_limits = Http2Limits(max_concurrent_streams=limits.max_concurrent_streams)
+        self.http2_limits = Http2Limits(limits.max_concurrent_streams, limits.max_queue_delay_ms)
         self.undetected_max = UNDETECTED_CONNECTIONS_MAX
         self.connections: dict[Connection, Millis] = {}
         """The connections, with the time at which they were registered."""
