@@ -200,7 +200,8 @@ def recover(
             states = survey(node, addresses, wait_s)
             if plan_for(node, states) != plan:
                 raise RecoveryRefused(CHANGED)
-        node.confirmed = UseAddresses(peer_urls=tuple((each, state.peer_urls) for each, state in states.items()))
+        reached = tuple((each, state.peer_urls) for each, state in states.items())
+        node.confirmed = UseAddresses(peer_urls=reached, is_restart=isinstance(plan, Restart))
         is_done = partial(has_moved, node, plan) if isinstance(plan, Move) else partial(has_restarted, node, plan)
         if not node.poll(APPLY_TIMEOUT_S, is_done)[1]:
             raise ActdError("the members do not confirm the plan, so its outcome is unknown; see `actdctl status`")

@@ -49,7 +49,7 @@ class Recovery:
         self._store = store
         self._backup = backup
         self._plan: Moves = {}
-        self._is_uncounted = False
+        self._is_uncounted = self._is_restart = False
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
@@ -103,15 +103,18 @@ class Recovery:
         return True
 
     def may_elect(self, core: Raft) -> bool:
-        """Whether this member gives and takes votes: not if the plan in use has not counted it (`make_plan`).
+        """Whether this member gives and takes votes: not if it has moved, and the plan counts it for no quorum.
 
         With that plan's addresses it could make a quorum on the old timeline, before the survivor has left that.
         """
-        return not (self._is_uncounted and self._addresses.has_plan(core) and self._timelines.is_elsewhere(core))
+        is_barred = self._is_uncounted or self._is_restart
+        return not (is_barred and self._addresses.has_plan(core) and self._timelines.is_elsewhere(core))
 
     def _on_use_addresses(self, message: recovery.UseAddresses, core: Raft, now: Millis) -> None:
         self._timelines.speak(core)
-        request = peer.RequestLogState(number=0, peer_urls=message.peer_urls)
+        request = peer.RequestLogState(
+            number=peer.RESTART_NUMBER if message.is_restart else 0, peer_urls=message.peer_urls
+        )
         self.on_message(core, core.member, request, now)
         for member, urls in message.peer_urls:
             if member != core.member:
@@ -143,13 +146,15 @@ class Recovery:
             return  # its log alone is no state to continue with
         members = core.configuration.members
         if isinstance(message, peer.RequestLogState):
-            if not message.number:  # of a confirmed plan
+            is_restart = message.number == peer.RESTART_NUMBER
+            if is_restart or not message.number:  # of a confirmed plan
                 self._timelines.echo.on_planned(dict(message.peer_urls).get(core.member, ()))
             if len(message.peer_urls) > 1:
                 self._timelines.speak(core)
                 plan = {each: parse_peer_urls(urls[:ANNOUNCED_URLS_MAX]) or () for each, urls in message.peer_urls}
                 if plan != self._plan or not self._addresses.has_plan(core):  # once, because a move changes the table
                     self._plan, self._is_uncounted = plan, core.member in uncounted(core.configuration, plan)
+                self._is_restart = is_restart
                 self._addresses.on_planned(core, message.peer_urls)
         elif core.leader == NO_MEMBER and core.log.last == message.last and core.member in core.configuration.members:
             self._continue_alone(core, sender, now)
@@ -179,8 +184,10 @@ class Recovery:
         link for the notice of removal. The others keep theirs, so that an original there hears of the new timeline.
         """
         members, plan = dict(old.members), self._addresses.planned
-        for member in old.members if old.version < V0_4 else displaced(members, plan):
-            members[member] = members[member]._replace(peer_urls=moved_urls(members[member], plan.get(member, ())))
+        nowhere = displaced(members, plan)  # a silent one stays awaited, and can tell its address later
+        for member in old.members if old.version < V0_4 else nowhere:
+            urls = plan.get(member) or nowhere.get(member, ())
+            members[member] = members[member]._replace(peer_urls=moved_urls(members[member], urls))
         return replace(old, members=members)
 
     def _continue_alone(self, core: Raft, asker: MemberId, now: Millis) -> None:

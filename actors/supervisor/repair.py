@@ -109,6 +109,7 @@ class Repair:
         """Is called before the node ends because an operator has removed its member."""
         self.gives_way_to_backup: list[tuple[str, ...]] | None = None
         """If this node can restore the cluster: the peer URLs of the members that have not asked without data yet."""
+        self.patience_s = DEPARTURE_PATIENCE_S
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._leaves = leaves
@@ -140,7 +141,7 @@ class Repair:
         if self._answered_s is None:
             self._answered_s = now_s
         has_other_way = (self._leaves is not None and not self._is_refused) or self.gives_way_to_backup == []
-        return has_other_way and now_s - self._answered_s >= DEPARTURE_PATIENCE_S
+        return has_other_way and now_s - self._answered_s >= self.patience_s
 
     def next_request(self) -> bytes:
         """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""

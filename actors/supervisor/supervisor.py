@@ -274,6 +274,7 @@ class Supervisor:
             voters=directory.voters, name=node.name,
         )  # fmt: skip
         repair.on_removed = self.on_removed
+        repair.patience_s *= max(1, config.election_timeout_ms / 1000)  # the leader's waits are election timeouts
         if self._restores and directory.store == NO_STORE and initial:  # its next start asks them all again
             repair.gives_way_to_backup = initial
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))

@@ -12,7 +12,7 @@ from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
 from protocol.timeline import LINEAGE_MAX, Lineage, TimelineId
-from protocol.types import NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
+from protocol.types import COUNT_MAX, NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
 
 
@@ -344,6 +344,10 @@ class RepairReply(Message):
     reason: str
     ticket: bytes
     members: tuple[MemberView, ...]
+
+
+RESTART_NUMBER: Final = COUNT_MAX
+"""The number of the requests of a confirmed `Restart`; those of a `Move` have 0. Release 0.3 would drop a new field."""
 
 
 class RequestLogState(Message):

@@ -68,9 +68,13 @@ class Circumstances(LocalMessage):
 
 
 class UseAddresses(LocalMessage):
-    """Have these members, which have answered from these URLs, reach each other there."""
+    """Have these members, which have answered from these URLs, reach each other there.
+
+    If the plan `is_restart`, those that have moved elect nobody.
+    """
 
     peer_urls: tuple[tuple[MemberId, tuple[str, ...]], ...]
+    is_restart: bool
 
 
 class RecoverCluster(LocalMessage):

@@ -300,12 +300,21 @@ def test_nobody_is_moved_while_a_member_has_a_leader() -> None:
     assert len(make_plan(node.member, states, has_plan=True).peer_urls) == 3, "an interrupted move is finished"
 
 
-@pytest.mark.parametrize(("planned", "elects"), [(("n1", "n2"), False), (("n1", "n2", "n3"), True)])
-def test_moved_member_elects_only_under_a_plan_with_all_voters(planned: tuple[str, ...], *, elects: bool) -> None:
+@pytest.mark.parametrize("is_restart", [False, True])
+@pytest.mark.parametrize("planned", [("n1", "n2"), ("n1", "n2", "n3")])
+def test_moved_member_elects_only_under_a_move_with_all_voters(planned: tuple[str, ...], *, is_restart: bool) -> None:
     world, node = without_quorum()
     moved = node.actor.timelines.echo._advertised = ("http://new:2380",)
     urls = {world.node(name).member: (f"http://{name}:2380",) for name in planned} | {node.member: moved}
-    node.deliver(recovery.UseAddresses(peer_urls=tuple(urls.items())), "supervisor")
+    node.deliver(recovery.UseAddresses(peer_urls=tuple(urls.items()), is_restart=is_restart), "supervisor")
     world.node("n2").start()
     world.pass_time(ELECTION_MS)
-    assert (node.core.leader != NO_MEMBER) == elects
+    assert (node.core.leader != NO_MEMBER) == (len(planned) == 3 and not is_restart)
+
+
+def test_silent_member_stays_awaited_if_another_one_has_moved_to_its_address() -> None:
+    world, node = without_quorum()
+    plan, urls = plan_at(node), ((node.member, ("http://n1:2380",)), (MemberId(2), ("http://n3:2380",)))
+    node.deliver(recovery.UseAddresses(peer_urls=urls, is_restart=True), "supervisor")
+    apply(node, plan)
+    assert node.core.configuration.awaited()[world.node("n3").member].peer_urls == ("https://3.invalid:2380",)

@@ -60,7 +60,8 @@ def recover(world: TimelineWorld, site: Site) -> Script:
         world.note(site.node.name, "operator", f"refused:{refused}")
         return
     if isinstance(plan, Restart):
-        _tell(site, UseAddresses(peer_urls=tuple((member, state.peer_urls) for member, state in states.items())))
+        reached = tuple((member, state.peer_urls) for member, state in states.items())
+        _tell(site, UseAddresses(peer_urls=reached, is_restart=True))
         _tell(site, RecoverCluster(number=number, survivor=plan.survivor, last=plan.last))
 
 
