@@ -717,9 +717,8 @@ class ApplierActor:
     def _on_resume_call(self, message: ResumeCall) -> list[Effect]:
         if self._is_store_lost:
             return [answered(None, message.ticket, int(ErrorCode.LEADER_CHANGED), b"")]
-        store = self._require_store()
-        self._reads.resume(store, message, self._status_fields())
-        return self._defragment(store)
+        self._reads.resume(self._require_store(), message)
+        return []
 
     def _on_drop_calls(self, message: DropCalls) -> list[Effect]:
         self._reads.drop(message.tickets)

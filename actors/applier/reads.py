@@ -20,8 +20,7 @@ from storage.engine.engine import RANGE, RANGE_REFUSED, SLICE_BYTES
 from storage.mvcc.apply import Result
 from storage.mvcc.compaction import READER_WAIT_MS_MAX
 from storage.mvcc.postponed import ROOM_BYTES
-from storage.mvcc.range import plain_key
-from storage.mvcc.reads import NO_COMPACTION, ReadJob, advance_read, choose_begin_read, job_of
+from storage.mvcc.reads import NO_COMPACTION, ReadJob, advance_read, choose_begin_read, is_short_read, job_of
 from storage.mvcc.status import StatusFields
 from storage.mvcc.store import BatchResults, MvccStore
 from storage.spool import IN_MEMORY_BYTES_MAX, Spool, SpoolDirectory
@@ -31,7 +30,7 @@ EAGER_JOBS_MAX: Final = 2
 LARGE_BYTES_MIN: Final = 64 * 1024
 BATCH_SLICES_MAX: Final = 4
 """A read must be tried to find out whether it is short. When the long reads of a batch and its large responses add up
-to this many slices, or after the time for which others can wait, only gets are tried."""
+to this many slices, or after the time for which others can wait, only surely short ones are tried."""
 _PENDING: Final = int(ErrorCode.PENDING)
 _QUEUED: Final = int(ErrorCode.QUEUED)
 
@@ -56,6 +55,8 @@ class ReadQueue:
         """The one whose turn is next comes first."""
         self._postponed: dict[Ticket, ReadJob] = {}
         """Responses of commands that wait for `resume`, the oldest first."""
+        self._resumed: dict[Ticket, tuple[int, bytes]] = {}
+        """Reads before their first slice, which needs its turn too: that of a txn has all its compares."""
         self._after_compaction: dict[Ticket, tuple[int, bytes]] = {}
         """Hashes, which would stop a compaction without end, and defragmentations, which would free too little."""
         self.defragmentations: list[Ticket] = []
@@ -66,7 +67,7 @@ class ReadQueue:
         return len(self._jobs)
 
     def has_work(self, store: MvccStore) -> bool:
-        return bool(self._jobs) or (bool(self._after_compaction) and not store.compacting)
+        return bool(self._jobs or self._resumed) or (bool(self._after_compaction) and not store.compacting)
 
     def oldest_needed(self, store: MvccStore) -> int:
         """Return the revision beyond which the store's compaction must not walk yet."""
@@ -96,7 +97,7 @@ class ReadQueue:
         for position, (kind, body) in enumerate(commands):
             code = _QUEUED
             has_time = bulk_bytes < BATCH_SLICES_MAX * SLICE_BYTES and timings.clock() - began < WAIT_S_MAX
-            if (has_time or plain_key(body)) and size <= ROOM_BYTES:
+            if (has_time or is_short_read(kind, body)) and size <= ROOM_BYTES:
                 result = self._first_slice(begin, store, kind, body, header, status)
                 if not isinstance(result, ReadJob) and len(result[1]) <= IN_MEMORY_BYTES_MAX:
                     size += len(result[1])
@@ -147,18 +148,19 @@ class ReadQueue:
 
     # --- jobs ------------------------------------------------------------------------------------
 
-    def resume(self, store: MvccStore, message: ResumeCall, status: StatusFields) -> None:
+    def resume(self, store: MvccStore, message: ResumeCall) -> None:
         """Start the job of a call whose result was `QUEUED`."""
         if message.read is not None:
-            self._read_again(store, message.ticket, message.read, status)
+            self._resumed[message.ticket] = message.read
         elif message.ticket in self._postponed:  # otherwise `end` has answered it
             self._start(store, message.ticket, self._postponed.pop(message.ticket), is_command=True)
 
     def advance(self, store: MvccStore, status: StatusFields) -> list[Effect]:
         """Run one slice of one job. Call it only if `has_work`."""
-        if self._after_compaction and not store.compacting:
-            ticket = next(iter(self._after_compaction))
-            self._read_again(store, ticket, self._after_compaction.pop(ticket), status)
+        waiting = self._after_compaction if self._after_compaction and not store.compacting else self._resumed
+        if waiting:
+            ticket = next(iter(waiting))
+            self._read_again(store, ticket, waiting.pop(ticket), status)
         if not self._jobs:
             return []
         ticket = next(iter(self._jobs))
@@ -179,6 +181,7 @@ class ReadQueue:
         """Forget calls that nobody waits for."""
         for ticket in tickets:
             self._postponed.pop(ticket, None)
+            self._resumed.pop(ticket, None)
             self._after_compaction.pop(ticket, None)
             job = self._jobs.pop(ticket, None)
             if job is not None:
@@ -201,7 +204,7 @@ class ReadQueue:
         return [answered(store, ticket, int(code), b"") for ticket in tickets]
 
     def _tickets(self) -> list[Ticket]:
-        return [*self._jobs, *self._postponed, *self._after_compaction]
+        return [*self._jobs, *self._postponed, *self._resumed, *self._after_compaction]
 
     def _first_slice(
         self, begin: BeginRead, store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields

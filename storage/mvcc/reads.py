@@ -130,6 +130,19 @@ def job_of(result: Result) -> ReadJob:
     return ReadJob(_ended(result), _ANY_COMPACTION, None)
 
 
+def is_short_read(kind: int, body: bytes) -> bool:
+    """Return whether a read is known to take a few lookups at most, whatever the store has."""
+    if kind == ReadKind.AS_USER:
+        _, kind, body = decode_with_identity(body)
+    if kind != ReadKind.RANGE:
+        return kind in (ReadKind.BARRIER, ReadKind.STATUS, ReadKind.CREDENTIALS) or kind in _PERMISSIONS
+    try:
+        request = RangeRequest.FromString(body)
+    except DecodeError:
+        return False
+    return not request.range_end and request.revision <= 0
+
+
 def begin_read(
     store: MvccStore,
     kind: int,

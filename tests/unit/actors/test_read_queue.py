@@ -10,6 +10,7 @@ from actors.runtime.actor import ActorMetrics
 from actors.runtime.effects import Effect, Send
 from actors.runtime.internal_errors import InternalErrors
 from protocol import codec
+from protocol.caller import Identity, encode_with_identity
 from protocol.commands import ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.gateway_applier import CallAnswered, ReadsServed, ResumeCall, Ticket
@@ -91,7 +92,7 @@ class Reader:
         """Resume one queued call, and run one slice of a job and one of the compaction, as far as it may go."""
         if self.queued:
             ticket = next(iter(self.queued))
-            self.queue.resume(self.store, ResumeCall(ticket=ticket, read=self.queued.pop(ticket)), STATUS)
+            self.queue.resume(self.store, ResumeCall(ticket=ticket, read=self.queued.pop(ticket)))
         if self.queue.has_work(self.store):
             self.receive(self.queue.advance(self.store, STATUS))
         if self.store.compacting and self.store.cursor <= (needed := self.queue.oldest_needed(self.store)):
@@ -253,3 +254,24 @@ def test_end_answers_running_and_postponed_calls_with_its_code(reader: Reader) -
     reader.receive(reader.queue.end(ErrorCode.STOPPED, reader.store))
     assert reader.answers == dict.fromkeys(tickets, (ErrorCode.STOPPED, b""))
     assert not reader.queue.has_work(reader.store)
+
+
+@pytest.mark.parametrize("as_user", [False, True])
+def test_batch_without_time_serves_gets_but_no_txn_that_looks_like_one(*, as_user: bool) -> None:
+    reader = Reader()
+    scan = rpc.TxnRequest(compare=[rpc.Compare(**BIG)])
+    requests = [*[ALL] * BATCH_SLICES_MAX, scan, rpc.RangeRequest(key=b"k"), rpc.RangeRequest(key=bytes(200), limit=1)]
+    reads = [(int(KINDS[type(request)]), request.SerializeToString()) for request in requests]
+    if as_user:
+        reads = [(int(ReadKind.AS_USER), encode_with_identity(Identity("app", 1), *read)) for read in reads]
+    served: Any = reader.queue.serve(reader.store, Incarnation(1), 1, reads, STATUS, 0)
+    assert [code for code, _ in served.message.results[-3:]] == [ErrorCode.QUEUED, ErrorCode.OK, ErrorCode.OK]
+
+
+def test_resumed_read_begins_only_in_its_turn() -> None:
+    reader, ticket = Reader(), (Incarnation(1), 1, 0)
+    get = (int(ReadKind.RANGE), rpc.RangeRequest(key=b"k").SerializeToString())
+    reader.queue.resume(reader.store, ResumeCall(ticket=ticket, read=get))
+    reader.driver.put(b"k", b"v")
+    reader.work()
+    assert reader.response(ticket).count == 1
