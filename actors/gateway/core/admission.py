@@ -58,7 +58,6 @@ class StandingQueue:
         self.is_standing = False
         self.needed_ms = 0
         """The shortest timeout with which the last refused call would have been admitted."""
-        self.refuses_since = 0
         self._refuses_until = 0
         self._streams_max = streams_max
         self._waited_ms = self._longest_ms = 0
@@ -83,15 +82,14 @@ class StandingQueue:
         """Decide about a call that would wait for `expected_ms`, and whose connection has `streams` in the queue."""
         if self.since is None or not self.is_standing:
             return False
+        longest_ms = self._longest_ms
         if 2 * streams > self._streams_max and self._waited_ms > DELAY_MS:
             # Without free streams, calls wait in the client, where nothing measures for how long.
-            expected_ms = self._longest_ms = max(self._longest_ms, now - self.since)
-        sure_ms = min(expected_ms, self._longest_ms)
-        self.needed_ms = 3 * self._longest_ms if sure_ms > self.delay_ms_max else 2 * sure_ms
+            expected_ms = longest_ms = max(longest_ms, now - self.since)
+        sure_ms = min(expected_ms, longest_ms)
+        self.needed_ms = 3 * longest_ms if sure_ms > self.delay_ms_max else 2 * sure_ms
         if max(0, timeout_ms) >= self.needed_ms:
             return False
-        if now >= self._refuses_until:
-            self.refuses_since = now
         self._refuses_until = now + STANDING_MS
         return True
 
@@ -137,19 +135,22 @@ class Admission:
         return cost
 
     def measure(self, calls: list[Call], took_us: int, now: Millis) -> None:
-        """Divide the time of a batch among its calls as was expected."""
-        costs: dict[Cost, None] = {}
+        """Divide the time of a batch among its calls as was expected.
+
+        Each call lowers its cost only a little, because cheap and costly ones can look alike.
+        """
+        costs: dict[Cost, int] = {}
         expected_us = 0.0
         for call in calls:
             expected_us += call.cost.us
-            costs[call.cost] = None
+            costs[call.cost] = costs.get(call.cost, 0) + 1
         ratio = took_us / expected_us
         if 1 / NOISE_FACTOR < ratio < NOISE_FACTOR:
             ratio = 1 + (ratio - 1) / NOISE_FACTOR
-        for cost in costs:
-            us = max(cost.us_min, cost.us * ratio)
+        for cost, count in costs.items():
+            us = max(cost.us_min, cost.us * max(ratio, (1 - 1 / NOISE_FACTOR) ** count))
             self._backlog_us += (us - cost.us) * cost.waiting
-            cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us), now
+            cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us, cost.us * ratio), now
 
     def on_answer(self, inflight_us: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
         """Adapt the window to the delays of a batch, with which `inflight_us` of work were in flight."""
@@ -195,6 +196,8 @@ class Admission:
         expected_ms = 0 if self._is_small(own + 1, rivals, cost) else int(ahead_us * self._elapsed_ms / self._worked_us)
         if not queue.refuses(self.timeout_ms(call, now), expected_ms, 0 if call.deadline is None else own, now):
             return False
+        if now - holder.refused_at > STANDING_MS:
+            holder.excess = 0
         holder.refused, holder.refused_at = call.method, now
         holder.needed_ms = LONG_TIMEOUT_MS if queue.needed_ms > self._timeout_ms else queue.needed_ms
         return True
@@ -206,18 +209,18 @@ class Admission:
     def is_too_late(self, call: Call, now: Millis) -> bool:
         """Whether a call that is sent now would miss its deadline, or was admitted in error.
 
-        That happens when an overload begins, and when the store becomes slower.
-        The calls of a small holder are tried, and so is the last one of each.
+        That happens when an overload begins, and when the store becomes slower. Old calls give way only if their
+        holder has enough new ones. The calls of a small holder are tried, and so is the last one of each.
         """
         holder, queue = call.credentials.holder, self.queue
         if not queue.is_standing or call.due <= now:
             return call.due <= now
-        is_flood = holder.refused_at >= max(queue.refuses_since + STANDING_MS, call.queued_at) and call.can_be_refused
-        is_stale = is_flood and now - call.queued_at > queue.delay_ms_max + 2 * DELAY_MS
-        if not is_stale and call.due >= now + self._round_trip_ms:
+        is_doomed = call.due < now + self._round_trip_ms
+        is_refused = holder.refused is call.method and holder.refused_at >= call.queued_at and call.can_be_refused
+        if not is_doomed and not (is_refused and now - call.queued_at > queue.delay_ms_max + 2 * DELAY_MS):
             return False
         own, rivals = self.backlog.standing_of(holder.path)
-        return own > 1 and not self._is_small(own, rivals, call.cost)
+        return own > 1 and (is_doomed or holder.excess > own) and not self._is_small(own, rivals, call.cost)
 
     # --- the backlog -------------------------------------------------------------------------------
 
@@ -226,12 +229,14 @@ class Admission:
             self.queue.note_empty(call.queued_at)
         self.backlog.append(call.credentials.holder.path, call)
         self.arrivals[call.credentials.holder] = call
+        call.credentials.holder.waiting += 1
         call.cost.waiting += 1
         self._backlog_us += call.cost.us
 
     def take(self, call: Call) -> None:
         """Remove the call that `backlog.peek` has returned. Holders get equal parts of the batches."""
-        us = _weight_us(call)
+        us, holder = _weight_us(call), call.credentials.holder
+        holder.excess = max(0, holder.excess - 1)
         self._taken_us += us
         if self._taken_us + us > self._quantum_us:
             self._taken_us, self._quantum_us = 0.0, max(min(us, TURN_US), self._quantum_us - us)
@@ -261,5 +266,6 @@ class Admission:
         if self.arrivals.get(call.credentials.holder) is call:
             del self.arrivals[call.credentials.holder]
         self.backlog.discard(call)
+        call.credentials.holder.waiting -= 1
         call.cost.waiting -= 1
         self._backlog_us = self._backlog_us - call.cost.us if self.backlog else 0.0

@@ -50,7 +50,7 @@ class Cost:
     def __init__(self, us: float, us_min: float = 1.0) -> None:
         self.us = us
         self.sure_us = us
-        """The lesser of the last two values: one slow batch narrows the window, but refuses nobody."""
+        """At most the lesser of the last two values: one slow batch narrows the window, but refuses nobody."""
         self.us_min = us_min
         self.measured_at = Millis(0)
         self.waiting = 0

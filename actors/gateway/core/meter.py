@@ -89,6 +89,7 @@ class Meter:
 
     def count_overload(self, holder: Holder) -> None:
         """Count a "too many requests", by address and not by user, because metrics need no login."""
+        holder.excess += 1
         if len(self._refused) < REFUSED_CLIENTS_MAX:
             self._refused.add(holder.address)
         client = holder.address if holder.address in self._refused else OTHERS

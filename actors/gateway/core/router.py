@@ -253,6 +253,7 @@ class Core:
         Raises:
             ClientError: the step is refused.
         """
+        call.can_scan = route.can_scan
         if route.queue is Queue.COMMANDS:
             self._ask_log(call, route, body)
             return
@@ -289,7 +290,6 @@ class Core:
         else:
             if self.order.lines:
                 self.order.leave(call)
-            call.can_scan = route.can_scan
             self.writes.add(call, route.kind, body)
 
     def _version_allows(self, call: Call, kind: int, body: bytes) -> bool:

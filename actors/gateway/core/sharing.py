@@ -35,6 +35,7 @@ class Holder:
     __slots__ = (
         "address",
         "common_name",
+        "excess",
         "group",
         "has_one_queue",
         "id",
@@ -53,6 +54,7 @@ class Holder:
         "second",
         "spill",
         "user",
+        "waiting",
         "written_at",
     )
 
@@ -82,6 +84,10 @@ class Holder:
         self.refused: object = None
         """The method of its last call that was not admitted: at `refused_at`, its timeout was under `needed_ms`."""
         self.refused_at = self.needed_ms = 0
+        self.excess = 0
+        """Its refusals in this overload, less the calls that have had their turn meanwhile."""
+        self.waiting = 0
+        """Its calls in the backlogs of batchers."""
         self.requests = 0
         self.in_bytes = 0
         self.out_bytes = 0
@@ -90,8 +96,8 @@ class Holder:
 
     def identify(self, user: str) -> None:
         """Count the connection for `user` from now on; without authentication all clients are the user ""."""
-        if self.is_stranger or user != self.user:
-            self.is_stranger, self.user = False, user
+        self.is_stranger, self.user = False, user
+        if user != self.path[0] and not (self.has_one_queue and self.waiting):  # on a new path, calls would overtake
             self.group = (user, self.address, self.second)
             self.path = (*self.group, self)
 

@@ -143,7 +143,7 @@ def test_long_pipeline_times_out_only_if_it_does_not_move(code: ErrorCode, *, is
 
 def test_queue_of_a_flood_with_a_long_deadline_is_short_after_its_first_seconds() -> None:
     member, flood = Member(), Client("flood", 500, 20_000, timeout_ms=30_000)
-    member.run(4000, flood)
+    member.run(5500, flood)
     flood.latencies_ms.clear()
     member.run(3000, flood)
     assert flood.codes[OK] > 140
@@ -217,6 +217,37 @@ def test_tiny_batch_that_takes_long_does_not_widen_the_window() -> None:
     for _ in range(10):
         member.run(50, flood, modest)
         assert member.busy_until - member.now < 3 * DELAY_MS
+
+
+@pytest.mark.parametrize("timeout_ms", [1000, 60_000])
+def test_few_refusals_do_not_end_a_burst_of_their_connection(timeout_ms: int) -> None:
+    member, burst, probe = Member(), Client("burst", 0, 25_000, 60_000), Client("probe", 2, 25_000, timeout_ms)
+    probe.holder = burst.holder
+    member.call(burst, 200)
+    member.run(6000, probe)
+    assert (burst.codes, REFUSED in probe.codes) == ({OK: 200}, True)
+
+
+def test_cheap_calls_among_costly_ones_that_look_alike_do_not_open_the_window() -> None:
+    member, costly, cheap = Member(), Client("mix", 20, 200_000), Client("mix", 20, 0)
+    cheap.holder, cheap.body = costly.holder, put(b"000050")
+    member.run(3000, costly, cheap)
+    for _ in range(50):
+        member.run(100, costly, cheap)
+        assert member.busy_until - member.now <= 600
+
+
+def test_ordered_writes_keep_their_order_when_their_user_changes() -> None:
+    member, first, last = Member(), Client("app", 0, 10_000), Client("app", 0, 10_000)
+    first.holder.has_one_queue, last.holder = True, first.holder
+    member.call(first, 100)
+    member.run(STEP_MS)
+    last.holder.identify("root")
+    member.call(last)
+    member.run(2000)
+    assert last.latencies_ms[OK][0] > max(first.latencies_ms[OK])
+    last.holder.identify("root")
+    assert last.holder.path[0] == "root"
 
 
 def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
