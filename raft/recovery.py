@@ -79,6 +79,11 @@ def _is_quorum(configuration: Configuration, members: Collection[MemberId]) -> b
     return vote_result(configuration.voters, configuration.outgoing, dict.fromkeys(members, True)) is VoteResult.WON
 
 
+def _may_lack_writes(own: LogPosition, best: LogPosition) -> bool:
+    """The first entry of a term is no write. A leader that is elected while the members stop leaves one."""
+    return own < best and not (own.term < best.term and own.index + 1 == best.index)
+
+
 def _moves(members: dict[MemberId, MemberRecord], reached: Moves) -> Moves:
     urls = {member: moved_urls(members[member], own) for member, own in reached.items() if member in members}
     return {member: each for member, each in urls.items() if each != members[member].peer_urls}
@@ -119,9 +124,20 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
     moves, has_leader = _moves(members, urls), any(state.leader == member for member, state in states.items())
     is_quorum = _is_quorum(configuration, states.keys() - uncounted(configuration, urls, has_leader=has_leader))
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
-    commit = max(state.commit for state in states.values())
-    if not led and _is_quorum(configuration, [member for member, state in states.items() if state.last.index < commit]):
-        is_quorum = False  # only old copies can lack a committed entry together, and they could elect each other
+    longest = max(states.values(), key=lambda state: state.commit)
+    if best.last.index < longest.commit:
+        raise RecoveryRefused(
+            f"{best.name} has the newest term, but lacks entries that {longest.name} has committed, so they have two "
+            "histories. Stop the members whose history you give up, and try again"
+        )
+    # Old copies could elect each other. The stored commit index lags, so it may not show what they lack.
+    behind = [
+        member
+        for member, state in states.items()
+        if state.last.index < longest.commit or (moves and _may_lack_writes(state.last, best.last))
+    ]
+    if not led and _is_quorum(configuration, behind):
+        is_quorum = False
     for member, state in states.items() if not led else ():
         if configuration.witnesses_of(member) and member in moves:
             is_quorum, best = False, state if state.last == best.last else best

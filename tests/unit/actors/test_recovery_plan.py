@@ -7,7 +7,7 @@ from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from protocol.damage import Damage, Departure, outlasts_restart
-from protocol.entries import Entry, EntryKind
+from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.messages import peer
 from protocol.timeline import TimelineId
 from protocol.types import NO_MEMBER, Index, MemberId, Term
@@ -110,3 +110,21 @@ def test_moved_member_elects_only_in_a_plain_move_also_when_that_is_half_done(ho
         driver.turn(peer.RequestLogState(number=0, peer_urls=tuple(urls.items())), sender=N3)
         assert driver.actor.recovery.may_elect(core) == elects
         core.configuration.members[N3] = core.configuration.members[N3]._replace(peer_urls=urls[N3])
+
+
+def moved_with_logs(*logs: tuple[int, int, int]) -> dict[MemberId, peer.LogState]:
+    """Each log is the term and the index of its last entry, and its commit index."""
+    return {
+        member: state.model_copy(update={"last": LogPosition(Term(term), Index(index)), "commit": commit})
+        for (member, state), (term, index, commit) in zip(answers("new1 new2 new3").items(), logs, strict=True)
+    }
+
+
+@pytest.mark.parametrize(("first", "plan"), [((2, 9, 8), Restart), ((3, 10, 8), Restart), ((3, 9, 8), Move)])
+def test_no_move_if_a_quorum_lacks_what_can_be_an_acknowledged_write(first: tuple[int, int, int], plan: type) -> None:
+    assert isinstance(make_plan(N1, moved_with_logs(first, (2, 8, 8), (2, 8, 8))), plan)
+
+
+def test_no_survivor_is_chosen_between_two_committed_histories() -> None:
+    with pytest.raises(RecoveryRefused, match="two histories"):
+        make_plan(N1, moved_with_logs((2, 45, 45), (7, 12, 12), (7, 12, 12)))
