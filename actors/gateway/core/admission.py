@@ -12,6 +12,7 @@ come after its deadline, or whose turn has come too late although it was admitte
 Invariant: without answers nothing is refused, because silence is no evidence of load.
 """
 
+from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final
 
@@ -99,8 +100,8 @@ class Admission:
 
     def __init__(self, config: ClusterConfig) -> None:
         self.backlog: FairQueue[Call] = FairQueue()
-        self.arrivals: dict[Holder, Call] = {}
-        """The last call of each holder that has entered the backlog since `take_sparse`."""
+        self.arrivals: OrderedDict[Holder, Call] = OrderedDict()
+        """The last call of each holder in the backlog, until `take_sparse` finds that it is not small."""
         self.window_us = DELAY_MS * 1000.0
         self.queue = StandingQueue(config.limits.max_queue_delay_ms, config.limits.max_concurrent_streams)
         self.unknown_cost_us = UNKNOWN_COST_US
@@ -130,6 +131,8 @@ class Admission:
             if len(self._costs) >= COSTS_MAX:
                 del self._costs[next(iter(self._costs))]
             cost = self._costs[key] = Cost(self.unknown_cost_us, self.unknown_cost_us if call.can_scan else 1.0)
+            if not call.credentials.holder.excess:  # a guess is no reason for a holder's first refusal
+                cost.sure_us = cost.us_min
         elif now - cost.measured_at > STANDING_MS and not cost.waiting:
             cost.us = max(cost.us, self.unknown_cost_us)
         return cost
@@ -144,6 +147,8 @@ class Admission:
         for call in calls:
             expected_us += call.cost.us
             costs[call.cost] = costs.get(call.cost, 0) + 1
+            if self.queue.is_standing:
+                self._note_outcome(call, now)
         ratio = took_us / expected_us
         if 1 / NOISE_FACTOR < ratio < NOISE_FACTOR:
             ratio = 1 + (ratio - 1) / NOISE_FACTOR
@@ -151,6 +156,14 @@ class Admission:
             us = max(cost.us_min, cost.us * max(ratio, (1 - 1 / NOISE_FACTOR) ** count))
             self._backlog_us += (us - cost.us) * cost.waiting
             cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us, cost.us * ratio), now
+
+    def _note_outcome(self, call: Call, now: Millis) -> None:
+        """Learn the timeout of clients that send none, once most of the work for them has been in vain."""
+        cost = call.cost
+        cost.wasted_us = max(0.0, cost.wasted_us + (cost.us if call.cancelled_after_ms else -cost.us))
+        if call.cancelled_after_ms and cost.wasted_us > max(2 * cost.us, NOISE_FACTOR * DELAY_MS * 1000.0):
+            cost.wasted_us, cost.timeout_ms = 0.0, call.cancelled_after_ms
+            cost.has_timeout_until = now + self._timeout_ms
 
     def on_answer(self, inflight_us: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
         """Adapt the window to the delays of a batch, with which `inflight_us` of work were in flight."""
@@ -194,7 +207,8 @@ class Admission:
         own, rivals = self.backlog.standing_of(holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
         expected_ms = 0 if self._is_small(own + 1, rivals, cost) else int(ahead_us * self._elapsed_ms / self._worked_us)
-        if not queue.refuses(self.timeout_ms(call, now), expected_ms, 0 if call.deadline is None else own, now):
+        timeout_ms = min(self.timeout_ms(call, now), cost.timeout_at(now))
+        if not queue.refuses(timeout_ms, expected_ms, 0 if call.deadline is None else own, now):
             return False
         if now - holder.refused_at > STANDING_MS:
             holder.excess = 0
@@ -215,7 +229,8 @@ class Admission:
         holder, queue = call.credentials.holder, self.queue
         if not queue.is_standing or call.due <= now:
             return call.due <= now
-        is_doomed = call.due < now + self._round_trip_ms
+        due = min(call.due, call.began_at + call.cost.timeout_at(now)) if call.can_be_refused else call.due
+        is_doomed = due < now + self._round_trip_ms
         is_refused = holder.refused is call.method and holder.refused_at >= call.queued_at and call.can_be_refused
         if not is_doomed and not (is_refused and now - call.queued_at > queue.delay_ms_max + 2 * DELAY_MS):
             return False
@@ -248,18 +263,25 @@ class Admission:
 
         If other members fill the log, the window is a single batch, and each holder's turn takes a round trip.
         """
-        arrivals, self.arrivals = self.arrivals, {}
         taken: list[Call] = []
-        for holder, last in arrivals.items():
+        while self.arrivals:
+            holder, last = next(iter(self.arrivals.items()))
+            call = self.backlog.first_beside(last)
             own, rivals = self.backlog.standing_of(holder.path)
-            if rivals == 1 or own * _weight_us(last) > room_us or not self._is_small(own, rivals, last.cost):
+            if (
+                rivals == 1
+                or _weight_us(call) > TURN_US
+                or call.due <= now
+                or not self._is_small(own, rivals, call.cost)
+            ):
+                del self.arrivals[holder]
                 continue
-            for call in self.backlog.items_beside(last):
-                if _weight_us(call) > room_us or call.due <= now:
-                    break
-                room_us -= _weight_us(call)
-                self.drop(call)
-                taken.append(call)
+            room_us -= _weight_us(call)
+            if room_us < 0:
+                break
+            self.arrivals.move_to_end(holder)
+            self.drop(call)
+            taken.append(call)
         return [call for call in taken if call.is_open]
 
     def drop(self, call: Call) -> None:

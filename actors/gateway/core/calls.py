@@ -55,6 +55,13 @@ class Cost:
         self.measured_at = Millis(0)
         self.waiting = 0
         """How many of them are in a backlog."""
+        self.wasted_us = 0.0
+        """By how much the recent work for cancelled calls exceeds that for the others."""
+        self.timeout_ms = self.has_timeout_until = 0
+
+    def timeout_at(self, now: Millis) -> int:
+        """Return after how many ms the clients give up, as far as their recent cancellations show that."""
+        return self.timeout_ms if now < self.has_timeout_until else LONG_TIMEOUT_MS
 
 
 _NO_COST: Final = Cost(0.0)
@@ -113,6 +120,7 @@ class Call:
         self.is_timed = True
         """False if it waits for other clients, as a lock does."""
         self.began_at = now
+        self.cancelled_after_ms = 0
         self.sent_at: Millis | None = None
         """When its last step has left the gateway."""
         self.store_ms = 0
@@ -262,6 +270,7 @@ class Calls:
         """Forget a call whose client is gone; its command may still be applied."""
         call = self._of_clients.get(call_id)
         if call is not None:
+            call.cancelled_after_ms = self.scheduler.now - call.began_at
             self._end(call, ErrorCode.CANCELED, b"")
             self._plan_sweep()
 

@@ -308,12 +308,12 @@ class FairQueue(Generic[Item]):
             branch, rivals = below, rivals * len(branch)
         return len(branch), rivals
 
-    def items_beside(self, item: Item) -> list[Item]:
-        """Return all items with the path of `item`, in their order."""
+    def first_beside(self, item: Item) -> Item:
+        """Return the first item with the path of `item`."""
         branch: Any = self._root
         for part in self._paths[item]:
             branch = branch[part]
-        return list(branch)
+        return cast("Item", next(iter(branch)))
 
     def peek(self) -> Item:
         """Return the item that `popleft` would return."""

@@ -250,6 +250,34 @@ def test_ordered_writes_keep_their_order_when_their_user_changes() -> None:
     assert last.holder.path[0] == "root"
 
 
+def test_many_cheap_calls_do_not_wait_for_the_turns_of_costly_holders() -> None:
+    member, modest = Member(), Client("modest", 0, 50, 5000)
+    floods = [Client(f"flood {number}", 1, 300_000, 0) for number in range(6)]
+    member.run(8000, *floods)
+    member.call(modest, 300)
+    member.run(2000, *floods)
+    assert modest.codes == {OK: 300}
+
+
+@pytest.mark.parametrize("patience_ms", [400, 2000])
+def test_flood_that_cancels_instead_of_sending_a_deadline_keeps_its_goodput(patience_ms: int) -> None:
+    member, flood = Member(), Client("flood", 200, 20_000, timeout_ms=0)
+    for step in range(20_000 // STEP_MS):
+        member.run(STEP_MS, flood)
+        member.gateway.cancel(step - patience_ms // STEP_MS)
+    assert flood.codes[OK] > 850
+
+
+def test_some_cancellations_in_a_short_queue_begin_no_refusals() -> None:
+    member, client = Member(), Client("steady", 200, 5000, timeout_ms=0)
+    member.call(client, 40)
+    for step in range(1000):
+        member.run(STEP_MS, client)
+        if step % 10 == 0:
+            member.gateway.cancel(member.applied - 1)
+    assert set(client.codes) == {OK}
+
+
 def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
     gateway, flood = Member().gateway, Credentials(holder=Holder("flood"))
     for call_id in range(3000):
