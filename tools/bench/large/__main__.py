@@ -137,14 +137,17 @@ class Run:
         member = rpc.MemberAddResponse.FromString(self._change("Add", request)).member.ID
         second = self._cluster.launch("n2")
 
-        def has_caught_up() -> bool:
+        def promote() -> bool:
             if second.poll() is not None:
                 raise BenchFailed(f"join: the second member has ended; see {second.log_file}")
             needed = self._revision("n1") - self._rate
-            return 0 < needed < self._revision("n2", serializable=True)
+            if 0 < needed < self._revision("n2", serializable=True):
+                with suppress(BenchFailed):  # until its store is verified
+                    self._change("Promote", rpc.MemberPromoteRequest(ID=member), retry_s=0)
+                    return True
+            return False
 
-        self.timeline.follow("join", has_caught_up, self._patience_s)
-        self._change("Promote", rpc.MemberPromoteRequest(ID=member))
+        self.timeline.follow("join", promote, self._patience_s)
         took_s = time.monotonic() - began
         self._await_updates("join")
         self._change("Remove", rpc.MemberRemoveRequest(ID=member))
@@ -191,10 +194,10 @@ class Run:
             return rpc.RangeResponse.FromString(response).header.revision
         return 0
 
-    def _change(self, verb: str, request: Message) -> bytes:
+    def _change(self, verb: str, request: Message, retry_s: float = 30) -> bytes:
         """Make a call about members. Servers refuse some for a few seconds after a member has connected."""
         call = self._cluster.client_address("n1"), f"/etcdserverpb.Cluster/Member{verb}", request.SerializeToString()
-        until = time.monotonic() + 30
+        until = time.monotonic() + retry_s
         while time.monotonic() < until:
             with suppress(BenchFailed):
                 return unary(*call, 30.0)
