@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final
 
-from actors.gateway.core.calls import LONG_TIMEOUT_MS, Call, Cost, step_timeout_ms
+from actors.gateway.core.calls import LONG_TIMEOUT_MS, TIMEOUT_BASE_MS, Call, Cost, step_timeout_ms
 from actors.gateway.core.sharing import FairQueue, Holder
 from actors.runtime.scheduler import TURN_S
 from config.cluster import ClusterConfig
@@ -50,7 +50,7 @@ class StandingQueue:
     """Tells overload from a burst, for a batcher's backlog and for a connection's unread input.
 
     Most clients do not retry, so a call is refused only after others have waited for a third of its timeout. From then
-    on the queue is kept short, until `STANDING_MS` pass without a refusal.
+    on the queue is kept short, until it empties without refusals, or `TIMEOUT_BASE_MS` pass without one.
     """
 
     def __init__(self, delay_ms_max: int, streams_max: int) -> None:
@@ -59,7 +59,7 @@ class StandingQueue:
         self.is_standing = False
         self.needed_ms = 0
         """The shortest timeout with which the last refused call would have been admitted."""
-        self._refuses_until = 0
+        self._refuses_until = self._proven_until = 0
         self._streams_max = streams_max
         self._waited_ms = self._longest_ms = 0
 
@@ -68,7 +68,7 @@ class StandingQueue:
         self.since = now if self.since is None else self.since
         self.is_standing = now - self.since >= STANDING_MS
         self._waited_ms = waited_ms
-        self._longest_ms = max(waited_ms, self._longest_ms if now < self._refuses_until else 0)
+        self._longest_ms = max(waited_ms, self._longest_ms if now < self._proven_until else 0)
 
     def note_empty(self, now: int) -> None:
         """That ends an overload, unless it is the effect of refusals."""
@@ -77,7 +77,7 @@ class StandingQueue:
 
     def forget(self) -> None:
         """Refuse nothing until the queue has stood again."""
-        self.since, self.is_standing, self._refuses_until = None, False, 0
+        self.since, self.is_standing, self._refuses_until, self._proven_until = None, False, 0, 0
 
     def refuses(self, timeout_ms: int, expected_ms: int, streams: int, now: int) -> bool:
         """Decide about a call that would wait for `expected_ms`, and whose connection has `streams` in the queue."""
@@ -91,7 +91,7 @@ class StandingQueue:
         self.needed_ms = 3 * longest_ms if sure_ms > self.delay_ms_max else 2 * sure_ms
         if max(0, timeout_ms) >= self.needed_ms:
             return False
-        self._refuses_until = now + STANDING_MS
+        self._refuses_until, self._proven_until = now + STANDING_MS, now + TIMEOUT_BASE_MS
         return True
 
 
@@ -148,7 +148,7 @@ class Admission:
             expected_us += call.cost.us
             costs[call.cost] = costs.get(call.cost, 0) + 1
             if self.queue.is_standing:
-                self._note_outcome(call, now)
+                call.cost.note_work(call.cost.us, call.cancelled_after_ms, now)
         ratio = took_us / expected_us
         if 1 / NOISE_FACTOR < ratio < NOISE_FACTOR:
             ratio = 1 + (ratio - 1) / NOISE_FACTOR
@@ -156,14 +156,6 @@ class Admission:
             us = max(cost.us_min, cost.us * max(ratio, (1 - 1 / NOISE_FACTOR) ** count))
             self._backlog_us += (us - cost.us) * cost.waiting
             cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us, cost.us * ratio), now
-
-    def _note_outcome(self, call: Call, now: Millis) -> None:
-        """Learn the timeout of clients that send none, once most of the work for them has been in vain."""
-        cost = call.cost
-        cost.wasted_us = max(0.0, cost.wasted_us + (cost.us if call.cancelled_after_ms else -cost.us))
-        if call.cancelled_after_ms and cost.wasted_us > max(2 * cost.us, NOISE_FACTOR * DELAY_MS * 1000.0):
-            cost.wasted_us, cost.timeout_ms = 0.0, call.cancelled_after_ms
-            cost.has_timeout_until = now + self._timeout_ms
 
     def on_answer(self, inflight_us: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
         """Adapt the window to the delays of a batch, with which `inflight_us` of work were in flight."""
@@ -229,8 +221,7 @@ class Admission:
         holder, queue = call.credentials.holder, self.queue
         if not queue.is_standing or call.due <= now:
             return call.due <= now
-        due = min(call.due, call.began_at + call.cost.timeout_at(now)) if call.can_be_refused else call.due
-        is_doomed = due < now + self._round_trip_ms
+        is_doomed = call.awaited_until(now) < now + self._round_trip_ms
         is_refused = holder.refused is call.method and holder.refused_at >= call.queued_at and call.can_be_refused
         if not is_doomed and not (is_refused and now - call.queued_at > queue.delay_ms_max + 2 * DELAY_MS):
             return False

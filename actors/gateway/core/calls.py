@@ -31,6 +31,8 @@ BUCKET_MS: Final = 100
 """Deadlines are grouped in buckets of this width, so a timeout is up to this late."""
 SWEEP_MS: Final = 100
 """The queues drop a call within this time after it was cancelled or has expired."""
+WASTED_US_MAX: Final = 250_000.0
+"""Less work for cancelled calls can be chance."""
 _REFUSED: Final = int(ErrorCode.TOO_MANY_REQUESTS)
 
 OnAnswer = Callable[[int, bytes], None]
@@ -55,13 +57,19 @@ class Cost:
         self.measured_at = Millis(0)
         self.waiting = 0
         """How many of them are in a backlog."""
-        self.wasted_us = 0.0
+        self._wasted_us = 0.0
         """By how much the recent work for cancelled calls exceeds that for the others."""
-        self.timeout_ms = self.has_timeout_until = 0
+        self._timeout_ms = self._has_timeout_until = 0
+
+    def note_work(self, us: float, cancelled_after_ms: int, now: Millis) -> None:
+        """Learn the timeout of clients that send none, once most of the work for their queued calls is in vain."""
+        self._wasted_us = max(0.0, self._wasted_us + (us if cancelled_after_ms else -us))
+        if cancelled_after_ms and self._wasted_us > max(2 * us, WASTED_US_MAX):
+            self._wasted_us, self._timeout_ms, self._has_timeout_until = 0.0, cancelled_after_ms, now + TIMEOUT_BASE_MS
 
     def timeout_at(self, now: Millis) -> int:
         """Return after how many ms the clients give up, as far as their recent cancellations show that."""
-        return self.timeout_ms if now < self.has_timeout_until else LONG_TIMEOUT_MS
+        return self._timeout_ms if now < self._has_timeout_until else LONG_TIMEOUT_MS
 
 
 _NO_COST: Final = Cost(0.0)
@@ -132,6 +140,10 @@ class Call:
     def can_be_refused(self) -> bool:
         """Not the gateway's own calls, which clean up or check health, nor those whose retry would overtake others."""
         return self.is_new_work and not self.credentials.is_node and not self.credentials.holder.has_one_queue
+
+    def awaited_until(self, now: Millis) -> int:
+        """Return `due`, or when its client is likely to cancel it."""
+        return min(self.due, self.began_at + self.cost.timeout_at(now)) if self.can_be_refused else self.due
 
 
 class WaitingRoom(Protocol):
@@ -274,6 +286,13 @@ class Calls:
             self._end(call, ErrorCode.CANCELED, b"")
             self._plan_sweep()
 
+    def abandon(self, call: Call) -> None:
+        """As `cancel`, for a read of the gateway's own, which gets `CANCELED` in this turn."""
+        if call.is_open:
+            call.cancelled_after_ms = self.scheduler.now - call.began_at
+            self.close(call)
+            self._expire_at(call, 0, ErrorCode.CANCELED)
+
     def _end(self, call: Call, code: int, response: Body) -> None:
         assert not call.is_finished, "a call ends once"
         holder = call.credentials.holder
@@ -339,7 +358,11 @@ class Calls:
         Or under overload each would begin just before its deadline, and none would end.
         """
         now = self.scheduler.now
-        if call.is_open and not self.renew(call) and call.due - now < min(needed_ms, now - call.began_at):
+        if (
+            call.is_open
+            and not self.renew(call)
+            and call.awaited_until(now) - now < min(needed_ms, now - call.began_at)
+        ):
             self.refuse(call)
 
     def _expire(self) -> None:

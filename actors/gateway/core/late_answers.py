@@ -6,12 +6,12 @@ bulk work, and no more answers are on their way than there are places.
 Invariants: the applier is told about every call that it keeps and nobody waits for; every spool is taken.
 """
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from typing import Final
 
 from actors.gateway.core.admission import STANDING_MS
 from actors.gateway.core.batches import Batch
-from actors.gateway.core.calls import Call, Calls, Cost
+from actors.gateway.core.calls import LONG_TIMEOUT_MS, Call, Calls, Cost
 from actors.gateway.core.sharing import FairQueue, Holder, Path
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.watermark import Watermark
@@ -40,6 +40,7 @@ class _Owed:
     def __init__(self, since: Millis) -> None:
         self.since = since
         self.count = 0
+        self.of_holders: Counter[Holder] = Counter()
         self.answered = 0
 
 
@@ -54,7 +55,7 @@ class LateAnswers:
         self._waiting: dict[Ticket, Call] = {}
         self._reads: set[Ticket] = set()
         """The keys of `_waiting` that are not commands."""
-        self._queued: dict[Holder, dict[Ticket, None]] = {}
+        self._queued: dict[Holder, OrderedDict[Ticket, None]] = {}
         self._turns: FairQueue[Holder] = FairQueue()
         """The keys of `_queued`."""
         self._resumed: dict[Ticket, Holder] = {}
@@ -90,17 +91,23 @@ class LateAnswers:
         if is_read:
             self._reads.add(ticket)
         else:
-            self.owed.setdefault(call.cost, _Owed(self._calls.scheduler.now)).count += 1
+            owed = self.owed.setdefault(call.cost, _Owed(self._calls.scheduler.now))
+            owed.count += 1
+            owed.of_holders[call.credentials.holder] += 1
         if code == QUEUED:
             holder = call.credentials.holder
-            self._queued.setdefault(holder, {})[ticket] = None
+            self._queued.setdefault(holder, OrderedDict())[ticket] = None
+            if is_read and not call.is_new_work:  # or under overload every stream would begin, and none would end
+                self._queued[holder].move_to_end(ticket, last=False)
             self._turns.append(holder.path, holder)
             self._hook.plan()
 
-    def wait_ms(self, cost: Cost) -> int:
+    def wait_ms(self, cost: Cost, holder: Holder) -> int:
         """Return how long the response of one more such command would wait, if they queue for more than a burst."""
         owed = self.owed.get(cost)
         if owed is None or owed.count <= PLACES_MAX[-1]:
+            return 0
+        if 2 * (owed.of_holders[holder] + 1) * len(owed.of_holders) < owed.count:  # it has under half of its share
             return 0
         stood_ms = self._calls.scheduler.now - owed.since
         return owed.count * stood_ms // max(1, owed.answered) if stood_ms >= STANDING_MS else 0
@@ -146,8 +153,8 @@ class LateAnswers:
             if holder in self._queued:
                 self._turns.append(holder.path, holder)
             call = self._waiting[ticket]
-            if ticket in self._reads:
-                self._calls.refuse_if_late(call, 2 * self._took_ms)
+            if ticket in self._reads:  # a stream can need any number of further reads
+                self._calls.refuse_if_late(call, LONG_TIMEOUT_MS if call.id is None else 2 * self._took_ms)
             if not call.is_open:
                 continue
             taken.update(_branches(holder))
@@ -181,12 +188,19 @@ class LateAnswers:
     def _forget(self, ticket: Ticket) -> Call | None:
         call = self._waiting.pop(ticket, None)
         if call is not None and ticket not in self._reads:
-            self.owed[call.cost].count -= 1
-            if not self.owed[call.cost].count:
+            owed, holder = self.owed[call.cost], call.credentials.holder
+            owed.count -= 1
+            owed.of_holders[holder] -= 1
+            if not owed.of_holders[holder]:
+                del owed.of_holders[holder]
+            if not owed.count:
                 del self.owed[call.cost]
         self._reads.discard(ticket)
         if self._resumed.pop(ticket, None) is not None:
             self._hook.plan()
+            if call is not None and self._queued:
+                now = self._calls.scheduler.now
+                call.cost.note_work(1000.0 * (now - call.queued_at), call.cancelled_after_ms, now)
         elif call is not None and call.credentials.holder in self._queued:
             self._unqueue(call.credentials.holder, ticket)
         return call

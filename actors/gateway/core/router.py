@@ -6,6 +6,7 @@ A refusal is a `ClientError`, raised anywhere on the way.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -32,7 +33,7 @@ from actors.gateway.core.order import WriteOrder
 from actors.gateway.core.quota import Quota
 from actors.gateway.core.reads import Reads
 from actors.gateway.core.spools import ClientSpools
-from actors.gateway.core.streams import StreamTable
+from actors.gateway.core.streams import Stream, StreamTable
 from actors.gateway.core.watermark import Watermark
 from actors.gateway.core.writes import Writes
 from actors.runtime.actor import ActorMetrics, Source, earlier
@@ -65,6 +66,11 @@ BARRIER: Final = linearizable(ReadKind.BARRIER)
 """A read of nothing: after its answer, this member has applied all that was committed before."""
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
 _AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
+
+
+def _answer_read(stream: Stream, on_answer: OnAnswer, code: int, body: bytes) -> None:
+    stream.end_read = None
+    stream.run(on_answer, code, body)
 
 
 class Core:
@@ -159,14 +165,20 @@ class Core:
         on_answer: OnAnswer,
         *,
         is_new_work: bool = False,
-        deadline: Millis | None = None,
     ) -> None:
         """Make a request of the gateway's own, with the credentials of the client that caused it.
 
         `on_answer` is called exactly once, possibly within this call. Only new work is refused for its delay.
         """
-        call = Call(None, method, body, deadline, credentials, on_answer, self.scheduler.now)
+        call = Call(None, method, body, None, credentials, on_answer, self.scheduler.now)
         call.is_new_work = is_new_work
+        self.route(call)
+
+    def read(self, stream: Stream, method: Method, body: bytes, on_answer: OnAnswer, *, is_new_work: bool) -> None:
+        """As `request`, for the one read of an open stream. It has the stream's deadline, and fails at its end."""
+        head, answer = stream.head, partial(_answer_read, stream, on_answer)
+        call = Call(None, method, body, head.deadline, head.credentials, answer, self.scheduler.now)
+        call.is_new_work, stream.end_read = is_new_work, partial(self.calls.abandon, call)
         self.route(call)
 
     def cancel(self, call_id: int) -> None:

@@ -112,6 +112,7 @@ class Stream:
         "buffered_bytes",
         "call_id",
         "document",
+        "end_read",
         "events",
         "handler",
         "has_bursts",
@@ -150,6 +151,8 @@ class Stream:
         """The status, once the stream has ended."""
         self.on_end: OnEnd | None = None
         """For a stream that answers a unary call: gets the status and the messages, instead of a connection."""
+        self.end_read: Callable[[], None] | None = None
+        """Is called at its end, while it waits for `Core.read`."""
         self.kept_bytes = 0
         """Memory that the service keeps for the client's requests."""
         self.user = ""
@@ -511,6 +514,8 @@ class StreamTable:
     def _release(self, stream: Stream) -> None:
         """Give back what a stream has held while it was open."""
         self._limit.release(stream)
+        if stream.end_read is not None:
+            stream.end_read()
         stream.head.credentials.holder.kept_bytes -= stream.kept_bytes
         stream.kept_bytes = 0
         self.require_leader.streams.pop(stream.call_id, None)

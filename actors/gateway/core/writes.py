@@ -60,7 +60,9 @@ class Writes:
         call.is_unapplied = True
         if self._late.owed and call.can_be_refused:  # the window does not see this part of their work
             admission, now = self.batcher.admission, self._scheduler.now
-            if 3 * self._late.wait_ms(admission.cost_of(call, now)) > admission.timeout_ms(call, now):
+            if 3 * self._late.wait_ms(admission.cost_of(call, now), call.credentials.holder) > admission.timeout_ms(
+                call, now
+            ):
                 raise ClientError(ErrorCode.TOO_MANY_REQUESTS)
         self.batcher.add(call, kind, body)
 

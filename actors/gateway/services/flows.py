@@ -2,7 +2,7 @@
 
 A service is written as a *flow*: a generator that yields steps and receives their results. `StoreRequest` makes a
 request through the core, `WaitForEvents` adds a watcher. If a step fails, `ClientError` is raised in the flow. If the
-client is gone, `CallEnded` is raised; the flow can then still make requests to clean up, but not wait for events.
+client is gone, `CallEnded` is raised; the flow can then still write to clean up, but not read or wait for events.
 Each call is a stream in the `StreamTable`, also that of a unary RPC, so it has a deadline and notices the client's end.
 
 Invariants: a flow has at most one open request or one watcher; each flow ends, because requests have deadlines, and
@@ -195,15 +195,13 @@ class _Session:
             self.stream.fail(error)
             self._end(ErrorCode.INTERNAL)
         else:
-            if self._has_ended and (isinstance(step, WaitForEvents) or step.is_new_work):
+            if self._has_ended and (isinstance(step, WaitForEvents) or step.is_new_work or step.method is RANGE):
                 self._run_next_step(CallEnded())
-            elif isinstance(step, StoreRequest):
-                on_answer, head = partial(self.stream.run, self._on_answer), self.stream.head
-                # A flow must learn the outcome of its writes, also after its deadline.
-                deadline = head.deadline if step.is_new_work and step.method is RANGE else None
-                self._shared.core.request(
-                    step.method, step.body, head.credentials, on_answer, is_new_work=step.is_new_work, deadline=deadline
-                )
+            elif isinstance(step, StoreRequest) and step.method is RANGE:
+                self._shared.core.read(self.stream, RANGE, step.body, self._on_answer, is_new_work=step.is_new_work)
+            elif isinstance(step, StoreRequest):  # a flow must learn the outcome of its writes, also after its end
+                on_answer, credentials = partial(self.stream.run, self._on_answer), self.stream.head.credentials
+                self._shared.core.request(step.method, step.body, credentials, on_answer, is_new_work=step.is_new_work)
             else:
                 self._awaited = step
                 self.resume()

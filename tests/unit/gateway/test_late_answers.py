@@ -24,6 +24,8 @@ from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.late_answers import PLACES_MAX
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
+from actors.gateway.core.streams import StreamHead
+from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.lease import KEEP_ALIVE
 from actors.runtime.effects import Send
 from protocol.commands import ReadKind, decode_batch
@@ -239,3 +241,31 @@ def test_commands_are_refused_while_the_responses_of_similar_ones_stand_in_a_que
     for ticket in tickets[:15]:
         answer(gateway, ticket)
     assert not is_refused(33, FIRST, 1000)
+
+
+def queued_page(gateway: Gateway) -> Ticket:
+    number = only_turn(gateway).batch_number
+    tell(gateway, "applier", served(number, (ErrorCode.QUEUED, b"")))
+    return INCARNATION, number, 0
+
+
+def test_read_of_a_begun_stream_comes_before_new_work_and_ends_with_the_stream(gateway: Gateway) -> None:
+    tickets, codes = late(gateway, [FIRST] * 10, ErrorCode.QUEUED), list[int]()
+    sent(gateway, ResumeCall)
+    gateway.streams.open(99, RANGE_STREAM, StreamHead(credentials=Credentials(holder=FIRST)), Millis(0))
+    gateway.read(
+        gateway.streams._streams[99], method("Range"), get(), lambda code, _: codes.append(code), is_new_work=False
+    )
+    page = queued_page(gateway)
+    answer(gateway, tickets[0])
+    assert [each.ticket for each in sent(gateway, ResumeCall)] == [page]
+    gateway.cancel(99)
+    assert [each.tickets for now in (0, SWEEP_MS) for each in sent(gateway, DropCalls, now)] == [(page,)]
+    assert codes == [ErrorCode.CANCELED]
+
+
+def test_owed_responses_refuse_only_those_who_are_owed_many(gateway: Gateway) -> None:
+    late(gateway, [FIRST] * 20, ErrorCode.QUEUED, "Put")
+    for call_id, holder in enumerate([FIRST, Holder(FIRST.address)], 100):
+        gateway.submit(call_id, method("Put"), put(), Millis(2000), None, Credentials(holder=holder))
+    assert gateway.answers == [(100, ErrorCode.TOO_MANY_REQUESTS, b"")]

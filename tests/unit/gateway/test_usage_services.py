@@ -386,6 +386,7 @@ def test_slow_log_has_range_stream_whose_pages_are_large_only_together(result: s
         streams.take(streams.dirty.pop())
         streams.held(99, 0, now)
     streams.cancel(99)
+    node.turn()
     node.turn(1000)
     assert [(log.fields["method"], log.fields["key"], log.fields["result"]) for log in node.logs] == [
         ("KV.RangeStream", "a/", result)

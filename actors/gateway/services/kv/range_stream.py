@@ -71,9 +71,8 @@ class _RangeStream(ServerStream):
         self._core.meter.report(self._whole)
 
     def _ask(self, method: Method, body: bytes, on_answer: OnAnswer) -> None:
-        measured = partial(self._stream.run, self._on_answer, self._core.scheduler.now, on_answer)
-        head, is_first = self._stream.head, not self._header.revision
-        self._core.request(method, body, head.credentials, measured, is_new_work=is_first, deadline=head.deadline)
+        measured = partial(self._on_answer, self._core.scheduler.now, on_answer)
+        self._core.read(self._stream, method, body, measured, is_new_work=not self._header.revision)
 
     def _on_answer(self, asked_at: Millis, on_answer: OnAnswer, code: int, body: bytes) -> None:
         if self._stream.outcome is not None:

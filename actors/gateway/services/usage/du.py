@@ -52,13 +52,7 @@ def _run(core: Core, stream: Stream, reads: _Reads, code: int, response: bytes |
     except StopIteration:
         stream.end()
     else:
-        core.request(
-            method,
-            body,
-            stream.head.credentials,
-            partial(stream.run, _run, core, stream, reads),
-            deadline=stream.head.deadline,
-        )
+        core.read(stream, method, body, partial(_run, core, stream, reads), is_new_work=False)
 
 
 def _measure(core: Core, stream: Stream, request: DiskUsageRequest, viewer: Viewer) -> _Reads:
