@@ -14,6 +14,7 @@ import typer
 from config.flags.translation import parse_initial_cluster
 from protocol.damage import Damage
 from protocol.errors import ActdError, ConfigError
+from protocol.messages.peer import DamagedLogState
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, NO_STORE, MemberId
 from raft.recovery import (
@@ -32,6 +33,7 @@ from tools.command import Command
 from tools.local_node import DataDir, Node, States, connected, table_of
 
 APPLY_TIMEOUT_S: Final = 60.0
+SCRUB_TIMEOUT_S: Final = 1800.0
 CHANGED: Final = "the cluster has changed since the plan was made, and nothing was done; run the command again"
 
 app = Command("recover", __doc__)
@@ -162,7 +164,7 @@ def has_moved(node: Node, plan: Move, states: States) -> bool:
     return not left and best.commit == best.last.index
 
 
-def has_restarted(node: Node, plan: Restart, states: States) -> bool:
+def has_restarted(node: Node, plan: Restart, planned: States, states: States) -> bool:
     """Return whether the survivor has removed the others; ask it to if it has not."""
     state = states.get(plan.survivor)
     if state is None:
@@ -171,6 +173,10 @@ def has_restarted(node: Node, plan: Restart, states: States) -> bool:
         return True
     if state.last != plan.last or state.leader != NO_MEMBER:
         raise RecoveryRefused(CHANGED)
+    if isinstance(state, DamagedLogState) and not isinstance(planned[plan.survivor], DamagedLogState):
+        raise RecoveryRefused(
+            f"{state.name} has found damage in its store, and nothing was done; run the command again"
+        )
     node.link.send(RecoverCluster(number=node.number, survivor=plan.survivor, last=plan.last))
     return False
 
@@ -202,8 +208,14 @@ def recover(
                 raise RecoveryRefused(CHANGED)
         reached = tuple((each, state.peer_urls) for each, state in states.items())
         node.confirmed = UseAddresses(peer_urls=reached, is_restart=isinstance(plan, Restart))
-        is_done = partial(has_moved, node, plan) if isinstance(plan, Move) else partial(has_restarted, node, plan)
-        if not node.poll(APPLY_TIMEOUT_S, is_done)[1]:
+        if isinstance(plan, Move):
+            _, is_done = node.poll(APPLY_TIMEOUT_S, partial(has_moved, node, plan))
+        else:
+            if has_others := len(states) > 1:
+                typer.echo(f"{states[plan.survivor].name} first reads its whole store, to find damage...", err=True)
+            timeout_s = SCRUB_TIMEOUT_S if has_others else APPLY_TIMEOUT_S
+            _, is_done = node.poll(timeout_s, partial(has_restarted, node, plan, states))
+        if not is_done:
             raise ActdError("the members do not confirm the plan, so its outcome is unknown; see `actdctl status`")
     if isinstance(plan, Move):
         typer.echo("The member table has the new addresses.")

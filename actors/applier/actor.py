@@ -68,6 +68,7 @@ from protocol.messages.raft_applier import (
     OpenStore,
     OwnLeadershipChanged,
     ReadBacklog,
+    ScrubStore,
     ServeLeaseRequests,
     ServeReads,
     SnapshotInstalled,
@@ -102,7 +103,7 @@ _ALARM: Final = "etcd_debugging_server_alarms{"
 
 BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, CompactionFlushed, TableDefragmented, StoreJobFailed)
 """Results of background jobs; other messages may wait for them."""
-DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ServeLeaseRequests)
+DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ScrubStore, ServeLeaseRequests)
 """Raft sends these until it has heard of the damage."""
 
 
@@ -333,6 +334,7 @@ class ApplierActor:
         handlers.add(AwaitEntry, self._on_await_entry)
         handlers.add(ResumeCall, self._on_resume_call)
         handlers.add(DropCalls, self._on_drop_calls)
+        handlers.add(ScrubStore, lambda _message: self._scrub.hurry(self._scheduler.now))
         handlers.add(OpenStore, self._on_open_store)
         handlers.add(OwnLeadershipChanged, self._on_own_leadership_changed)
         handlers.add(ServeLeaseRequests, self._on_serve_lease_requests)

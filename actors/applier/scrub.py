@@ -8,9 +8,10 @@ from typing import Final
 
 from actors.applier.damage import UNREADABLE_FILE
 from actors.applier.maintenance import Checkpoints
-from actors.runtime.effects import Effect, Log
+from actors.runtime.effects import Effect, Log, Send
 from actors.runtime.scheduler import Timer
 from protocol.errors import DiskFailed
+from protocol.messages.raft_applier import StoreScrubbed
 from protocol.types import Millis
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine
@@ -46,6 +47,7 @@ class Scrub:
         self._open_checkpoint = open_checkpoint
         self._unix_ms = unix_ms
         self._count = 0
+        self._is_awaited = False
         self._name = ""
         self._slices: Generator[None, None, None] | None = None
         self._now = Millis(0)
@@ -64,9 +66,23 @@ class Scrub:
     def _plan(self, now: Millis, wait_ms: int) -> None:
         self._timer.set(Millis(now + max(wait_ms, min(DELAY_MS, self._interval_ms))) if self._interval_ms else None)
 
+    def hurry(self, now: Millis) -> list[Effect]:
+        """Scrub without pauses, unless scrubs are turned off, and then tell raft."""
+        self._is_awaited = True
+        if not self._interval_ms:
+            return self._answer()
+        if not self._name:
+            self._timer.set(now)
+        return []
+
+    def _answer(self) -> list[Effect]:
+        is_awaited, self._is_awaited = self._is_awaited, False
+        return [Send("raft", StoreScrubbed())] if is_awaited else []
+
     def stop(self) -> list[Effect]:
         """Begin no further scrub of this store, and end the running one."""
         self._timer.set(None)
+        self._is_awaited = False
         slices, self._slices, name, self._name = self._slices, None, self._name, ""
         if slices is None:
             return []
@@ -80,7 +96,7 @@ class Scrub:
             self._count += 1
             self._name = f"{SCRUB_PREFIX}{self._count}"
             return [Log("info", "scrub_started", {}), *self._checkpoints.begin(self._name)]
-        self._timer.set(Millis(now + SLICE_PERIOD_MS))
+        self._timer.set(now if self._is_awaited else Millis(now + SLICE_PERIOD_MS))
         try:
             if next(self._slices, True) is None:
                 return []
@@ -91,7 +107,7 @@ class Scrub:
             log, wait_ms = Log("info", "scrub_finished", {}), self._interval_ms
         except DiskFailed as error:
             log, wait_ms = Log("error", "scrub_failed", {"reason": str(error)}), 0
-        effects = self.stop()
+        effects = self._answer() + self.stop()
         self._plan(now, wait_ms)
         return [log, *effects]
 
@@ -101,5 +117,7 @@ class Scrub:
             self._timer.set(self._now)
             return []
         if name == self._name:
+            self._name = ""
             self._plan(self._now, 0)
+            return self._answer() + self._checkpoints.delete(name)
         return self._checkpoints.delete(name)

@@ -14,11 +14,12 @@ from actors.raft.repairs import Repairs
 from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Log, SendOperator, SendToUrl
+from actors.runtime.effects import Log, Send, SendOperator, SendToUrl
 from protocol import codec
 from protocol.errors import ErrorCode
 from protocol.messages import peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.messages.raft_applier import ScrubStore, StoreScrubbed
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
@@ -49,13 +50,16 @@ class Recovery:
         self._store = store
         self._backup = backup
         self._plan: Moves = {}
-        self._is_uncounted = self._is_restart = False
+        self._is_uncounted = self._is_restart = self._is_scrubbed = False
+        self._scrubs_for: int | None = None
+        """The number of the `ContinueAlone` that waits for a scrub."""
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
         handlers.add(recovery.UseAddresses, self._on_use_addresses)
         handlers.add(recovery.RecoverCluster, self._on_recover)
         handlers.add(recovery.MoveMember, self._on_move)
+        handlers.add(StoreScrubbed, self._on_scrubbed)
 
     def _on_survey(self, survey: recovery.SurveyMembers, core: Raft, now: Millis) -> None:
         timelines, members = self._timelines, core.configuration.members
@@ -156,7 +160,7 @@ class Recovery:
                     self._plan, self._is_uncounted = plan, core.member in uncounted(core.configuration, plan)
                 self._is_restart = is_restart
                 self._addresses.on_planned(core, message.peer_urls)
-        elif core.leader == NO_MEMBER and core.log.last == message.last and core.member in core.configuration.members:
+        elif self._may_continue(core, message):
             self._continue_alone(core, sender, now)
         is_damaged = self._store.damage is not None and core.version >= V0_4
         state = (peer.DamagedLogState if is_damaged else peer.LogState)(
@@ -176,6 +180,24 @@ class Recovery:
         claimed = moved_urls(members[sender], parse_peer_urls(dict(message.peer_urls).get(sender, ())) or ())
         known = self._addresses.addresses(core).get(sender, ())
         self._send_to_urls(sender, known if self._actor.is_connected(sender) else (*known, *claimed), state)
+
+    def _may_continue(self, core: Raft, request: peer.ContinueAlone) -> bool:
+        """Whether the plan still fits. If others give up their stores for this one, it is read first.
+
+        After damage it waits for a new plan, which knows of that. Version 0.3 could not tell the command.
+        """
+        if core.leader != NO_MEMBER or core.log.last != request.last or core.member not in core.configuration.members:
+            return False
+        if request.number == self._scrubs_for:
+            return self._is_scrubbed
+        if len(self._addresses.planned) < 2 or core.version < V0_4 or self._store.damage is not None:
+            return True
+        self._scrubs_for, self._is_scrubbed = request.number, False
+        self._actor.emit(Send("applier", ScrubStore()))
+        return False
+
+    def _on_scrubbed(self, _message: StoreScrubbed, _core: Raft, _now: Millis) -> None:
+        self._is_scrubbed = True
 
     def _as_planned(self, old: Configuration) -> Configuration:
         """Return `old` with the plan's addresses for the members that a repair would not find by the table's.

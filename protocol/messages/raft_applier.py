@@ -151,6 +151,14 @@ class EntriesDelayed(LocalMessage):
     member: MemberId = NO_MEMBER
 
 
+class ScrubStore(LocalMessage):
+    """Read the whole store now. Answered by `StoreDamageFound`, or else by `StoreScrubbed`."""
+
+
+class StoreScrubbed(LocalMessage):
+    """The scrub has found no damage, or was not possible."""
+
+
 class FlushStore(LocalMessage):
     """Make everything that is applied durable, in the background; answered by `StoreFlushed`."""
 

@@ -180,6 +180,8 @@ class Node:
                     requester=job.requester, context=job.context, results=((0, job.data),)
                 )
                 self.deliver(served, "applier")
+        elif isinstance(job, raft_applier.ScrubStore):
+            self.deliver(raft_applier.StoreScrubbed(), "applier")
         elif isinstance(job, raft_applier.FlushStore):
             self.deliver(raft_applier.StoreFlushed(durable=self.applied_index), "applier")
         elif isinstance(job, raft_applier.BuildSnapshot):

@@ -317,4 +317,5 @@ def test_silent_member_stays_awaited_if_another_one_has_moved_to_its_address() -
     plan, urls = plan_at(node), ((node.member, ("http://n1:2380",)), (MemberId(2), ("http://n3:2380",)))
     node.deliver(recovery.UseAddresses(peer_urls=urls, is_restart=True), "supervisor")
     apply(node, plan)
+    apply(node, plan)  # after the scrub
     assert node.core.configuration.awaited()[world.node("n3").member].peer_urls == ("https://3.invalid:2380",)

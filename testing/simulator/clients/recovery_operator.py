@@ -63,6 +63,9 @@ def recover(world: TimelineWorld, site: Site) -> Script:
         reached = tuple((member, state.peer_urls) for member, state in states.items())
         _tell(site, UseAddresses(peer_urls=reached, is_restart=True))
         _tell(site, RecoverCluster(number=number, survivor=plan.survivor, last=plan.last))
+        if len(states) > 1:  # the survivor scrubs its store first
+            yield 0.3
+            _tell(site, RecoverCluster(number=number, survivor=plan.survivor, last=plan.last))
 
 
 def choose(world: TimelineWorld, winner: Site) -> None:

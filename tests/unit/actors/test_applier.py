@@ -44,12 +44,14 @@ from protocol.messages.raft_applier import (
     FlushStore,
     InstallSnapshot,
     OpenStore,
+    ScrubStore,
     ServeReads,
     SnapshotBuilt,
     SnapshotInstalled,
     StoreDamageFound,
     StoreFlushed,
     StoreOpened,
+    StoreScrubbed,
 )
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import (
@@ -756,7 +758,10 @@ def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of
     node.read(ReadKind.RANGE, RangeRequest(key=b"0", range_end=b"1").SerializeToString())
     with next((tmp_path / "store").glob("*.sst")).open("r+b") as table:
         table.write(b"damage")
-    assert sent(scrub(), StoreDamageFound)[0].damage.is_usable
+    node.turn(ScrubStore())
+    effects = scrub()
+    assert sent(effects, StoreDamageFound)[0].damage.is_usable
+    assert (sent(effects, StoreScrubbed), node.now < finished + day_ms) == ([], True)
     node.restart()
     assert "scrub_finished" not in [each.event for each in scrub() if isinstance(each, Log)], "it meets that again"
     node.stop()

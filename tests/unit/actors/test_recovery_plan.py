@@ -9,6 +9,7 @@ from test_raft import N1, N2, N3, STORES, RaftDriver
 from protocol.damage import Damage, Departure, outlasts_restart
 from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.messages import peer
+from protocol.messages.raft_applier import ScrubStore, StoreScrubbed
 from protocol.timeline import TimelineId
 from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_3, V0_4, Version
@@ -46,7 +47,12 @@ def test_survivor_awaits_a_member_where_it_has_answered_unless_an_original_can_g
     driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
     driver.actor.identity = driver.actor.identity._replace(peer_urls=(f"http://{own}:2380",))
     plan = peer.RequestLogState(number=0, peer_urls=((N1, (f"http://{own}:2380",)), (N2, ("http://new2:2380",))))
-    driver.turn(plan, peer.ContinueAlone(number=1, last=entry.position), sender=N2)
+    request = peer.ContinueAlone(number=1, last=entry.position)
+    driver.turn(plan, request, request, sender=N2)
+    if version >= V0_4:
+        assert (len(driver.sent(ScrubStore, "applier")), raft_of(driver).configuration.awaited()) == (1, {})
+        driver.turn(StoreScrubbed())
+        driver.turn(request, sender=N2)
     awaited = {member: record.peer_urls for member, record in raft_of(driver).configuration.awaited().items()}
     assert awaited == {N2: (f"http://{host}:2380",), N3: ("http://n3:2380",)}
 
