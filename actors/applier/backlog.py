@@ -26,7 +26,8 @@ from storage.spool import FREE_BYTES_MIN
 from storage.wal.format import Frame, pack_frame, read_frame, unpack_frame
 
 BLOCK_BYTES: Final = 1 << 20
-READ_BYTES_MAX: Final = 24 << 20
+READ_BYTES_MAX: Final = 8 << 20
+"""Raft receives and sends a read in one turn, for which the clients' writes wait."""
 LIMIT_BYTES_MIN: Final = 1 << 30
 """Above this, a backlog is at most as large as the store: a follower that is further behind cannot catch up."""
 

@@ -16,7 +16,7 @@ def test_followers_that_read_once_in_each_long_turn_catch_up() -> None:
     backlog, data = Backlog(SimDisk(Random(1)), lambda _name: [], scheduler), bytes(BLOCK_BYTES)
     backlog.begin("snapshot", LOG_START)
     applied, reached = 0, dict.fromkeys((MemberId(2), MemberId(3)), Index(0))
-    for blocks in (20, 6, 6, 6, 6):
+    for blocks in (20, *[6] * 10):
         entries = [Entry(Term(1), Index(applied + 1 + number), EntryKind.COMMANDS, data) for number in range(blocks)]
         assert backlog.add(tuple(entries), 0) == []
         applied += blocks
