@@ -50,7 +50,7 @@ class StandingQueue:
     """Tells overload from a burst, for a batcher's backlog and for a connection's unread input.
 
     Most clients do not retry, so a call is refused only after others have waited for a third of its timeout. From then
-    on the queue is kept short, until it empties without refusals, or `TIMEOUT_BASE_MS` pass without one.
+    on a standing queue is kept short, until `TIMEOUT_BASE_MS` pass without a refusal.
     """
 
     def __init__(self, delay_ms_max: int, streams_max: int) -> None:
@@ -71,12 +71,11 @@ class StandingQueue:
         self._longest_ms = max(waited_ms, self._longest_ms if now < self._proven_until else 0)
 
     def note_empty(self, now: int) -> None:
-        """That ends an overload, unless it is the effect of refusals."""
+        """Refuse nothing until the queue has stood again, unless it is empty because of refusals."""
         if now >= self._refuses_until:
-            self.forget()
+            self.since, self.is_standing = None, False
 
     def forget(self) -> None:
-        """Refuse nothing until the queue has stood again."""
         self.since, self.is_standing, self._refuses_until, self._proven_until = None, False, 0, 0
 
     def refuses(self, timeout_ms: int, expected_ms: int, streams: int, now: int) -> bool:
@@ -177,7 +176,8 @@ class Admission:
             self._elapsed_ms = self._elapsed_ms * kept + min(elapsed_ms, round_trip_ms)
             self._worked_us = self._worked_us * kept + took_us
         if self.backlog:
-            self.queue.note_wait(now - next(iter(self.backlog)).queued_at, now)
+            stood_ms = 0 if self.queue.since is None else now - self.queue.since  # before, it may have had no leader
+            self.queue.note_wait(min(stood_ms, now - next(iter(self.backlog)).queued_at), now)
 
     # --- refusals ----------------------------------------------------------------------------------
 

@@ -139,7 +139,8 @@ class Call:
     @property
     def can_be_refused(self) -> bool:
         """Not the gateway's own calls, which clean up or check health, nor those whose retry would overtake others."""
-        return self.is_new_work and not self.credentials.is_node and not self.credentials.holder.has_one_queue
+        who = self.credentials
+        return self.is_new_work and not (self.method.is_release or who.is_node or who.holder.has_one_queue)
 
     def awaited_until(self, now: Millis) -> int:
         """Return `due`, or when its client is likely to cancel it."""

@@ -147,7 +147,7 @@ class Method(NamedTuple):
     """Its paths in the JSON gateway, after `/v3`."""
     at_learner: AtLearner = AtLearner.NEVER
     is_release: bool = False
-    """Others wait for it, so it is never refused for its delay."""
+    """It frees what others need, so it is never refused for its delay."""
 
     @property
     def path(self) -> bytes:

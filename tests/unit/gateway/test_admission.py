@@ -170,7 +170,7 @@ def test_burst_on_an_idle_member_is_not_refused(*, after_overload: bool) -> None
 @pytest.mark.parametrize("is_known", [False, True])
 @pytest.mark.slow
 def test_calls_that_only_wait_for_a_leader_are_not_refused(*, is_known: bool) -> None:
-    member, client = Member(), Client("steady", 500, 500, timeout_ms=5000)
+    member, client = Member(), Client("steady", 500, 700, timeout_ms=5000)
     member.run(1000, client)
     member.run(100)
     if is_known:
@@ -276,6 +276,24 @@ def test_some_cancellations_in_a_short_queue_begin_no_refusals() -> None:
         if step % 10 == 0:
             member.gateway.cancel(member.applied - 1)
     assert set(client.codes) == {OK}
+
+
+def test_client_that_floods_can_still_compact() -> None:
+    """An API server compacts through the connection of its writes, and the store must not grow with its load."""
+    member, flood, compactor = Member(), Client("flood", 500, 10_000), Client("flood", 10, 10_000, call="Compact")
+    compactor.holder = flood.holder
+    member.run(4000, flood)
+    member.run(3000, compactor, flood)
+    assert set(compactor.codes) == {OK}
+
+
+def test_overload_need_not_be_proven_again_after_a_pause() -> None:
+    member, flood = Member(), Client("flood", 200, 10_000, timeout_ms=30_000)
+    member.run(9000, flood)
+    member.run(2000)
+    flood.latencies_ms.clear()
+    member.run(5000, flood)
+    assert max(flood.latencies_ms[OK]) < 1500
 
 
 def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:

@@ -93,7 +93,13 @@ RANGE: Final = Method(2, _KV, "Range", _check_range, STORE, ("/kv/range",), at_l
 DELETE: Final = Method(3, _KV, "DeleteRange", _check_delete, STORE, ("/kv/deleterange",))
 TXN: Final = Method(4, _KV, "Txn", _check_txn, STORE, ("/kv/txn",))
 COMPACT: Final = Method(
-    5, _KV, "Compact", parsed(rpc.CompactionRequest, command(CommandKind.COMPACT)), STORE, ("/kv/compaction",)
+    5,
+    _KV,
+    "Compact",
+    parsed(rpc.CompactionRequest, command(CommandKind.COMPACT)),
+    STORE,
+    ("/kv/compaction",),
+    is_release=True,
 )
 RANGE_STREAM: Final = StreamMethod(150, _KV, "RangeStream", ("/kv/rangestream",))
 RANGE_PAGE: Final = Method(None, _KV, "RangePage", _check_page, STORE)
