@@ -194,6 +194,7 @@ func modest(urls []string) {
 	// The client's own methods would hide failures by retries.
 	kv := pb.NewKVClient(etcd.ActiveConnection())
 	var running sync.WaitGroup
+	var firstError sync.Once
 	begin := func(call func(context.Context) (any, error)) {
 		running.Go(func() {
 			defer ended("call", time.Now())
@@ -201,6 +202,7 @@ func modest(urls []string) {
 			limited, cancel := context.WithTimeout(ctx, deadline)
 			defer cancel()
 			if _, err := call(limited); err != nil {
+				firstError.Do(func() { log.Print("modest client: ", err) })
 				note("failed", 1)
 				troubled()
 			}
