@@ -32,7 +32,8 @@ TURN_US: Final = TURN_S * 1e6
 UNKNOWN_COST_US: Final = 1000.0
 """Far more than most calls take, so that only a few of an unknown kind are tried at first."""
 NOISE_FACTOR: Final = 5
-"""A cost follows smaller differences only gradually, because the applier can lose its core during a batch."""
+NOISE_US: Final = 100_000.0
+"""A cost follows a smaller factor or a shorter time only gradually, because the applier can lose its core."""
 COSTS_MAX: Final = 4096
 
 
@@ -148,10 +149,10 @@ class Admission:
             costs[call.cost] = costs.get(call.cost, 0) + 1
             if self.queue.is_standing:
                 call.cost.note_work(call.cost.us, call.cancelled_after_ms, now)
-        ratio = took_us / expected_us
-        if 1 / NOISE_FACTOR < ratio < NOISE_FACTOR:
-            ratio = 1 + (ratio - 1) / NOISE_FACTOR
         for cost, count in costs.items():
+            ratio = took_us / expected_us
+            if ratio > 1 / NOISE_FACTOR and (ratio < NOISE_FACTOR or count * cost.us * ratio < NOISE_US):
+                ratio = 1 + (min(ratio, float(NOISE_FACTOR)) - 1) / NOISE_FACTOR
             us = max(cost.us_min, cost.us * max(ratio, (1 - 1 / NOISE_FACTOR) ** count))
             self._backlog_us += (us - cost.us) * cost.waiting
             cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us, cost.us * ratio), now

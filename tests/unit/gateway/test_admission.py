@@ -296,6 +296,18 @@ def test_overload_need_not_be_proven_again_after_a_pause() -> None:
     assert max(flood.latencies_ms[OK]) < 1500
 
 
+def test_one_slow_batch_does_not_make_a_modest_client_costly() -> None:
+    member, flood, modest = Member(commit_ms=500), Client("flood", 100, 5000), Client("modest", 20, 0)
+    modest.body = put(b"00150")
+    unlucky = Client("modest", 0, 60_000)
+    member.run(4000, flood, modest)
+    member.call(unlucky)
+    modest.latencies_ms.clear()
+    member.run(5000, flood, modest)
+    assert set(modest.codes) == {OK}
+    assert max(modest.latencies_ms[OK]) < 900
+
+
 def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
     gateway, flood = Member().gateway, Credentials(holder=Holder("flood"))
     for call_id in range(3000):

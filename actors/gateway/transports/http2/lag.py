@@ -63,7 +63,7 @@ class InputLag:
             self._queue.note_empty(now)
         self._queued_at = now
         self._queue.note_wait(waited_ms, now)
-        if not self._queue.refuses(timeout_ms, waited_ms, self._requests, now):
+        if not self._queue.refuses(timeout_ms // 2, waited_ms, self._requests, now):  # the batcher's queue follows
             return False
         self._has_flooded = True
         self._in_a_row = (self._in_a_row + 1) % (REFUSALS_IN_A_ROW_MAX + 1)
