@@ -171,7 +171,7 @@ def has_restarted(node: Node, plan: Restart, planned: States, states: States) ->
         return False
     if plan.removed <= set(configuration_of(state).removed):
         return True
-    if state.last != plan.last or state.leader != NO_MEMBER:
+    if state.last != plan.last or any(each.leader != NO_MEMBER for each in states.values()):
         raise RecoveryRefused(CHANGED)
     if isinstance(state, DamagedLogState) and not isinstance(planned[plan.survivor], DamagedLogState):
         raise RecoveryRefused(
