@@ -37,9 +37,13 @@ NOISE_US: Final = 100_000.0
 COSTS_MAX: Final = 4096
 
 
+def _shape_of(call: Call) -> Hashable:
+    return call.method.name, len(call.body).bit_length(), call.can_scan
+
+
 def _kind_of(call: Call) -> Hashable:
     holder = call.credentials.holder
-    return holder.user, holder.address, call.method.name, len(call.body).bit_length(), call.can_scan
+    return holder.user, holder.address, _shape_of(call)
 
 
 def _weight_us(call: Call) -> float:
@@ -110,6 +114,8 @@ class Admission:
         self._way_ms = 0
         """What a batch needs outside of the applier if it is alone. More shows a queue at a disk, link or core."""
         self._costs: dict[Hashable, Cost] = {}
+        self._guesses: dict[Hashable, tuple[float, Millis]] = {}
+        """By shape: what the last call with a guessed cost has taken, and when."""
         self._backlog_us = 0.0
         self._answered_at = Millis(0)
         self._elapsed_ms = 0.0
@@ -130,11 +136,19 @@ class Admission:
         if cost is None:
             if len(self._costs) >= COSTS_MAX:
                 del self._costs[next(iter(self._costs))]
-            cost = self._costs[key] = Cost(self.unknown_cost_us, self.unknown_cost_us if call.can_scan else 1.0)
-            if not call.credentials.holder.excess:  # a guess is no reason for a holder's first refusal
-                cost.sure_us = cost.us_min
-        elif now - cost.measured_at > STANDING_MS and not cost.waiting:
-            cost.us = max(cost.us, self.unknown_cost_us)
+            cost = self._costs[key] = Cost(0.0, self.unknown_cost_us if call.can_scan else 1.0)
+        elif now - cost.measured_at <= STANDING_MS or cost.waiting:
+            return cost
+        # In a fleet of rare callers every cost is a guess, so each learns from the one before.
+        cost.guessed_as = _shape_of(call)
+        guess = self._guesses.get(cost.guessed_as)
+        if guess is not None and now - guess[1] <= STANDING_MS:
+            cost.us = max(cost.own_us, cost.us_min, guess[0])
+            cost.sure_us = cost.sure_us if cost.own_us else cost.us
+        else:
+            cost.us = max(cost.own_us, self.unknown_cost_us)
+            if call.credentials.holder.excess and not cost.own_us:  # a blind guess causes no first refusal
+                cost.sure_us = cost.us
         return cost
 
     def measure(self, calls: list[Call], took_us: int, now: Millis) -> None:
@@ -150,12 +164,22 @@ class Admission:
             if self.queue.is_standing:
                 call.cost.note_work(call.cost.us, call.cancelled_after_ms, now)
         for cost, count in costs.items():
-            ratio = took_us / expected_us
-            if ratio > 1 / NOISE_FACTOR and (ratio < NOISE_FACTOR or count * cost.us * ratio < NOISE_US):
-                ratio = 1 + (min(ratio, float(NOISE_FACTOR)) - 1) / NOISE_FACTOR
-            us = max(cost.us_min, cost.us * max(ratio, (1 - 1 / NOISE_FACTOR) ** count))
-            self._backlog_us += (us - cost.us) * cost.waiting
-            cost.us, cost.sure_us, cost.measured_at = us, min(us, cost.us, cost.us * ratio), now
+            self._learn(cost, count, cost.us * took_us / expected_us, now)
+
+    def _learn(self, cost: Cost, count: int, each_us: float, now: Millis) -> None:
+        old_us = cost.us
+        if cost.guessed_as is not None:
+            self._guesses[cost.guessed_as], cost.guessed_as = (each_us, now), None
+            old_us = min(old_us, max(each_us, cost.own_us or self.unknown_cost_us))
+        if each_us * NOISE_FACTOR <= old_us:
+            us = max(each_us, old_us * (1 - 1 / NOISE_FACTOR) ** count)
+        elif each_us < NOISE_FACTOR * old_us or count * each_us < NOISE_US:
+            us = old_us + (min(each_us, NOISE_FACTOR * old_us) - old_us) / NOISE_FACTOR
+        else:
+            us = each_us
+        us = cost.own_us = max(us, cost.us_min)
+        self._backlog_us += (us - cost.us) * cost.waiting
+        cost.us, cost.sure_us, cost.measured_at = us, min(old_us, each_us), now
 
     def on_answer(self, inflight_us: float, took_us: int, waited_ms: int, round_trip_ms: int, now: Millis) -> None:
         """Adapt the window to the delays of a batch, with which `inflight_us` of work were in flight."""
@@ -165,6 +189,8 @@ class Admission:
         allowed_ms = min(2 * (self._way_ms + DELAY_MS), self._round_trip_ms_max)  # it can miss an fsync
         load = max((waited_ms + took_us / 1000) / DELAY_MS, round_trip_ms / allowed_ms)
         fitting_us = inflight_us / max(load, 0.5)  # it at most doubles in a round trip
+        if load < 0.5:  # also if it is full of calls that take far less than was expected
+            fitting_us = max(fitting_us, min(2 * self.window_us, DELAY_MS * 1000.0))
         self.window_us = max(fitting_us, TURN_US if load > 1 else self.window_us)
         elapsed_ms, self._answered_at = now - self._answered_at, now
         self._round_trip_ms = round_trip_ms + min(round_trip_ms, 2 * DELAY_MS)
@@ -200,7 +226,9 @@ class Admission:
         own, rivals = self.backlog.standing_of(holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
         expected_ms = 0 if self._is_small(own + 1, rivals, cost) else int(ahead_us * self._elapsed_ms / self._worked_us)
-        timeout_ms = min(self.timeout_ms(call, now), cost.timeout_at(now))
+        timeout_ms = self.timeout_ms(call, now)
+        if call.deadline is None:
+            timeout_ms = min(timeout_ms, cost.timeout_at(now))
         if not queue.refuses(timeout_ms, expected_ms, 0 if call.deadline is None else own, now):
             return False
         if now - holder.refused_at > STANDING_MS:
@@ -217,14 +245,17 @@ class Admission:
         """Whether a call that is sent now would miss its deadline, or was admitted in error.
 
         That happens when an overload begins, and when the store becomes slower. Old calls give way only if their
-        holder has enough new ones. The calls of a small holder are tried, and so is the last one of each.
+        holder has enough new ones. Young calls of a small holder are tried, and so is the last one of each.
         """
         holder, queue = call.credentials.holder, self.queue
         if not queue.is_standing or call.due <= now:
             return call.due <= now
         is_doomed = call.awaited_until(now) < now + self._round_trip_ms
+        is_stale = now - call.queued_at > min(queue.delay_ms_max + 2 * DELAY_MS, call.due - now)
+        if is_doomed and is_stale:
+            return True
         is_refused = holder.refused is call.method and holder.refused_at >= call.queued_at and call.can_be_refused
-        if not is_doomed and not (is_refused and now - call.queued_at > queue.delay_ms_max + 2 * DELAY_MS):
+        if not is_doomed and not (is_refused and is_stale):
             return False
         own, rivals = self.backlog.standing_of(holder.path)
         return own > 1 and (is_doomed or holder.excess > own) and not self._is_small(own, rivals, call.cost)
@@ -263,7 +294,7 @@ class Admission:
             if (
                 rivals == 1
                 or _weight_us(call) > TURN_US
-                or call.due <= now
+                or self.is_too_late(call, now)
                 or not self._is_small(own, rivals, call.cost)
             ):
                 del self.arrivals[holder]

@@ -8,7 +8,7 @@ Invariants: a call is finished or cancelled exactly once; the open calls stay wi
 an exception in a step fails only its call.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Hashable
 from typing import Final, Protocol
 
 from actors.gateway.core.credentials import Credentials
@@ -51,6 +51,10 @@ class Cost:
 
     def __init__(self, us: float, us_min: float = 1.0) -> None:
         self.us = us
+        self.own_us = 0.0
+        """`us` after the last measurement."""
+        self.guessed_as: Hashable = None
+        """While `us` is a guess, because that is too old: the shape of the calls."""
         self.sure_us = us
         """At most the lesser of the last two values: one slow batch narrows the window, but refuses nobody."""
         self.us_min = us_min
@@ -144,7 +148,9 @@ class Call:
 
     def awaited_until(self, now: Millis) -> int:
         """Return `due`, or when its client is likely to cancel it."""
-        return min(self.due, self.began_at + self.cost.timeout_at(now)) if self.can_be_refused else self.due
+        if self.deadline is not None or not self.can_be_refused:
+            return self.due
+        return min(self.due, self.began_at + self.cost.timeout_at(now))
 
 
 class WaitingRoom(Protocol):

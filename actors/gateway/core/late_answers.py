@@ -6,12 +6,12 @@ bulk work, and no more answers are on their way than there are places.
 Invariants: the applier is told about every call that it keeps and nobody waits for; every spool is taken.
 """
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from typing import Final
 
 from actors.gateway.core.admission import STANDING_MS
 from actors.gateway.core.batches import Batch
-from actors.gateway.core.calls import LONG_TIMEOUT_MS, Call, Calls, Cost
+from actors.gateway.core.calls import Call, Calls, Cost
 from actors.gateway.core.sharing import FairQueue, Holder, Path
 from actors.gateway.core.spools import ClientSpools
 from actors.gateway.core.watermark import Watermark
@@ -55,7 +55,7 @@ class LateAnswers:
         self._waiting: dict[Ticket, Call] = {}
         self._reads: set[Ticket] = set()
         """The keys of `_waiting` that are not commands."""
-        self._queued: dict[Holder, OrderedDict[Ticket, None]] = {}
+        self._queued: dict[Holder, dict[Ticket, None]] = {}
         self._turns: FairQueue[Holder] = FairQueue()
         """The keys of `_queued`."""
         self._resumed: dict[Ticket, Holder] = {}
@@ -96,9 +96,7 @@ class LateAnswers:
             owed.of_holders[call.credentials.holder] += 1
         if code == QUEUED:
             holder = call.credentials.holder
-            self._queued.setdefault(holder, OrderedDict())[ticket] = None
-            if is_read and not call.is_new_work:  # or under overload every stream would begin, and none would end
-                self._queued[holder].move_to_end(ticket, last=False)
+            self._queued.setdefault(holder, {})[ticket] = None
             self._turns.append(holder.path, holder)
             self._hook.plan()
 
@@ -148,13 +146,13 @@ class LateAnswers:
             if any(taken[branch] >= PLACES_MAX[len(branch)] for branch in _branches(holder)):
                 skipped.append(holder)
                 continue
-            ticket = next(iter(self._queued[holder]))
+            ticket = self._next_of(holder)
             self._unqueue(holder, ticket)
             if holder in self._queued:
                 self._turns.append(holder.path, holder)
             call = self._waiting[ticket]
-            if ticket in self._reads:  # a stream can need any number of further reads
-                self._calls.refuse_if_late(call, LONG_TIMEOUT_MS if call.id is None else 2 * self._took_ms)
+            if ticket in self._reads:
+                self._calls.refuse_if_late(call, 2 * self._took_ms)
             if not call.is_open:
                 continue
             taken.update(_branches(holder))
@@ -164,6 +162,25 @@ class LateAnswers:
         for holder in skipped:
             self._turns.append(holder.path, holder)
         return False
+
+    def _next_of(self, holder: Holder) -> Ticket:
+        """Return the oldest call, but begin no stream while a begun one waits. Or under overload none would end."""
+        tickets, passing = self._queued[holder], list[Ticket]()
+        oldest = next(iter(tickets))
+        if self._begins_stream(oldest):  # it can need any number of further reads
+            self._calls.refuse_if_late(self._waiting[oldest])
+        if not self._begins_stream(oldest):
+            return oldest
+        for ticket in tickets:
+            if not self._begins_stream(ticket):
+                passing.append(ticket)
+                if self._waiting[ticket].id is None:
+                    return passing[0]
+        return oldest
+
+    def _begins_stream(self, ticket: Ticket) -> bool:
+        call = self._waiting[ticket]
+        return call.id is None and call.is_new_work and call.is_open and ticket in self._reads
 
     def applier_started(self) -> list[Call]:
         """Fail the commands, whose responses the previous applier has lost; return the reads, to be sent again."""

@@ -308,6 +308,32 @@ def test_one_slow_batch_does_not_make_a_modest_client_costly() -> None:
     assert max(modest.latencies_ms[OK]) < 900
 
 
+def run_fleet(member: Member, duration_ms: int, per_step: int, cost_us: int, *others: Client) -> Counter[int]:
+    """Make each call from a new address; return the results."""
+    fleet = Client("fleet", 0, cost_us)
+    for _ in range(duration_ms // STEP_MS):
+        for _ in range(per_step):
+            fleet.holder = Holder(f"address {len(member.calls)}")
+            member.call(fleet)
+        member.run(STEP_MS, *others)
+    return fleet.codes
+
+
+def test_fleet_of_rare_callers_recovers_from_a_pause() -> None:
+    member = Member(commit_ms=100)
+    run_fleet(member, 1000, 4, 50)
+    member.busy_until += 300
+    run_fleet(member, 2000, 4, 50)
+    assert run_fleet(member, 1000, 4, 50)[OK] > 650
+
+
+def test_flood_from_many_addresses_keeps_its_goodput() -> None:
+    member, modest = Member(), Client("modest", 10, 50)
+    run_fleet(member, 6000, 1, 20_000, modest)
+    assert run_fleet(member, 6000, 1, 20_000, modest)[OK] > 220
+    assert set(modest.codes) == {OK}
+
+
 def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
     gateway, flood = Member().gateway, Credentials(holder=Holder("flood"))
     for call_id in range(3000):

@@ -249,18 +249,19 @@ def queued_page(gateway: Gateway) -> Ticket:
     return INCARNATION, number, 0
 
 
-def test_read_of_a_begun_stream_comes_before_new_work_and_ends_with_the_stream(gateway: Gateway) -> None:
-    tickets, codes = late(gateway, [FIRST] * 10, ErrorCode.QUEUED), list[int]()
+def test_read_of_a_begun_stream_passes_only_new_streams_and_ends_with_its_stream(gateway: Gateway) -> None:
+    tickets, codes = late(gateway, [FIRST] * 4, ErrorCode.QUEUED), list[int]()
     sent(gateway, ResumeCall)
-    gateway.streams.open(99, RANGE_STREAM, StreamHead(credentials=Credentials(holder=FIRST)), Millis(0))
-    gateway.read(
-        gateway.streams._streams[99], method("Range"), get(), lambda code, _: codes.append(code), is_new_work=False
-    )
-    page = queued_page(gateway)
-    answer(gateway, tickets[0])
-    assert [each.ticket for each in sent(gateway, ResumeCall)] == [page]
+    for call_id in (98, 99):
+        gateway.streams.open(call_id, RANGE_STREAM, StreamHead(credentials=Credentials(holder=FIRST)), Millis(0))
+        stream = gateway.streams._streams[call_id]
+        gateway.read(stream, method("Range"), get(), lambda code, _: codes.append(code), is_new_work=call_id == 98)
+        tickets.append(queued_page(gateway))
+    for ticket in tickets[:3]:
+        answer(gateway, ticket)
+    assert [each.ticket for each in sent(gateway, ResumeCall)] == [tickets[3], tickets[5], tickets[4]]
     gateway.cancel(99)
-    assert [each.tickets for now in (0, SWEEP_MS) for each in sent(gateway, DropCalls, now)] == [(page,)]
+    assert [each.tickets for now in (0, SWEEP_MS) for each in sent(gateway, DropCalls, now)] == [(tickets[5],)]
     assert codes == [ErrorCode.CANCELED]
 
 
