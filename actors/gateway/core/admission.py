@@ -171,8 +171,12 @@ class Admission:
         if cost.guessed_as is not None:
             self._guesses[cost.guessed_as], cost.guessed_as = (each_us, now), None
             old_us = min(old_us, max(each_us, cost.own_us or self.unknown_cost_us))
+        usual_us, cost.usual_us = cost.usual_us or old_us, 0.0
+        if count * each_us >= NOISE_US:
+            cost.usual_us = old_us if now - count * each_us / 1000 > cost.slow_until else 0.0
+            cost.slow_until = now + TIMEOUT_BASE_MS
         if each_us * NOISE_FACTOR <= old_us:
-            us = max(each_us, old_us * (1 - 1 / NOISE_FACTOR) ** count)
+            us = max(each_us, usual_us * (1 - 1 / NOISE_FACTOR) ** count)
         elif each_us < NOISE_FACTOR * old_us or count * each_us < NOISE_US:
             us = old_us + (min(each_us, NOISE_FACTOR * old_us) - old_us) / NOISE_FACTOR
         else:

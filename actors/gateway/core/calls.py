@@ -53,6 +53,9 @@ class Cost:
         self.us = us
         self.own_us = 0.0
         """`us` after the last measurement."""
+        self.usual_us = 0.0
+        """`us` before the last batch, if that was long. It may be a stall, unless it began before `slow_until`."""
+        self.slow_until = 0
         self.guessed_as: Hashable = None
         """While `us` is a guess, because that is too old: the shape of the calls."""
         self.sure_us = us

@@ -296,16 +296,17 @@ def test_overload_need_not_be_proven_again_after_a_pause() -> None:
     assert max(flood.latencies_ms[OK]) < 1500
 
 
-def test_one_slow_batch_does_not_make_a_modest_client_costly() -> None:
-    member, flood, modest = Member(commit_ms=500), Client("flood", 100, 5000), Client("modest", 20, 0)
-    modest.body = put(b"00150")
-    unlucky = Client("modest", 0, 60_000)
-    member.run(4000, flood, modest)
+@pytest.mark.parametrize(("stall_us", "commit_ms"), [(60_000, 500), (400_000, 800)])
+def test_one_slow_batch_does_not_make_a_modest_client_costly(stall_us: int, commit_ms: int) -> None:
+    member, flood, modest = Member(commit_ms), Client("flood", 100, 5000), Client("modest", 20, 0)
+    modest.body = put(b"000150")
+    unlucky = Client("modest", 0, stall_us)
+    member.run(4020, flood, modest)
     member.call(unlucky)
     modest.latencies_ms.clear()
     member.run(5000, flood, modest)
     assert set(modest.codes) == {OK}
-    assert max(modest.latencies_ms[OK]) < 900
+    assert max(modest.latencies_ms[OK]) < commit_ms + stall_us // 1000 + 300
 
 
 def run_fleet(member: Member, duration_ms: int, per_step: int, cost_us: int, *others: Client) -> Counter[int]:

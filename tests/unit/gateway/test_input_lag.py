@@ -98,6 +98,15 @@ def test_lag_ends_with_the_flood() -> None:
     assert client.admitted == 100
 
 
+def test_connection_with_little_input_has_no_lag_however_long_it_waits_for_others() -> None:
+    client = Socket()
+    client.dispatcher.overdue, client.dispatcher.receive_in_pieces = True, lambda _socket: False
+    client.put()
+    client.now_ms += 900
+    client.socket.receive_piece()
+    assert (client.admitted, client.socket._http2.lag.clock_ms) == (1, 0)
+
+
 def test_refusal_of_the_core_stands_for_its_turn_and_for_calls_that_can_wait_no_longer() -> None:
     client = Socket()
     holder = client.socket.holder
