@@ -64,9 +64,8 @@ def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Rou
     result = yield from validation.txn_steps(request, operations_max)
     _require(result.code)
     if result.read_only:
-        route = (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
-    else:
-        route = command(CommandKind.TXN, grows_store=result.has_put)
+        return (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
+    route = command(CommandKind.TXN, grows_store=result.has_put)
     if result.lookup is None and not result.can_scan:
         return route
     return route._replace(lookup=result.lookup, can_scan=result.can_scan)
