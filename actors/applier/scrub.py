@@ -70,14 +70,14 @@ class Scrub:
         """Scrub without pauses, unless scrubs are turned off, and then tell raft."""
         self._is_awaited = True
         if not self._interval_ms:
-            return self._answer()
+            return self._answer(has_failed=False)
         if not self._name:
             self._timer.set(now)
         return []
 
-    def _answer(self) -> list[Effect]:
+    def _answer(self, *, has_failed: bool) -> list[Effect]:
         is_awaited, self._is_awaited = self._is_awaited, False
-        return [Send("raft", StoreScrubbed())] if is_awaited else []
+        return [Send("raft", StoreScrubbed(has_failed=has_failed))] if is_awaited else []
 
     def stop(self) -> list[Effect]:
         """Begin no further scrub of this store, and end the running one."""
@@ -107,7 +107,7 @@ class Scrub:
             log, wait_ms = Log("info", "scrub_finished", {}), self._interval_ms
         except DiskFailed as error:
             log, wait_ms = Log("error", "scrub_failed", {"reason": str(error)}), 0
-        effects = self._answer() + self.stop()
+        effects = self._answer(has_failed=not wait_ms) + self.stop()
         self._plan(now, wait_ms)
         return [log, *effects]
 
@@ -119,5 +119,5 @@ class Scrub:
         if name == self._name:
             self._name = ""
             self._plan(self._now, 0)
-            return self._answer() + self._checkpoints.delete(name)
+            return self._answer(has_failed=True) + self._checkpoints.delete(name)
         return self._checkpoints.delete(name)

@@ -50,7 +50,7 @@ class Recovery:
         self._store = store
         self._backup = backup
         self._plan: Moves = {}
-        self._is_uncounted = self._is_restart = self._is_scrubbed = False
+        self._is_uncounted = self._is_restart = self._is_scrubbed = self._has_scrub_failed = False
         self._scrubs_for: int | None = None
         """The number of the `ContinueAlone` that waits for a scrub."""
 
@@ -162,7 +162,7 @@ class Recovery:
                 self._addresses.on_planned(core, message.peer_urls)
         elif self._may_continue(core, message):
             self._continue_alone(core, sender, now)
-        is_damaged = self._store.damage is not None and core.version >= V0_4
+        is_damaged = self._is_damaged() and core.version >= V0_4
         state = (peer.DamagedLogState if is_damaged else peer.LogState)(
             number=message.number,
             member=core.member,
@@ -190,14 +190,17 @@ class Recovery:
             return False
         if request.number == self._scrubs_for:
             return self._is_scrubbed
-        if len(self._addresses.planned) < 2 or core.version < V0_4 or self._store.damage is not None:
+        if len(self._addresses.planned) < 2 or core.version < V0_4 or self._is_damaged():
             return True
         self._scrubs_for, self._is_scrubbed = request.number, False
         self._actor.emit(Send("applier", ScrubStore()))
         return False
 
-    def _on_scrubbed(self, _message: StoreScrubbed, _core: Raft, _now: Millis) -> None:
-        self._is_scrubbed = True
+    def _on_scrubbed(self, message: StoreScrubbed, _core: Raft, _now: Millis) -> None:
+        self._is_scrubbed, self._has_scrub_failed = not message.has_failed, message.has_failed
+
+    def _is_damaged(self) -> bool:
+        return self._store.damage is not None or self._has_scrub_failed
 
     def _as_planned(self, old: Configuration) -> Configuration:
         """Return `old` with the plan's addresses for the members that a repair would not find by the table's.

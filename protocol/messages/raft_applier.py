@@ -156,7 +156,9 @@ class ScrubStore(LocalMessage):
 
 
 class StoreScrubbed(LocalMessage):
-    """The scrub has found no damage, or was not possible."""
+    """The scrub has found no damage. If it `has_failed`, it could not read all."""
+
+    has_failed: bool
 
 
 class FlushStore(LocalMessage):

@@ -181,7 +181,7 @@ class Node:
                 )
                 self.deliver(served, "applier")
         elif isinstance(job, raft_applier.ScrubStore):
-            self.deliver(raft_applier.StoreScrubbed(), "applier")
+            self.deliver(raft_applier.StoreScrubbed(has_failed=False), "applier")
         elif isinstance(job, raft_applier.FlushStore):
             self.deliver(raft_applier.StoreFlushed(durable=self.applied_index), "applier")
         elif isinstance(job, raft_applier.BuildSnapshot):

@@ -51,7 +51,7 @@ def test_survivor_awaits_a_member_where_it_has_answered_unless_an_original_can_g
     driver.turn(plan, request, request, sender=N2)
     if version >= V0_4:
         assert (len(driver.sent(ScrubStore, "applier")), raft_of(driver).configuration.awaited()) == (1, {})
-        driver.turn(StoreScrubbed())
+        driver.turn(StoreScrubbed(has_failed=False))
         driver.turn(request, sender=N2)
     awaited = {member: record.peer_urls for member, record in raft_of(driver).configuration.awaited().items()}
     assert awaited == {N2: (f"http://{host}:2380",), N3: ("http://n3:2380",)}
@@ -116,6 +116,19 @@ def test_moved_member_elects_only_in_a_plain_move_also_when_that_is_half_done(ho
         driver.turn(peer.RequestLogState(number=0, peer_urls=tuple(urls.items())), sender=N3)
         assert driver.actor.recovery.may_elect(core) == elects
         core.configuration.members[N3] = core.configuration.members[N3]._replace(peer_urls=urls[N3])
+
+
+def test_survivor_whose_scrub_fails_does_not_continue_and_counts_as_damaged() -> None:
+    driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_4)
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
+    driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    plan = peer.RequestLogState(number=0, peer_urls=((N1, ("http://n1:2380",)), (N2, ("http://new2:2380",))))
+    request = peer.ContinueAlone(number=1, last=entry.position)
+    driver.turn(plan, request, sender=N2)
+    driver.turn(StoreScrubbed(has_failed=True))
+    driver.turn(request, sender=N2)
+    assert raft_of(driver).log.last == entry.position
+    assert driver.to_peers(peer.DamagedLogState)
 
 
 def moved_with_logs(*logs: tuple[int, int, int]) -> dict[MemberId, peer.LogState]:
