@@ -51,6 +51,7 @@ def test_escapes_of_a_form_cost_no_function_calls() -> None:
     assert sum(entry.callcount for entry in profile.getstats()) < 100
 
 
+@pytest.mark.sources
 def test_new_key_over_the_limit_is_an_error_of_the_client() -> None:
     """After a status of 500, clients try every other member."""
     answer = _V2Gateway().send("PUT", b"/v2/keys/" + b"k" * 33_000, b"", b"value=1")
