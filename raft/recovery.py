@@ -79,9 +79,13 @@ def _is_quorum(configuration: Configuration, members: Collection[MemberId]) -> b
     return vote_result(configuration.voters, configuration.outgoing, dict.fromkeys(members, True)) is VoteResult.WON
 
 
-def _may_lack_writes(own: LogPosition, best: LogPosition) -> bool:
-    """The first entry of a term is no write. A leader that is elected while the members stop leaves one."""
-    return own < best and not (own.term < best.term and own.index + 1 == best.index)
+def _may_lack_writes(state: LogState, best: LogPosition) -> bool:
+    """The first entry of a term is no write. A leader that is elected while the members stop leaves one.
+
+    Only a committed end shows that the newest log has the same entries before its last.
+    """
+    own = state.last
+    return own < best and not (own.term < best.term and state.commit == own.index == best.index - 1)
 
 
 def _moves(members: dict[MemberId, MemberRecord], reached: Moves) -> Moves:
@@ -134,7 +138,7 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
     behind = [
         member
         for member, state in states.items()
-        if state.last.index < longest.commit or (moves and _may_lack_writes(state.last, best.last))
+        if state.last.index < longest.commit or (moves and _may_lack_writes(state, best.last))
     ]
     if not led and _is_quorum(configuration, behind):
         is_quorum = False

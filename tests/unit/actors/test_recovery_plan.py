@@ -144,6 +144,11 @@ def test_no_move_if_a_quorum_lacks_what_can_be_an_acknowledged_write(first: tupl
     assert isinstance(make_plan(N1, moved_with_logs(first, (2, 8, 8), (2, 8, 8))), plan)
 
 
+def test_no_move_if_the_end_of_a_quorum_can_differ_from_the_newest_log() -> None:
+    """Entry 8 of the newest log can be the first of term 3, and then entry 9 is a write."""
+    assert isinstance(make_plan(N1, moved_with_logs((3, 9, 7), (2, 8, 7), (2, 8, 7))), Restart)
+
+
 def test_no_survivor_is_chosen_between_two_committed_histories() -> None:
     with pytest.raises(RecoveryRefused, match="two histories"):
         make_plan(N1, moved_with_logs((2, 45, 45), (7, 12, 12), (7, 12, 12)))
