@@ -21,8 +21,9 @@ from protocol.errors import PeerFault
 from protocol.message import REGISTRY, Message
 from protocol.messages import gateway_raft, peer
 from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.messages.raft_applier import EntriesDelayed
 from protocol.packer import pack
-from protocol.types import NO_STORE, Incarnation, Index, MemberId, Millis, StoreId, Term
+from protocol.types import NO_MEMBER, NO_STORE, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
 from raft.configuration import Configuration, MemberRecord
 from raft.core import Raft
@@ -436,3 +437,10 @@ def test_no_message_of_a_member_ends_another(role: str, seed: int) -> None:
     core = raft_of(driver)
     driver.turn(peer.Heartbeat(term=Term(core.term + 1), commit=Index(0), round=0), sender=N2)
     assert core.leader == N2, "it still follows a leader"
+
+
+def test_learners_that_are_behind_slow_the_applier_down_as_one_member() -> None:
+    driver = bound_driver(MemberRecord("learner", ("http://learner:2380",), (), NO_STORE))
+    driver.turn(peer.ApplierBehind(behind_ms=900), sender=STRANGER)
+    driver.turn(peer.ApplierBehind(behind_ms=900), sender=N3)
+    assert [each.member for each in driver.sent(EntriesDelayed, "applier")] == [NO_MEMBER, N3]

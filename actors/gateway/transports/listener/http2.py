@@ -113,8 +113,9 @@ class Http2Socket:
             begin = self._read_to
             self._read_to += max(RECEIVE_PIECE_BYTES, self._http2.missing_bytes)
             self._receive(self._unread[begin : self._read_to])
+        lap_ms = self._lap_ms()
         if len(self._unread) > RECEIVE_PIECE_BYTES or self._has_work:  # with less, it has only waited for others
-            self._http2.note_wait(self._lap_ms())
+            self._http2.note_wait(lap_ms)
         self._schedule_flush()
         if self._read_to < len(self._unread) or self._has_work:
             return True
