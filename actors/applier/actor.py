@@ -13,6 +13,7 @@ import gc
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from traceback import format_exception
 from typing import Final
 from zlib import crc32
@@ -148,12 +149,12 @@ class StoreOpener:
             raise Corruption(f"snapshot {stage} holds index {store.applied}, its offer said {index}")
         return store
 
-    def peek(self, open_for_reading: Callable[[str], Engine]) -> Index | None:
+    def peek(self, open_for_reading: Callable[[str], Engine], path: str = STORE_DIR) -> Index | None:
         """Return the last entry that the store has applied; None if it is unreadable, for which `open` has the reason.
 
         Opened for writing, RocksDB deletes the tables that its manifest does not name, also if that was cut.
         """
-        with suppress(Exception), closing(open_for_reading(STORE_DIR)) as engine:
+        with suppress(Exception), closing(open_for_reading(path)) as engine:
             return unpack_state(engine.get(STATE_KEY)).applied
         return None
 
@@ -271,7 +272,8 @@ class ApplierActor:
         self._v2_waits = V2Waits(self._errors)
         self._hash_checks = HashChecks(identity.member, self._errors)
         self._defragmentation = Defragmentation()
-        self._checkpoints = Checkpoints(self._require_store, disk, scheduler)
+        peek = (lambda _path: None) if open_checkpoint is None else partial(self._opener.peek, open_checkpoint)
+        self._checkpoints = Checkpoints(self._require_store, disk, scheduler, peek)
         self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
         self._damage_effects: list[Effect] = []
         self._errors.on_corruption = lambda error: self._damage_effects.extend(self._on_unreadable(str(error)))
@@ -883,7 +885,8 @@ class ApplierActor:
         return [Send("raft", message), *self._handle_after_background()]
 
     def _on_checkpoint_attempted(self, message: CheckpointAttempted) -> list[Effect]:
-        return self._checkpoints.on_attempted(message) + self._handle_after_background()
+        effects = self._on_unreadable(message.failure) if message.is_damaged else []
+        return effects + self._checkpoints.on_attempted(message) + self._handle_after_background()
 
     # --- start, stop, metrics --------------------------------------------------------------------
 

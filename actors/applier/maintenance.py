@@ -33,7 +33,7 @@ from protocol.messages.raft_applier import (
     StoreJobFailed,
 )
 from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
-from protocol.types import NO_MEMBER, MemberId, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_4
 from storage.engine.disk import Disk
 from storage.engine.engine import DEFRAGMENT, Engine
@@ -92,8 +92,11 @@ class Defragmentation:
 class Checkpoints:
     """The flushes and checkpoints in progress."""
 
-    def __init__(self, store: Callable[[], MvccStore], disk: Disk, scheduler: Scheduler) -> None:
-        """`store` returns the open store, or raises `StoreDamaged`."""
+    def __init__(
+        self, store: Callable[[], MvccStore], disk: Disk, scheduler: Scheduler, peek: Callable[[str], Index | None]
+    ) -> None:
+        """`store` returns the open store, or raises `StoreDamaged`. `peek` is as `StoreOpener.peek`."""
+        self._peek = peek
         self.on_scrub_checkpoint: Callable[[str, bool], list[Effect]] = lambda name, _has_failed: self.delete(name)
         self.flushing = 0
         """The number of flushes and checkpoints whose result the applier has not got yet."""
@@ -158,9 +161,16 @@ class Checkpoints:
                 if attempt == 1:
                     disk.remove_tree(path)
                     disk.make_dir(path)
-                return CheckpointAttempted(name=name, attempt=attempt, index=applied if complete() else None, term=term)
+                is_exact = complete()
+                # RocksDB takes a damaged record of its manifest for a torn end, and opens an older store.
+                if is_exact and (found := self._peek(path)) not in (None, applied):
+                    raise StoreDamaged(f"the files of the store end at entry {found} instead of {applied}")
+                return CheckpointAttempted(name=name, attempt=attempt, index=applied if is_exact else None, term=term)
             except (DiskFailed, StoreDamaged) as error:
-                return CheckpointAttempted(name=name, attempt=attempt, index=None, term=term, failure=str(error))
+                is_damaged = isinstance(error, StoreDamaged)
+                return CheckpointAttempted(
+                    name=name, attempt=attempt, index=None, term=term, failure=str(error), is_damaged=is_damaged
+                )
 
         self.flushing += 1
         return [RunInBackground(job, "build_snapshot")] if attempt <= BACKGROUND_ATTEMPTS else self.on_attempted(job())

@@ -188,6 +188,7 @@ class CheckpointAttempted(LocalMessage):
     index: Index | None
     term: Term
     failure: str = ""
+    is_damaged: bool = False
 
 
 class CompactionFlushed(LocalMessage):

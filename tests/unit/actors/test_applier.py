@@ -839,6 +839,24 @@ def test_alarm_and_auth_changes_are_sent_before_the_answer(node: Node) -> None:
     assert answer.kind == "CommandsApplied"
 
 
+def test_checkpoint_that_opens_as_an_older_store_is_damage(tmp_path: Path) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    manifest = tmp_path / STORE_DIR / manifest_of(tmp_path / STORE_DIR)
+    for name in ("whole", "damaged"):
+        record_at = manifest.stat().st_size
+        node.apply(node.puts(b"key"))
+        node.turn(FlushStore())
+        node.run_background()
+        if name == "damaged":
+            with manifest.open("r+b") as file:
+                os.pwrite(file.fileno(), b"\x40", record_at + 5)  # the high byte of its length
+        node.turn(BuildSnapshot(name=name))
+        effects = node.run_background()
+        assert sent(effects, SnapshotBuilt)[0].index == (1 if name == "whole" else None)
+    assert "end at entry 1 instead of 2" in sent(effects, StoreDamageFound)[0].damage.reason
+
+
 def test_store_whose_manifest_was_cut_keeps_the_tables_with_the_last_copy(tmp_path: Path) -> None:
     store = tmp_path / STORE_DIR
     sizes = []
