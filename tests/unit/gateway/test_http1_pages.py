@@ -133,6 +133,13 @@ def test_member_that_does_not_vote_yet_is_alive_but_neither_ready_nor_healthy(ga
     assert [get(gateway, path)[0] for path in ("/livez", "/health?serializable=true")] == [200, 200]
 
 
+@pytest.mark.parametrize(("code", "alive"), [(ErrorCode.UNHEALTHY, 200), (ErrorCode.TIMEOUT, 503)])
+def test_member_without_a_store_is_alive_but_not_ready(gateway: EchoGateway, code: ErrorCode, alive: int) -> None:
+    gateway.core.code = code
+    paths = "/livez", "/health?serializable=true", "/readyz", "/health"
+    assert [get(gateway, path)[0] for path in paths] == [alive, alive, 503, 503]
+
+
 def test_metrics_page_is_prometheus_text(gateway: EchoGateway) -> None:
     get(gateway, "/health")
     get(gateway, "/readyz")

@@ -20,6 +20,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from storage.spool import whole
 
 _ALARM: Final = re.compile(r"alarm:\s*(\S+)")
+_NO_STORE: Final = WIRE_ERRORS[ErrorCode.UNHEALTHY].text
+"""Such a member is alive: it votes, and a restart would begin the copy of its next store again."""
 _NAMED_ALARMS: Final = ("NOSPACE", "CORRUPT")
 """The alarms that `/health` reports by name, as in etcd; it reports others as UNKNOWN."""
 
@@ -49,7 +51,7 @@ class HealthChecks:
         self._checked: dict[tuple[str, str], bool] = {}
         self._check_counts: dict[tuple[str, str, bool], int] = {}
         self.checks: Final[dict[str, dict[str, Check]]] = {
-            "livez": {"serializable_read": partial(self.read, serializable=True)},
+            "livez": {"serializable_read": self._check_alive},
             "readyz": {
                 "data_corruption": self._check_data_corruption,
                 "linearizable_read": partial(self.read, serializable=False),
@@ -85,6 +87,13 @@ class HealthChecks:
         return [name for error in (await self.status()).errors for name in _ALARM.findall(error)]
 
     # --- checks -----------------------------------------------------------------------------------
+
+    async def _check_alive(self) -> None:
+        try:
+            await self.read(serializable=True)
+        except CheckFailed as failed:
+            if str(failed) != _NO_STORE:
+                raise
 
     async def _check_data_corruption(self) -> None:
         if "CORRUPT" in await self._alarms():
@@ -125,6 +134,8 @@ class HealthChecks:
                 return Health(healthy=False, reason="RAFT NO LEADER")
             await self.read(serializable=serializable)
         except CheckFailed as failed:
+            if serializable and str(failed) == _NO_STORE:
+                return Health(healthy=True)
             return Health(healthy=False, reason=f"RANGE ERROR:{failed}")
         # Not for a serializable check, which is a liveness probe. After the read, which waits for a current table.
         if not serializable and self._is_joining():
