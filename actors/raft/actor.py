@@ -190,7 +190,7 @@ class RaftActor(ActorEffects):
         self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None, LostDisks().wake)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
         self.removal = OwnRemoval(self, self.timelines.on_replaced)
-        self.repairs = Repairs(self)
+        self.repairs = Repairs(self, self.timelines.is_contested)
         self.store_repair = StoreRepair(self, self.repairs)
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
         self.backup = BackupFeed(self)

@@ -12,6 +12,7 @@ still catching up; the old identity leaves in the same change in which the new o
 """
 
 import hashlib
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from actors.raft.effects import ActorEffects
@@ -52,8 +53,9 @@ class Waiting(NamedTuple):
 class Repairs:
     """Answers damaged nodes, and reports this node's own repair."""
 
-    def __init__(self, actor: ActorEffects) -> None:
-        self._actor = actor
+    def __init__(self, actor: ActorEffects, is_contested: Callable[[], bool]) -> None:
+        """`is_contested` is as `Timelines.is_contested`."""
+        self._actor, self._is_contested = actor, is_contested
         self._waiting: dict[MemberId, Waiting] = {}
         self._replaced: list[tuple[Millis, tuple[str, ...]]] = []
         """When this member has replaced a member at these URLs. An emptied directory cannot count its own repairs."""
@@ -122,6 +124,8 @@ class Repairs:
             and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
         ):
             return "wait", "a person: the only voter is not at its address, so it may be a drill (`member update`)"
+        if request.damage == Damage.EMPTY.value and member in committed.returning and self._is_contested():
+            return "wait", "a person: its own timeline still has a leader (`actd timeline show`)"
         # Its settings can be older than the table, so they count only if it gets no answers.
         if is_unreached and member in committed.returning and request.old_store == record.store != NO_STORE:
             peer_urls = moved_urls(record, parse_peer_urls(request.peer_urls) or ())

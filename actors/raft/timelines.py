@@ -556,6 +556,10 @@ class Timelines:
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
+    def is_contested(self) -> bool:
+        """Whether a related timeline has a leader. A node without data could not tell which of the two is its own."""
+        return any(each.comparison.parting is not None and each.report.has_leader for each in self.rivals.values())
+
     def views(self) -> tuple[recovery.RivalView, ...]:
         """Return what an operator is shown of each rival."""
         return tuple([_view(rival) for rival in self.rivals.values()])

@@ -158,12 +158,12 @@ def test_lost_members_that_were_given_up_form_no_cluster_and_are_not_repaired() 
     assert ask_for_repair(node, "http://n2:2380", world.data_directory_of(MemberId(2))).verdict == "refused"
 
 
-def ask_for_repair(leader: Node, peer_url: str, old_store: int) -> peer.RepairReply:
+def ask_for_repair(leader: Node, peer_url: str, old_store: int, damage: str = "removed") -> peer.RepairReply:
     """Ask as n2 a few times, and return the last answer. A ticket arrives only at the member's address."""
     world, ticket = leader.world, b""
     for _ in range(2 * ELECTION_MS // 200 + 5):
         request = peer.RepairRequest(
-            peer_urls=(peer_url,), member=2, damage="removed", store=77, ticket=ticket, old_store=old_store
+            peer_urls=(peer_url,), member=2, damage=damage, store=77, ticket=ticket, old_store=old_store
         )
         with mock.patch.object(world, "send", wraps=world.send) as send:
             leader.deliver(request, "raft")
@@ -182,6 +182,21 @@ def test_lost_member_returns_at_another_address_if_it_knows_its_old_directory(re
     assert [view.peer_urls for view in reply.members if view.name == "n2"] == [
         (f"http://{'new' if returns else 'n2'}:2380",)
     ]
+
+
+@pytest.mark.parametrize("others_run", [False, True])
+def test_empty_node_is_not_taken_from_a_timeline_that_has_a_leader(*, others_run: bool) -> None:
+    world, node = recovered()
+    if others_run:
+        world.links_cut = {frozenset((node.member, other)) for other in (2, 3)}
+        for name in ("n2", "n3"):
+            world.node(name).start()
+        world.pass_time(2 * ELECTION_MS)
+        write(world)
+        world.links_cut.clear()
+        world.pass_time(2 * ELECTION_MS)
+    reply = ask_for_repair(node, "http://n2:2380", 0, "empty")
+    assert (reply.verdict, "has a leader" in reply.reason) == ("wait" if others_run else "replaced", others_run)
 
 
 def test_member_whose_removal_was_half_done_stays_out() -> None:
