@@ -47,13 +47,14 @@ from storage.mvcc.records import (
     ROLE_END,
     STUB,
     TOMBSTONE,
+    TRAILER_BYTES,
     USER,
     USER_END,
     WALKED_KEY,
     StoreState,
-    Trailer,
-    key_value_bytes,
+    etcd_version,
     log_key,
+    main_and_sub,
     next_to_walk,
     old_key,
     parse_log_key,
@@ -92,10 +93,10 @@ class CompactedChanges(NamedTuple):
     size: int = 0
     """Number of bytes in `crc`."""
 
-    def extended(self, row: bytes, main: int, sub: int, *, is_tombstone: bool) -> "CompactedChanges":
+    def extended(self, row: bytes, main: int, sub: int) -> "CompactedChanges":
         """Return the hash with one more change, which is given by its record or its stub."""
         if row[0] != STUB:
-            data = hashed_bytes(row, main, sub, is_tombstone=is_tombstone)
+            data = b"".join(etcd_version(log_key(main, sub), row))
             crc = google_crc32c.extend(self.crc, data)
             return CompactedChanges(self.previous, self.compacted, crc, self.size + len(data))
         size, of_pair = size_and_crc(row)
@@ -117,14 +118,6 @@ def compacted_changes(engine: Engine, compacted: int) -> CompactedChanges | None
         return None
     changes = CompactedChanges._make(_COMPACTED_CHANGES.unpack(stored))
     return changes if changes.compacted == compacted else None
-
-
-def hashed_bytes(record: bytes, main: int, sub: int, *, is_tombstone: bool) -> bytes:
-    """Return the key and the value of a version as etcd stores them."""
-    if is_tombstone:
-        key = record_key(record)
-        return b"%bt\x0a%b%b" % (_REVISION_KEY.pack(main, b"_", sub), varint(len(key)), key)
-    return _REVISION_KEY.pack(main, b"_", sub) + key_value_bytes(record)
 
 
 def hash_kv_response_slices(engine: Engine, state: StoreState, request: HashKVRequest, header: bytes) -> Slices:
@@ -194,23 +187,22 @@ def _extend(
     engine: Engine, crc: int, first: bytes, last: int, revision: int, compacted: int, rows: int
 ) -> Generator[None, None, int]:
     """Return `crc` extended by what counts for the hash at `revision`, from log key `first` to revision `last`."""
-    budget = SliceBudget(engine.timings, rows)
+    budget, not_compacted = SliceBudget(engine.timings, rows), log_key(compacted + 1, 0)
+    extend = google_crc32c.extend
     for row_key, row in engine.scan(first, log_key(last + 1, 0)):
-        main, sub = parse_log_key(row_key)
-        is_tombstone = trailer(row).kind == TOMBSTONE
-        record = row
-        if main > compacted or (not is_tombstone and _kept(engine, row, main, sub, revision)):
+        record, is_compacted = row, row_key < not_compacted
+        if not is_compacted or _kept(engine, row, revision):
             record = with_value(engine, row)
-            crc = google_crc32c.extend(crc, hashed_bytes(record, main, sub, is_tombstone=is_tombstone))
-        if budget.is_spent_by(record, lookups=int(main <= compacted)):
+            key, value = etcd_version(row_key, record)
+            crc = extend(crc, key + value)
+        if budget.is_spent_by(record, lookups=int(is_compacted)):
             yield
     return crc
 
 
-def _kept(engine: Engine, record: bytes, main: int, sub: int, revision: int) -> bool:
+def _kept(engine: Engine, record: bytes, revision: int) -> bool:
     """Return whether a read at `revision` finds this version, which is at or below the compacted revision."""
-    superseded = engine.get(old_key(record_key(record), main, sub))
-    return superseded is None or unpack_old_version(superseded).superseded_by > revision
+    return record[-TRAILER_BYTES] != TOMBSTONE and not 0 < _superseded_by(engine, record) <= revision
 
 
 class HashCheck(NamedTuple):
@@ -282,7 +274,7 @@ class CheckWalk:
             superseded = 0
             counts = version.main > check.compacted
             if version.kind != TOMBSTONE:
-                superseded = _superseded_by(engine, row, version)
+                superseded = _superseded_by(engine, row)
                 counts = counts or not 0 < superseded <= check.revision
             record = with_value(engine, row) if counts else row
             if counts:
@@ -306,7 +298,7 @@ class CheckWalk:
             version = trailer(row)
             is_logged = key == KV + record_key(row) and engine.get(log_key(version.main, version.sub)) == row
             # The scan is of its start, and the key can have changed since.
-            if (not is_logged or _superseded_by(engine, row, version)) and engine.get(key) == row:
+            if (not is_logged or _superseded_by(engine, row)) and engine.get(key) == row:
                 return False
             if budget.is_spent_by(row, lookups=2):
                 yield
@@ -325,7 +317,8 @@ class CheckWalk:
         self.spans_ahead = (*spans, revision - checked) if count < ROWS_AHEAD_MAX else tuple(spans)
 
 
-def _superseded_by(engine: Engine, record: bytes, version: Trailer) -> int:
+def _superseded_by(engine: Engine, record: bytes) -> int:
     """Return the main revision that has superseded a version, or 0."""
-    old = engine.get(old_key(record_key(record), version.main, version.sub))
+    main, sub = main_and_sub(record)
+    old = engine.get(old_key(record_key(record), main, sub))
     return 0 if old is None else unpack_old_version(old).superseded_by

@@ -50,14 +50,13 @@ from storage.mvcc.records import (
     ROLE_END,
     STATE_KEY,
     TOMBSTONE,
-    TRAILER_BYTES,
     USER,
     USER_END,
     VERSION_KEY,
     LeaseRecord,
     StoreState,
     attachment_key,
-    key_value_bytes,
+    etcd_version,
     lease_key,
     lease_of,
     log_key,
@@ -181,15 +180,8 @@ def _revisions(engine: Engine, state: StoreState) -> Iterator[tuple[bytes, bytes
     compacted, is_compacting = state.compacted, state.finished < state.compacted
     last_compacted, row_key = log_key(max(0, compacted), (1 << 64) - 1), log_key(0, 0)
     for row_key, record in engine.scan(LOG, LOG_END):
-        # This loop decides the speed of a snapshot of small values, so it parses as little as it can.
-        revision = row_key[1:9] + b"_" + row_key[9:]
-        if is_compacting and row_key <= last_compacted and not _survives(engine, record, compacted):
-            continue
-        if record[-TRAILER_BYTES] == TOMBSTONE:
-            key = record_key(record)
-            yield revision + b"t", b"\x0a" + varint(len(key)) + key
-        else:
-            yield revision, key_value_bytes(with_value(engine, record))
+        if not is_compacting or row_key > last_compacted or _survives(engine, record, compacted):
+            yield etcd_version(row_key, with_value(engine, record))
     if max(1, compacted, parse_log_key(row_key)[0]) < state.revision:
         # A restore with a bumped revision left no record at the current one. etcd marks it with an empty record too.
         yield _REVISION.pack(state.revision, b"_", 0), b""

@@ -15,6 +15,7 @@ import resource
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from mmap import PAGESIZE, mmap
+from operator import itemgetter
 from pathlib import Path
 from time import perf_counter, sleep
 from typing import Any, Final
@@ -63,6 +64,9 @@ _BLOCK_BYTES_MAX: Final = 256 << 10
 """Half a shard of the cache. A block that does not fit is read and decompressed again for each lookup."""
 _METADATA_BLOCK_BYTES: Final = 4 << 10
 _BLOOM_BITS_PER_KEY: Final = 10
+_MEMTABLE_BLOOM_RATIO: Final = 0.02
+"""Of its size. The lookup of a key that is new, or in a file, then searches no memtable."""
+_KEY_OF: Final = itemgetter(0)
 _WRITE_BUFFERS_MAX: Final = 3
 _INFO_LOG_BYTES_MAX: Final = 1 << 20
 _MANIFEST_BYTES_MAX: Final = 16 << 20
@@ -94,6 +98,8 @@ def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     options.create_if_missing(True)
     options.set_write_buffer_size(config.memtable_bytes)
     options.set_max_write_buffer_number(_WRITE_BUFFERS_MAX)
+    options.set_memtable_prefix_bloom_ratio(_MEMTABLE_BLOOM_RATIO)
+    options.set_memtable_whole_key_filtering(True)
     options.set_max_background_jobs(_BACKGROUND_JOBS_MAX)
     options.set_max_subcompactions(1)
     options.set_max_open_files(min(_OPEN_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2))
@@ -238,7 +244,7 @@ class RocksEngine:
         self.on_progress()
         batch = WriteBatch(raw_mode=True)
         put = batch.put
-        for key, value in changes:
+        for key, value in sorted(changes, key=_KEY_OF):  # the memtable needs no search to insert after the last key
             if len(key) > _LONG_KEY_BYTES:
                 self._fit_blocks(len(key), len(key))
             if value is None:

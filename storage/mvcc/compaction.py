@@ -90,7 +90,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
         last_main = main
         version = trailer(record)
         if hashed is not None and main > hashed.previous:
-            hashed = hashed.extended(record, main, sub, is_tombstone=version.kind == TOMBSTONE)
+            hashed = hashed.extended(record, main, sub)
         is_tombstone = version.kind == TOMBSTONE and main < target
         if not is_tombstone and not version.previous_main:
             continue

@@ -261,8 +261,8 @@ class KeyCount:
         end = self._boundaries[index + 1] if index + 1 < len(self._boundaries) else None
         keys: Iterator[bytes] = reader.scan_keys(*kv_bounds(self._boundaries[index], end))
         boundaries = [self._boundaries[index]]
-        next(keys, None)
-        boundaries.extend(key[1:] for key in islice(keys, BLOCK_KEYS_SPLIT - 1, None, BLOCK_KEYS_SPLIT))
+        # It stops at the last key, after which RocksDB can have the tombstones of any number of deleted ones.
+        boundaries.extend(key[1:] for key in islice(keys, BLOCK_KEYS_SPLIT, self._counts[index], BLOCK_KEYS_SPLIT))
         counts = [BLOCK_KEYS_SPLIT] * len(boundaries)
         counts[-1] = self._counts[index] - BLOCK_KEYS_SPLIT * (len(boundaries) - 1)
         assert 0 < counts[-1] <= BLOCK_KEYS_SPLIT, f"a split left {counts[-1]} keys: counts and keys disagree"

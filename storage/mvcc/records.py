@@ -290,6 +290,15 @@ def key_value_bytes(record: bytes) -> bytes:
     return record[offset : offset + size]
 
 
+def etcd_version(log_row_key: bytes, record: bytes) -> tuple[bytes, bytes]:
+    """Return the key and the value of a version as etcd stores them, for snapshots and hashes."""
+    revision = b"%b_%b" % (log_row_key[1:9], log_row_key[9:])
+    if record[-TRAILER_BYTES] != TOMBSTONE:
+        return revision, key_value_bytes(record)
+    key = record_key(record)
+    return revision + b"t", b"\x0a" + varint(len(key)) + key
+
+
 def without_value(record: bytes) -> bytes:
     """Return the KeyValue of a record without its value, framed as field 2. The value is not copied."""
     if record[0] == STUB:

@@ -8,6 +8,7 @@ operations can be done.
 from functools import partial
 from typing import Final, Protocol
 
+from protocol.commands import plain_put
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from storage.engine.engine import SliceBudget
@@ -37,7 +38,7 @@ class TxnPath:
     def __init__(self, *, succeeded: bool) -> None:
         self.succeeded = succeeded
         self.operations: list[object] = []
-        """Requests, the `TxnPath` of each nested txn, and None for an empty operation."""
+        """Requests, the `TxnPath` of each nested txn, the tuple of each `plain_put`, and None for an empty one."""
 
     def flatten(self, into: list[object]) -> list[object]:
         """Add the operations with those of nested txns in their places, and return `into`."""
@@ -68,6 +69,8 @@ def _choose(request: TxnRequest, compares: Compares) -> TxnPath:
     for operation in (request.success if path.succeeded else request.failure)[:]:  # an iterator ends by an exception
         name = operation.WhichOneof("request")
         inner = None if name is None else getattr(operation, name)
+        if isinstance(inner, PutRequest):
+            inner = plain_put(inner.SerializeToString()) or inner
         path.operations.append(_choose(inner, compares) if isinstance(inner, TxnRequest) else inner)
     return path
 
@@ -78,7 +81,7 @@ def check_path(path: TxnPath, writer: KeyWriter, store: StoreView) -> None:
     Raises:
         ClientError: for the first invalid put, otherwise for the first invalid range, which is etcd's order.
     """
-    operations = path.flatten([])
+    operations = [each for each in path.flatten([]) if not isinstance(each, tuple)]  # nothing refuses a plain put
     for operation in operations:
         if isinstance(operation, PutRequest):
             check_put_shape(operation)
@@ -110,6 +113,7 @@ class TxnRun:
         self._encode = encode
         self._changes_made = 0
         self._emptied = EmptiedRanges()
+        self._put_response: Encoded = b""
         self.puts = 0
         self.deletes = 0
 
@@ -117,13 +121,14 @@ class TxnRun:
         """Do the operations in order; return `succeeded` and the responses, without header."""
         responses: list[Encoded] = [b"\x10\x01"] if path.succeeded else []
         for operation in path.operations:
+            if isinstance(operation, tuple):
+                responses.append(self._put_plainly(operation[0], operation[1], operation[2]))
+                continue
             if isinstance(operation, TxnPath):
                 # The response of a nested txn has an empty header, as in etcd.
                 field, body = b"\x22", joined([b"\x0a\x00", self.run(operation)])
             elif isinstance(operation, PutRequest):
-                self.puts += 1
-                if self.deletes:
-                    self._emptied.note_put(operation.key)
+                self._count_put(operation.key)
                 field, body = b"\x12", self._changed(do_put(operation, self._writer, self._room))
             elif isinstance(operation, DeleteRangeRequest):
                 self.deletes += 1
@@ -135,6 +140,20 @@ class TxnRun:
             if self._encode:
                 responses.append(framed(b"\x1a", framed(field, body)))
         return joined(responses)
+
+    def _count_put(self, key: bytes) -> None:
+        self.puts += 1
+        if self.deletes:
+            self._emptied.note_put(key)
+
+    def _put_plainly(self, key: bytes, key_field: bytes, value: bytes) -> Encoded:
+        """Return the framed response, which is the same for all plain puts of a txn."""
+        self._count_put(key)
+        self._writer.put_fields(key, key_field, b"\x2a" + value, 0)
+        self._changes_made = self._writer.sub
+        if self._encode and not self._put_response:
+            self._put_response = framed(b"\x1a", framed(b"\x12", self._changed(b"")))
+        return self._put_response
 
     def _changed(self, response: Encoded) -> Encoded:
         assert self._writer.main == self._store.revision + 1, "all changes of a txn have the next revision"

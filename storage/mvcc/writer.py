@@ -41,7 +41,6 @@ from storage.mvcc.records import (
     pack_old_version,
     pack_trailer,
     request_bounds,
-    trailer,
     value_of,
 )
 from storage.mvcc.values import LARGE_BYTES, record_bytes, separate, with_value
@@ -59,6 +58,7 @@ A small request can delete all keys, or put many large values again with `ignore
 """
 DELETION_BYTES: Final = 600
 """Size of the rows of a deletion, without its key, which five of them contain."""
+_OLD_TOMBSTONE: Final = pack_old_version(TOMBSTONE, 0)
 Version = tuple[bytes, int, int, int, int]
 """What a put needs of the live version that it replaces: create revision (a varint), version, main and sub-revision,
 lease.
@@ -164,16 +164,14 @@ class KeyWriter:
     def delete(self, key: bytes, record: bytes) -> None:
         """Delete `key`, whose live version is `record`."""
         changes = self.unwritten.changes
-        version = trailer(record)
-        assert version.kind == PUT, "only a live version is deleted"
+        assert record[-TRAILER_BYTES] == PUT, "only a live version is deleted"
+        main, sub = main_and_sub(record)
         lease = lease_of(record)
-        tombstone = tombstone_frame(key, self.mod) + pack_trailer(
-            TOMBSTONE, self.main, self.sub, version.main, version.sub
-        )
+        tombstone = tombstone_frame(key, self.mod) + pack_trailer(TOMBSTONE, self.main, self.sub, main, sub)
         changes[KV + key] = None
         changes[log_key_parts(LOG, self.main, self.sub)] = tombstone
-        changes[old_key(key, version.main, version.sub)] = pack_old_version(PUT, self.main)
-        changes[old_key(key, self.main, self.sub)] = pack_old_version(TOMBSTONE, 0)
+        changes[old_key(key, main, sub)] = pack_old_version(PUT, self.main)
+        changes[old_key(key, self.main, self.sub)] = _OLD_TOMBSTONE
         if lease:
             changes[attachment_key(lease, key)] = None
         self._recent_versions.pop(key, None)

@@ -54,7 +54,7 @@ COMPILED_MODULES: Final = {
         "check_quorum configuration core election follower forwarding invariants lazy_followers leader lease_requests"
         " log membership pending_writes progress proposals quorum read_index roles snapshot state transfer"
     ),
-    "storage": ("alarms dedup key_ranges leases"),
+    "storage": ("alarms dedup hash key_ranges leases"),
     "storage/engine": ("disk engine rocksdb"),
     "storage/mvcc": (
         "apply compare encoding guarded_put history key_count listings postponed range reads records stamps store txn "

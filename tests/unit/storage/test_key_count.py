@@ -97,6 +97,23 @@ def test_count_scans_at_most_two_blocks(engine: RocksEngine) -> None:
     assert watched.walked <= 2 * BLOCK_KEYS_MAX
 
 
+def test_split_does_not_read_past_the_last_key_of_its_block(engine: RocksEngine) -> None:
+    """That step would pass the tombstones of all keys that were deleted there, again at each split."""
+    keys = [b"%06d" % number for number in range(BLOCK_KEYS_MAX + 1)]
+
+    class Tombstones:
+        def scan_keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
+            yield from engine.scan_keys(start, end)
+            raise AssertionError("it has looked for one more")
+
+    counts = KeyCount()
+    for key in keys:
+        counts.add(key)
+    engine.write([(b"k" + key, b"") for key in keys])
+    counts.split_large_blocks(Tombstones())
+    counts.check(engine)
+
+
 def test_ranges_with_keys_omit_deleted_blocks(engine: RocksEngine) -> None:
     """Every live key is in one of the ranges, in order. They contain no block without live keys."""
     keys = [b"%05d" % number for number in range(10_000)]

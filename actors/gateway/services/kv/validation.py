@@ -234,18 +234,19 @@ class _TxnCheck:
         if puts or deleted:
             self.has_put = self.has_put or bool(puts)
             self.writes = True
-        if self.writes_twice or (not nested and len(puts) + len(deleted) < (1 if inner else 2)):
+        self.writes_twice = self.writes_twice or len(set(puts)) < len(puts)
+        if self.writes_twice or not (nested or ((puts or deleted) if inner else (puts and deleted))):
             return NO_WRITES
         return (yield from self._join(puts, deleted, nested))
 
     def _put(self, put: rpc.PutRequest, puts: list[bytes]) -> ErrorCode:
-        key = put.key
+        key, is_copied = put.key, put.ignore_value
         puts.append(key)
-        if put.ignore_value:
+        if is_copied:
             self.copied_keys[key] = None
         if len(key) > KEY_LIMIT_BYTES_MIN:
             self.long_keys.append(key)
-        return check_put(put)
+        return check_put(put) if is_copied or put.ignore_lease or not key else ErrorCode.OK
 
     def _join(self, puts: list[bytes], deleted: list[KeyRange], nested: list[tuple[Writes, Writes]]) -> Steps[Writes]:
         """Return what a branch writes, and set `writes_twice` by etcd's rules (etcd-semantics, rule 21).
@@ -264,7 +265,7 @@ class _TxnCheck:
                     self.writes_twice = self.writes_twice or joined.overlap_puts(branch)
             joined = joined.merge(success).merge(failure)
         own = Writes(puts, ())
-        self.writes_twice = self.writes_twice or len(set(puts)) < len(puts) or joined.overlap_puts(own)
+        self.writes_twice = self.writes_twice or joined.overlap_puts(own)
         return joined.merge(own)
 
 
