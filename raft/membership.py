@@ -585,6 +585,14 @@ class MembershipChangeQueue(RequestTable[MemberChange]):
                     {"change": ChangeKind(request.change.kind).name, "member": f"{request.change.member:x}"},
                 )
 
+    def stays_alone(self) -> bool:
+        """Whether this leader is the only member, and no other can come without a new request of its own."""
+        state = self._state
+        tables = committed_configuration(state), state.configuration
+        has_others = any(len(each.members) > 1 or bool(each.awaited()) for each in tables)
+        is_adding = any(request.change.kind == ChangeKind.ADD for request in self.waiting)
+        return state.leading is not None and not has_others and not is_adding
+
     def is_idle(self) -> bool:
         """Whether this leader can start a change of its own."""
         return self.in_flight is None and self._can_start_change()

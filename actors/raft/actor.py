@@ -645,6 +645,7 @@ class RaftActor(ActorEffects):
             version=configuration.version,
             is_sudden=core.leader == NO_MEMBER and core.elections.has_heard_leader(),
             is_joining=configuration.is_joining(core.member),
+            alone_from=core.log.last.index if core.changes.stays_alone() else None,
         )
         self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)

@@ -137,7 +137,8 @@ class LeadershipChanged(LocalMessage):
 
     Proposals that were pending under another term or leader may be lost. `is_sudden`: the last leader was heard within
     the election timeout, so the lack of one does not show that this member is cut off. `is_joining`: the change that
-    makes this member a voter is not complete, although `members` shows it as one.
+    makes this member a voter is not complete, although `members` shows it as one. `alone_from`: this is the
+    only member, and stays so until this gateway asks to add one. No other has known an entry after that index.
     """
 
     term: Term
@@ -146,6 +147,7 @@ class LeadershipChanged(LocalMessage):
     version: Version = NEWEST
     is_sudden: bool = False
     is_joining: bool = False
+    alone_from: Index | None = None
 
 
 class BatchCommitted(LocalMessage):

@@ -115,6 +115,12 @@ def test_keep_alive_at_leader_takes_the_listed_turns(size: int) -> None:
     assert turns == listed_turns("A keep-alive")
 
 
+def test_get_at_the_only_member_takes_the_listed_turns() -> None:
+    cluster = SteadyCluster(1)
+    turns = cluster.turns_of(lambda: cluster.client.ask(cluster.leader, "range", rpc.RangeRequest(key=b"pod")))
+    assert turns == listed_turns("A get with one member")
+
+
 def test_keep_alive_at_follower_takes_seven_turns() -> None:
     cluster = SteadyCluster(3)
     follower = cluster.followers[0]

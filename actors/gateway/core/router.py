@@ -65,6 +65,7 @@ from storage.spool import Body
 BARRIER: Final = linearizable(ReadKind.BARRIER)
 """A read of nothing: after its answer, this member has applied all that was committed before."""
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
+_RANGE: Final = int(ReadKind.RANGE)
 _AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
 
 
@@ -91,6 +92,9 @@ class Core:
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
         self.is_joining = False
         """Whether this member is to vote, but the change is not complete: the quorum cannot count on it yet."""
+        self.has_added_member = False
+        """Whether this gateway has ever tried that. The new member can serve clients before raft's report is read."""
+        self._alone_from: int | None = None
         self._version = OLDEST
         """The cluster version in the newest table. It can be too high until this member has caught up."""
         self._new_commands = {int(CommandKind[name]): name for name in too_new("command", OLDEST)}
@@ -270,10 +274,22 @@ class Core:
             self._ask_log(call, route, body)
             return
         self.open(call, is_long=route.is_long)
-        if route.queue is Queue.SERIALIZABLE and (self.watermark.is_caught_up or call.credentials.is_node):
+        if self._needs_no_index(call, route):
             self.reads.serializable.add(call, route.kind, body)
         else:
             self.reads.linearizable.add(call, route.kind, body)
+
+    def _needs_no_index(self, call: Call, route: Route) -> bool:
+        """Whether a read can go directly to the applier.
+
+        All that clients of an only member have seen has passed its `Watermark`, so a serializable range is linearizable
+        there. Barriers and health checks ask more than that.
+        """
+        is_caught_up, is_node = self.watermark.is_caught_up, call.credentials.is_node
+        if route.queue is Queue.SERIALIZABLE:
+            return is_caught_up or is_node
+        is_alone = self._alone_from is not None and self._alone_from <= self.watermark.applied
+        return is_alone and not self.has_added_member and is_caught_up and not is_node and route.kind == _RANGE
 
     def _ask_log(self, call: Call, route: Route, body: bytes) -> None:
         if len(body) > self._request_bytes_max:
@@ -405,7 +421,7 @@ class Core:
 
     def _on_leadership_changed(self, message: LeadershipChanged) -> None:
         self.members, self._version = message.members, message.version
-        self.is_joining = message.is_joining
+        self.is_joining, self._alone_from = message.is_joining, message.alone_from
         self._update_role()
         now = self.scheduler.now
         self.streams.require_leader.on_leader_changed(message.leader, now, is_sudden=message.is_sudden)

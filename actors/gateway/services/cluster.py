@@ -128,6 +128,7 @@ class ClusterService:
     def _add(self, call: Call) -> Steps:
         request = rpc.MemberAddRequest.FromString(call.body)
         urls = _peer_urls(request.peerURLs)
+        self._core.has_added_member = True
         member = member_id_of(list(urls), str(self._core.unix_ns() // 1_000_000_000))
         answer = yield from self._change(call, MemberChange(ChangeKind.ADD, member, urls, request.isLearner))
         listed = rpc.MemberListResponse.FromString(whole(answer))

@@ -18,6 +18,7 @@ from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark, Lo
 from protocol.errors import ErrorCode, InvariantViolation
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
+from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.messages.raft_backup import LogRead, PointApplied, ReadLog
 from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
@@ -867,3 +868,22 @@ def test_a_backup_that_ends_at_another_time_is_of_another_history_also_at_a_new_
     entries = Entry(Term(1), Index(10), 0, with_time(b"", 1000)), Entry(Term(2), Index(11), EntryKind.NOOP, b"")
     log = RaftLog(LogPosition(Term(1), Index(9)), entries)
     assert _contradicts(log, (index, index - 9, 2, unix_ms, 0)) is (unix_ms != 1000)
+
+
+@pytest.mark.parametrize("other", ["none", "awaited", "uncommitted", "waiting"])
+def test_new_gateway_hears_that_its_member_is_alone_only_if_no_other_can_come(other: str) -> None:
+    driver = RaftDriver(1)
+    driver.open()
+    core = driver.actor.core
+    assert core is not None
+    while not core.changes.is_idle():
+        driver.wait()
+        driver.persist()
+    add = MemberChange(ChangeKind.ADD, N2, ("http://n2:2380",))
+    changes = {"uncommitted": [add], "waiting": [MemberChange(ChangeKind.HOLD_VERSION, N1), add]}.get(other, [])
+    driver.turn(*(gateway_raft.ChangeMembers(batch_number=at, change=each) for at, each in enumerate(changes, 1)))
+    if other == "awaited":
+        core.configuration.returning[N2] = core.configuration.members[N1]._replace(peer_urls=add.peer_urls)
+    driver.turn(lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(9)))
+    told = driver.sent(gateway_raft.LeadershipChanged)[-1]
+    assert told.alone_from == (core.log.last.index if other == "none" else None)
