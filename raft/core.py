@@ -31,7 +31,7 @@ from raft.membership import MembershipChangeQueue
 from raft.pending_writes import NOTHING_READY, Ready
 from raft.proposals import ProposalQueue
 from raft.read_index import ReadIndexQueue, ReleasedLeaseRequests, ReleasedRead
-from raft.roles import Cause, Role
+from raft.roles import Cause
 from raft.settings import RaftConfig
 from raft.state import MemberState, RecoveredState
 from raft.transfer import LeadershipTransfer
@@ -122,18 +122,6 @@ class Raft(MemberState):
             if table.pending:
                 due = min(due, table.due)
         return due
-
-    def can_defer_persisted(self) -> bool:
-        """Whether writes are in progress whose `persisted` would only be recorded, until a peer's message arrives."""
-        if self.pending_writes.acknowledged == self.pending_writes.ticket or self.pending_writes.mark_in_flight:
-            return False
-        leading, durable = self.leading, self.log.durable
-        if leading is None:
-            return self.role is Role.FOLLOWER and self.commit <= durable
-        for progress in leading.progress.values():
-            if progress.matched > durable:
-                return False
-        return len(self.configuration.voters) > 1
 
     # --- events -----------------------------------------------------------------------------------
 

@@ -52,11 +52,6 @@ def _packets(bodies: list[bytes]) -> list[list[bytes]]:
     return packets
 
 
-def _sender_of(packet: bytes) -> str:
-    name: bytes = _unpack_head(packet)[2]
-    return name.rstrip(b"\0").decode()
-
-
 def local_address(actor: str, incarnation: Incarnation, directory: Path = Path(RUN_DIR)) -> str:
     """Return the address of `actor`; `directory` is that of the node's sockets."""
     return f"ipc://{directory}/{actor}.{incarnation}"
@@ -89,7 +84,7 @@ class LocalLinks:
         self._address = local_address(actor, incarnation, directory)
         self.pull_socket: PullSocket | PyzmqPullSocket
         if context is None:
-            self.pull_socket = PullSocket(sockets, sys.maxsize, sender_of=_sender_of)
+            self.pull_socket = PullSocket(sockets, sys.maxsize)
         else:
             self.pull_socket = PyzmqPullSocket(sockets, context, sys.maxsize)
         self.pull_socket.listen(self._address)
@@ -155,11 +150,6 @@ class LocalLinks:
         push_socket = self._push_sockets.get(to)
         return 0 if push_socket is None else push_socket.unsent_bytes
 
-    def mute(self, sender: str | None) -> None:
-        """As `PullSocket.mute`. pyzmq's sockets cannot tell the senders apart, so there each packet starts a turn."""
-        if isinstance(self.pull_socket, PullSocket):
-            self.pull_socket.mute(sender)
-
     def receive(self) -> list[tuple[str, list[bytes]]]:
         """Return the packets that have arrived: for each, the sending actor and the messages.
 
@@ -174,7 +164,7 @@ class LocalLinks:
                 continue
             if incarnation > known:
                 last = 0
-            sender = self._names.get(name) or self._names.setdefault(name, _sender_of(packet))
+            sender = self._names.get(name) or self._names.setdefault(name, name.rstrip(b"\0").decode())
             if packet_number != last + 1:
                 raise LinkBroken(f"from {sender}: packet {packet_number} after {last}")
             self._received[name] = (incarnation, packet_number)

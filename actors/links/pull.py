@@ -57,7 +57,7 @@ class PullSocket:
             senders. Above a limit, the connection that uses most memory is closed.
         accept_tls: accepts the connections of a listener in other threads, and passes them on after their TLS
             handshake; returns the function that closes the listener. Only for addresses with the scheme `tls`.
-        sender_of: returns a name for `mute` and `has_sender` from the first trusted message of a connection.
+        sender_of: returns a name for `has_sender` from the first trusted message of a connection.
         unknown_bytes_max: limit of the messages of all unknown senders that one `take` returns; others are dropped.
     """
 
@@ -85,7 +85,6 @@ class PullSocket:
         self._accept_tls = accept_tls
         self._sender_of = sender_of
         self._unknown_bytes_max = self._unknown_bytes_left = unknown_bytes_max
-        self._muted: _Sender | None = None
         self._listeners: list[socket.socket] = []
         self._close_tls_listeners: list[Callable[[], None]] = []
         self._senders: dict[int, _Sender] = {}
@@ -118,9 +117,7 @@ class PullSocket:
         self._sockets.register(listener, _IN, partial(self._accept, listener))
 
     def take(self) -> list[bytes]:
-        """Return the messages that `SocketPoller.wait` has read since the last call, and those of a muted sender."""
-        if self._muted is not None:
-            self._read(self._muted, _IN)
+        """Return the messages that `SocketPoller.wait` has read since the last call."""
         arrived = self.arrived
         if arrived:
             self.arrived = []
@@ -130,17 +127,6 @@ class PullSocket:
     def has_sender(self, name: str) -> bool:
         """Whether a known sender of this name has an open connection."""
         return name in [sender.name for sender in self._senders.values()]
-
-    def mute(self, name: str | None) -> None:
-        """Let the messages of this sender, if it is connected, end no `SocketPoller.wait`; those of all others do."""
-        if self._muted is not None:
-            self._sockets.modify(self._muted.connection.fileno(), _IN)
-        self._muted = None
-        for descriptor, sender in self._senders.items():
-            if sender.name == name:
-                self._muted = sender
-                self._sockets.modify(descriptor, 0)
-                return
 
     def _accept(self, listener: socket.socket, _events: int) -> None:
         try:
@@ -258,8 +244,6 @@ class PullSocket:
     def _disconnect(self, sender: _Sender) -> None:
         self._unfinished_bytes[sender.known] -= sender.buffered_bytes
         sender.buffered_bytes = 0
-        if sender is self._muted:
-            self._muted = None
         descriptor = sender.connection.fileno()
         self._sockets.unregister(descriptor)
         del self._senders[descriptor]

@@ -35,7 +35,7 @@ from actors.raft.timelines import Timelines
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source, earlier
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Effect, Halt, Mute, Send, SendOperator, SendPeer
+from actors.runtime.effects import Effect, Halt, Send, SendOperator, SendPeer
 from actors.runtime.scheduler import Timer
 from config.cluster import RaftConfig
 from protocol import codec
@@ -221,7 +221,6 @@ class RaftActor(ActorEffects):
         self._last_leadership: tuple[int, MemberId, Configuration] | None = None
         self._early_reply: BatchCommitted | None = None
         """To be sent if the next entry for the applier has this index and term."""
-        self._is_wal_muted = False
         self._previous_leader = NO_MEMBER
         self._transfer_batch_number: int | None = None
         self._stopping_until = Millis(0)
@@ -324,9 +323,6 @@ class RaftActor(ActorEffects):
             self._emit_to_applier(core)
         if needs_snapshot_or_cut(core):
             self.snapshots.hook.plan()
-        if core.can_defer_persisted() != self._is_wal_muted:
-            self._is_wal_muted = not self._is_wal_muted
-            self.emit(Mute("wal" if self._is_wal_muted else None))
         self.scheduler.now = now
         return self._audible(self.scheduler.end_turn())
 
@@ -354,7 +350,6 @@ class RaftActor(ActorEffects):
         told = (core.term, core.leader, membership.committed_configuration(core))
         assert self._last_leadership == told, "the gateway knows the leader and the committed members"
         assert not core.proposals.refused, "no refusal waits for another turn"
-        assert self._is_wal_muted == core.can_defer_persisted(), "the WAL actor is heard if a commit waits for it"
         assert self._stop_hook.is_planned or not self.backup.is_finishing, "peers are ignored only before a stop"
         if not self.snapshots.installing and not core.lacks_store:
             assert self._leading_term == (None if core.leading is None else core.term), "only a leader expires leases"

@@ -57,18 +57,6 @@ class SendPeer:
         return f"SendPeer({self.to:x}, {self.body!r}, {self.bulk}, {self.actor!r})"
 
 
-class Mute:
-    """From now on, messages of this node's actor `sender` start no turn; None ends that.
-
-    They are handled in the next turn that has another cause. So each turn knows as much as without `Mute`.
-    """
-
-    __slots__ = ("sender",)
-
-    def __init__(self, sender: str | None) -> None:
-        self.sender = sender
-
-
 @dataclass(frozen=True, slots=True)
 class UpdatePeers:
     """Replace the members and the peer URLs to try for each."""
@@ -154,4 +142,4 @@ class Halt:
 
 
 PeerEffect = SendPeer | SendToUrl | UpdatePeers | UpdateTimeline | DialPeer
-Effect = Send | PeerEffect | Mute | RunInBackground | SpawnHelper | SendOperator | Log | Halt
+Effect = Send | PeerEffect | RunInBackground | SpawnHelper | SendOperator | Log | Halt

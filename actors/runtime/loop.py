@@ -25,7 +25,6 @@ from actors.runtime.effects import (
     Effect,
     Halt,
     Log,
-    Mute,
     RunInBackground,
     Send,
     SendOperator,
@@ -117,9 +116,6 @@ class BaseActorLoop:
                         text = f"{effect.message.kind} to {effect.to} has {len(body)} bytes, and no limit or spool"
                         self._contain(InvariantViolation(text), "message")
                     self._links.stage(effect.to, body)
-            elif isinstance(effect, Mute):
-                if self._links is not None:
-                    self._links.mute(effect.sender)
             elif isinstance(effect, Log):
                 self._recent_events.append(("log", effect.event, effect.fields))
                 getattr(self._log, effect.level)(effect.event, **effect.fields)

@@ -20,7 +20,6 @@ from actors.runtime.effects import (
     Effect,
     Halt,
     Log,
-    Mute,
     RunInBackground,
     Send,
     SendOperator,
@@ -181,7 +180,6 @@ class Process:
         self._rng = node.rng
         self._source = Source(self.name)
         self._mailbox: deque[MailboxItem] = deque()
-        self._muted: str | None = None
         self._busy_until_us = 0
         self._work_us = 0
         """What the work of the last turn has cost."""
@@ -232,7 +230,7 @@ class Process:
         if not self.alive:
             return
         self._mailbox.append(item)
-        if not self._mail_planned and (item.source.actor != self._muted or item.source.member != NO_MEMBER):
+        if not self._mail_planned:
             self._mail_planned = True
             world = self.world
             now_us = world.now_us
@@ -444,8 +442,6 @@ class Process:
                 self._checked(effect.body)
                 self.world.logs.on_send_peer(self.node.name, self.actor)
                 self.node.send_peer(self, effect, leave_us)
-            elif isinstance(effect, Mute):
-                self._muted = effect.sender  # the mailbox is empty: this turn has just taken all
             elif isinstance(effect, RunInBackground):
                 self._run_in_background(effect, leave_us)
             elif isinstance(effect, SpawnHelper):

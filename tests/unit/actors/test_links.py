@@ -76,36 +76,6 @@ def receive(links: LocalLinks, count: int = 1) -> list[tuple[str, list[bytes]]]:
     return arrived
 
 
-@pytest.mark.parametrize("local_context", ["direct"], indirect=True)
-def test_muted_sender_ends_no_wait_and_is_read_in_each_turn(sender: Sender, raft: LocalLinks) -> None:
-    def send(links: LocalLinks, body: bytes) -> bool:
-        """Return whether the receiver would wake."""
-        links.stage("raft", body)
-        links.flush()
-        return bool(select.select([raft.sockets], [], [], 0)[0])
-
-    wal, gateway = sender(1), sender(1, "gateway")
-    for links in (wal, gateway):
-        send(links, b"first")
-        receive(raft)
-    raft.mute("wal")
-    assert not send(wal, b"recorded")
-    assert send(gateway, b"needed")
-    raft.sockets.wait(0)
-    assert raft.receive() == [("gateway", [b"needed"]), ("wal", [b"recorded"])]
-
-    assert not send(wal, b"needed later")
-    raft.mute(None)
-    raft.sockets.wait(0)
-    assert raft.receive() == [("wal", [b"needed later"])]
-
-    raft.mute("wal")
-    wal.disconnect("raft")
-    raft.sockets.wait(0)
-    raft.mute(None)
-    assert raft.receive() == []
-
-
 def test_messages_of_one_turn_are_sent_in_one_packet(sender: Sender, raft: LocalLinks) -> None:
     wal = sender(1)
     for body in (b"a", b"b", b"c"):
