@@ -12,6 +12,8 @@ from tools.bench.target import Target, cpu_seconds, pss_bytes
 PODS: Final = 20_000
 LISTED_PODS: Final = 5_000
 SMALL_KEYS: Final = 500_000
+CHURNED_KEYS: Final = 125_000
+LEASES: Final = 10_000
 UPDATES_PER_S: Final = 300
 
 
@@ -45,7 +47,9 @@ class PodLoads:
                 "snapshot save of pods and small keys, ms": self._run("snapshot", target)["all"][0]
             },
             "keys memory": lambda target: {"memory with pods and small keys, MiB": pss_bytes(target.pids()) / 2**20},
+            "keys hash": lambda target: {"HashKV of pods and small keys, ms": self._run("hash", target)["all"][0]},
             "keys restart": self._restart,
+            "keys churn": self._churn,
         }
 
     def put_pods(self, target: Target) -> None:
@@ -86,6 +90,15 @@ class PodLoads:
         # Watches that are a moment behind must not lose their revisions.
         p99_ms = percentile(self._updates(target, defragment=True, history=UPDATES_PER_S), 99)
         return {"updates beside compaction and defragmentation: p99, ms": p99_ms}
+
+    def _churn(self, target: Target) -> Figures:
+        keys, leases = self._scaled(CHURNED_KEYS), self._scaled(LEASES)
+        took = self._run("churn", target, requests=keys, leases=leases)
+        return {
+            f"load {keys:,} more small keys by txns, ms": took["load"][0],
+            "delete them, ms": took["delete"][0],
+            f"then grant {leases:,} leases with a key each, ms": took["leases"][0],
+        }
 
     def _restart(self, target: Target) -> Figures:
         target.cluster.kill_everything()

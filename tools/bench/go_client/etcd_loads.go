@@ -65,15 +65,22 @@ func guardedUpdate(url string, clients, _ int) request {
 	}
 }
 
-func getBesideWatches(url string, clients, _ int) request {
+func plainPut(url string, _, _ int) request {
 	etcd := connect(url)
-	inParallel(clients, 1, func(client, _ int) { must(etcd.Put(ctx, key(client), value)) })
-	for number := range idleWatches {
-		watch(etcd, fmt.Sprintf("/bench/kind%d/", number))
-	}
-	return func(client, _ int) {
-		if len(must(etcd.Get(ctx, key(client))).Kvs) != 1 {
-			log.Fatal("a key is missing")
+	return func(client, _ int) { must(etcd.Put(ctx, key(client), value)) }
+}
+
+func getBesideWatches(options ...clientv3.OpOption) func(url string, clients, _ int) request {
+	return func(url string, clients, _ int) request {
+		etcd := connect(url)
+		inParallel(clients, 1, func(client, _ int) { must(etcd.Put(ctx, key(client), value)) })
+		for number := range idleWatches {
+			watch(etcd, fmt.Sprintf("/bench/kind%d/", number))
+		}
+		return func(client, _ int) {
+			if len(must(etcd.Get(ctx, key(client), options...)).Kvs) != 1 {
+				log.Fatal("a key is missing")
+			}
 		}
 	}
 }

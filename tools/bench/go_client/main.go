@@ -17,12 +17,15 @@ import (
 	"strconv"
 	"sync"
 	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 var (
 	clients      = flag.Int("clients", 64, "requests in flight")
 	requests     = flag.Int("requests", 0, "requests of all clients, or small keys")
 	pods         = flag.Int("pods", 0, "pods in the store")
+	leases       = flag.Int("leases", 0, "leases to grant")
 	history      = flag.Int("history", 0, "older versions of pods in the store")
 	synthetic    = flag.Bool("synthetic", false, "values of 6 kB, half of each random, in place of pods")
 	rate         = flag.Int("rate", 300, "updates per second")
@@ -35,13 +38,17 @@ var (
 
 var loads = map[string]func(urls []string){
 	"go guarded update": closedLoop(guardedUpdate),
-	"go get":            closedLoop(getBesideWatches),
+	"go get":            closedLoop(getBesideWatches()),
+	"go local get":      closedLoop(getBesideWatches(clientv3.WithSerializable())),
+	"go put":            closedLoop(plainPut),
 	"go keep-alive":     closedLoop(keepAlive),
 	"go watch events":   closedLoop(watchEvents),
 	"kubernetes create": closedLoop(kubernetesCreate),
 	"kubernetes update": closedLoop(kubernetesUpdate),
 	"put pods":          putPods,
 	"put small keys":    putSmallKeys,
+	"hash":              hashKeys,
+	"churn":             churn,
 	"list pods":         listPods,
 	"catch up":          catchUp,
 	"snapshot":          saveSnapshot,

@@ -20,7 +20,7 @@ import (
 
 const (
 	pagePods       = 500
-	smallKeysInTxn = 16
+	smallKeysInTxn = 100
 	updatesMax     = 4000 // in flight; more are noted as "dropped", so that a stopped server does not fill our memory
 	putAttempts    = 30   // a timeout near the end must not waste a load of many minutes
 	updateTimeout  = 30 * time.Second
@@ -73,13 +73,36 @@ func putPods(urls []string) {
 }
 
 func putSmallKeys(urls []string) {
-	etcd := connect(urls[0])
+	putInTxns(connect(urls[0]), "/small/")
+}
+
+func putInTxns(etcd *clientv3.Client, prefix string) {
 	forEach(*requests/smallKeysInTxn, func(txn int) {
 		puts := make([]clientv3.Op, smallKeysInTxn)
 		for at := range puts {
-			puts[at] = clientv3.OpPut(fmt.Sprintf("/small/%012d", txn*smallKeysInTxn+at), string(randomBytes(104)))
+			puts[at] = clientv3.OpPut(fmt.Sprintf("%s%012d", prefix, txn*smallKeysInTxn+at), string(randomBytes(104)))
 		}
 		must(etcd.Txn(ctx).Then(puts...).Commit())
+	})
+}
+
+func hashKeys(urls []string) {
+	maintenance := pb.NewMaintenanceClient(connect(urls[0]).ActiveConnection())
+	defer noteSince("all", time.Now())
+	must(maintenance.HashKV(ctx, &pb.HashKVRequest{}))
+}
+
+// churn loads small keys and deletes them. Then it puts keys with a lease each, right before the deleted ones.
+func churn(urls []string) {
+	etcd, prefix, began := connect(urls[0]), "/churn/"+runID, time.Now()
+	putInTxns(etcd, prefix+"/small/")
+	noteSince("load", began)
+	began = time.Now()
+	must(etcd.Delete(ctx, prefix, clientv3.WithPrefix()))
+	noteSince("delete", began)
+	defer noteSince("leases", time.Now())
+	forEach(*leases, func(number int) {
+		must(etcd.Put(ctx, fmt.Sprintf("%s/leased/%012d", prefix, number), "v", clientv3.WithLease(must(etcd.Grant(ctx, 3600)).ID)))
 	})
 }
 
