@@ -112,6 +112,7 @@ FULL: Final[tuple[Part, ...]] = (
     ("random requests against etcd, 10 minutes", ["tools.random_requests", "--minutes", "10"]),
     ("survival, 10 minutes", chaos("survival", "--rounds=10")),
     ("bursts, 10 minutes", chaos("bursts", "--rounds=10")),
+    ("record of costs", ["tools.bench.costs"]),
     ("benchmark, one round", ["tools.bench.compare_servers", "--rounds", "1", "--scale", "0.1"]),
 )
 TESTS_OF_ALL_FILES: Final = (

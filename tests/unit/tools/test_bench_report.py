@@ -10,6 +10,7 @@ from clusters import wait_until
 
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.compare_servers import selected
+from tools.bench.costs.__main__ import rises
 from tools.bench.kwok import latencies, parse_metrics
 from tools.bench.load_runners import busy_processes, h2load_rate
 from tools.bench.load_table import CASES, INFLIGHT, Case
@@ -110,3 +111,13 @@ def test_objective_of_kubernetes_is_the_worst_p99_of_frequent_calls_for_one_obje
     ]
     figures = latencies(parse_metrics("\n".join(lines)))
     assert list(figures.values()) == pytest.approx([10_000, 190, 910, 14, 2, 0])
+
+
+def test_cost_fails_if_it_rises_by_over_a_twentieth_or_is_not_recorded() -> None:
+    recorded = {"put": {"calls": 1000, "turns": 6}}
+    assert not rises(recorded, {"put": {"calls": 1050, "turns": 5}})
+    assert rises(recorded, {"put": {"calls": 1051, "turns": 7}, "get": {"calls": 9}}) == [
+        "put: 1,051 calls instead of 1,000",
+        "put: 7 turns instead of 6",
+        "get: 9 calls instead of 0",
+    ]

@@ -38,12 +38,8 @@ def opening() -> bytes:
     return PREFACE + frame(SETTINGS, 0, 0, settings) + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_BYTES))
 
 
-def heads(path: str) -> tuple[bytes, bytes]:
-    """Return the header block of the first call of a connection, and of all later calls.
-
-    Like gRPC's clients, the first block adds its fields to the dynamic table, and later blocks refer to them.
-    """
-    fields = [
+def header_fields(path: str) -> list[tuple[str, str]]:
+    return [
         (":method", "POST"),
         (":scheme", "http"),
         (":path", path),
@@ -51,7 +47,14 @@ def heads(path: str) -> tuple[bytes, bytes]:
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ]
-    encoder = Encoder()
+
+
+def heads(path: str) -> tuple[bytes, bytes]:
+    """Return the header block of the first call of a connection, and of all later calls.
+
+    Like gRPC's clients, the first block adds its fields to the dynamic table, and later blocks refer to them.
+    """
+    fields, encoder = header_fields(path), Encoder()
     return bytes(encoder.encode(fields)), bytes(encoder.encode(fields))
 
 
