@@ -125,7 +125,7 @@ def counts_at_rest(directory: Path, processes: list[psutil.Process]) -> list[int
 
 def measure(members: int, directory: Path) -> Costs:
     """Return the costs at the leader of a new cluster: the lower quartiles, because timers add to some samples."""
-    command, costs = [sys.executable, "-m", node.__name__, str(directory)], {}
+    command, costs = [sys.executable, "-c", f"from {node.__name__} import main; main()", str(directory)], {}
     with ExitStack() as stack:
         cluster = stack.enter_context(closing(ActdCluster(directory / "cluster", members, SETTINGS, command=command)))
         cluster.launch()

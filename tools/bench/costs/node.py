@@ -31,7 +31,7 @@ def _count(directory: Path) -> None:
     sys.setprofile(on_event)
 
 
-if __name__ == "__main__":
+def main() -> None:
     time.perf_counter = float  # work takes no time, so the speed of the machine ends no slice and no turn
     # On one core, without preemption and without a disk, the actors run in nearly the same order each time.
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
