@@ -124,8 +124,9 @@ class Repairs:
             and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
         ):
             return "wait", "a person: the only voter is not at its address, so it may be a drill (`member update`)"
-        if request.damage == Damage.EMPTY.value and member in committed.returning and self._is_contested():
-            return "wait", "a person: its own timeline still has a leader (`actd timeline show`)"
+        is_empty_and_awaited = request.damage == Damage.EMPTY.value and member in committed.returning
+        if is_empty_and_awaited and not record.is_allowed and self._is_contested():
+            return "wait", "the other members of its timeline, which have not left it (`actd timeline show`)"
         # Its settings can be older than the table, so they count only if it gets no answers.
         if is_unreached and member in committed.returning and request.old_store == record.store != NO_STORE:
             peer_urls = moved_urls(record, parse_peer_urls(request.peer_urls) or ())

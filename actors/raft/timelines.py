@@ -557,8 +557,8 @@ class Timelines:
             self._judge(core, now)
 
     def is_contested(self) -> bool:
-        """Whether a related timeline has a leader. A node without data could not tell which of the two is its own."""
-        return any(each.comparison.parting is not None and each.report.has_leader for each in self.rivals.values())
+        """Whether a timeline that this one has left is still heard. A node without data can belong to either."""
+        return any(each.is_vouched and each.comparison.ours for each in self.rivals.values())
 
     def views(self) -> tuple[recovery.RivalView, ...]:
         """Return what an operator is shown of each rival."""

@@ -185,7 +185,7 @@ def test_lost_member_returns_at_another_address_if_it_knows_its_old_directory(re
 
 
 @pytest.mark.parametrize("others_run", [False, True])
-def test_empty_node_is_not_taken_from_a_timeline_that_has_a_leader(*, others_run: bool) -> None:
+def test_empty_node_is_not_taken_from_a_timeline_that_still_has_members(*, others_run: bool) -> None:
     world, node = recovered()
     if others_run:
         world.links_cut = {frozenset((node.member, other)) for other in (2, 3)}
@@ -195,8 +195,10 @@ def test_empty_node_is_not_taken_from_a_timeline_that_has_a_leader(*, others_run
         write(world)
         world.links_cut.clear()
         world.pass_time(2 * ELECTION_MS)
+        world.node("n2").crash()
+        world.pass_time(2 * ELECTION_MS)
     reply = ask_for_repair(node, "http://n2:2380", 0, "empty")
-    assert (reply.verdict, "has a leader" in reply.reason) == ("wait" if others_run else "replaced", others_run)
+    assert (reply.verdict, "have not left" in reply.reason) == ("wait" if others_run else "replaced", others_run)
 
 
 def test_member_whose_removal_was_half_done_stays_out() -> None:
