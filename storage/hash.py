@@ -12,13 +12,14 @@ hashes them while it walks them (`CompactedChanges`).
 
 A periodic `HashCheck` covers a part of the history. A log entry names the part, with the revision and the compacted
 revision at that entry. The same versions count as in HashKV, and for the newest version of a key the row for current
-reads is compared too. A complete check, which verifies a copied store, covers the whole history at once.
+reads is compared too. A complete check, which verifies a copied store, covers the whole history at once, and
+also leases, rights and the number of keys.
 
 Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied or
 physically compacted since, or on which rows are stubs; successive checks cover the whole history, then start again.
 """
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
@@ -52,7 +53,10 @@ from storage.mvcc.records import (
     USER_END,
     WALKED_KEY,
     StoreState,
+    attached_key,
+    attachment_key,
     etcd_version,
+    lease_of,
     log_key,
     main_and_sub,
     next_to_walk,
@@ -69,13 +73,13 @@ _BUCKET: Final = b"key"
 _REVISION_KEY: Final = Struct(">QcQ")
 _COMPACTED_CHANGES: Final = Struct(">qqIQ")
 _ZEROS_PER_SLICE: Final = 1 << 20
-_COMMON_TABLES: Final = (
-    (ATTACHMENT, ATTACHMENT_END),
-    (LEASE, LEASE_END),
+_LEASE_TABLES: Final = [(ATTACHMENT, ATTACHMENT_END), (LEASE, LEASE_END)]
+_COMMON_TABLES: Final = [
+    *_LEASE_TABLES,
     (ROLE, ROLE_END),
     (USER, USER_END),
     (ALARM_PREFIX, ALARM_END),
-)
+]
 """What Hash covers besides the history."""
 
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
@@ -214,13 +218,13 @@ class HashCheck(NamedTuple):
     revision: int
     compacted: int
     is_complete: bool = False
-    auth_crc: int = 0
-    """Where the hash begins. Users and roles have no history, so they are read with the entry."""
+    state_crc: int = 0
+    """Where the hash begins. What it covers has no history, so it is read with the entry."""
 
 
-def auth_crc(engine: Engine) -> int:
-    """Hash the roles, and who has them. No passwords: each member of etcd 3.4 has given them a salt of its own."""
-    crc = 0
+def state_crc(engine: Engine, keys: int, *, is_auth_enabled: bool) -> int:
+    """Hash the number of keys and all rights. No passwords: each member of etcd 3.4 has salts of its own."""
+    crc = int(google_crc32c.value(b"%d %d" % (keys, int(is_auth_enabled))))
     for key, row in engine.scan(ROLE, ROLE_END):
         crc = int(google_crc32c.extend(crc, key + row))
     for key, row in engine.scan(USER, USER_END):
@@ -255,17 +259,28 @@ class CheckWalk:
         self._next_key = KV
 
     def slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
-        """Return the hash, or `INCONSISTENT_STORE`."""
+        """Return the hash, or `INCONSISTENT_STORE`. Call it right after the check's entry: leases have no history."""
+        tables = _LEASE_TABLES if check.is_complete else []
+        return self._slices(engine, check, [engine.scan_keys(start, end) for start, end in tables])
+
+    def _slices(self, engine: Engine, check: HashCheck, scans: list[Iterator[bytes]]) -> Generator[None, None, int]:
         self.spans_ahead, self._rows = (), 0
-        crc = yield from self._hash(engine, check)
+        crc, budget = check.state_crc, SliceBudget(engine.timings)
+        while scans:
+            for key in scans.pop():  # no times, in which members can differ after a takeover
+                crc = google_crc32c.extend(crc, key)
+                if key.startswith(ATTACHMENT) and _is_stray(engine, key):
+                    return INCONSISTENT_STORE
+                if budget.is_spent_by(key, lookups=1):
+                    yield
+        crc = yield from self._hash(engine, check, crc)
         if not (yield from self._are_keys_logged(engine, check)):
             return INCONSISTENT_STORE
         if not check.is_complete:
             yield from self._look_ahead(engine, check.last if check.last < check.revision else 0, check.revision)
         return crc
 
-    def _hash(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
-        crc = check.auth_crc
+    def _hash(self, engine: Engine, check: HashCheck, crc: int) -> Generator[None, None, int]:
         parts: list[bytes] = []
         budget = SliceBudget(engine.timings)
         for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
@@ -315,6 +330,13 @@ class CheckWalk:
             if budget.is_spent_by(row):
                 yield
         self.spans_ahead = (*spans, revision - checked) if count < ROWS_AHEAD_MAX else tuple(spans)
+
+
+def _is_stray(engine: Engine, attachment: bytes) -> bool:
+    """Return whether this row still exists, although its key does not have its lease. The lease could not end."""
+    key = attached_key(attachment)
+    row = engine.get(KV + key)
+    return (row is None or attachment_key(lease_of(row), key) != attachment) and engine.get(attachment) is not None
 
 
 def _superseded_by(engine: Engine, record: bytes) -> int:

@@ -40,7 +40,7 @@ class Gateway(Core):
         maintenance.register(self)
         SnapshotService(self)
         AutoCompaction(self)
-        HashChecks(self)
+        HashChecks(self, self.watch.hub.cancel_all)
         AuthService(self, authenticator)
         self.flows = Flows(self, self.watch.hub)
         lock.register(self.flows)

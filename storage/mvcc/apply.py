@@ -43,8 +43,8 @@ from storage.hash import (
     LAST_HASH_CHECK_KEY,
     CompactedChanges,
     HashCheck,
-    auth_crc,
     next_hash_check,
+    state_crc,
 )
 from storage.leases import LeaseStore
 from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
@@ -325,7 +325,8 @@ class CommandHandlers:
             return _OK_WITHOUT_BODY
         number, span = Index(self.applied + 1), decode_hash_check(body)
         if span is None:
-            check = HashCheck(number, 1, self.revision, self.revision, self.compacted, True, auth_crc(self.engine))
+            crc = state_crc(self.engine, self._writer.keys.total, is_auth_enabled=self.auth.enabled)
+            check = HashCheck(number, 1, self.revision, self.revision, self.compacted, True, crc)
         else:
             check, stored = next_hash_check(
                 self.engine, number, span, self.revision, self.compacted, starts_again=self.version >= V0_4

@@ -1,5 +1,6 @@
 """Hash checks of the members' stores, and how corrupt members are found."""
 
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -9,17 +10,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
+from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.maintenance.corruption import (
     DISPUTE_METRIC,
     FIRST_REVISIONS,
     HashCheckSize,
     HashComparison,
 )
+from actors.gateway.services.watch.service import WATCH
 from actors.store_verdict import judge_store
 from backup.replay import finish
 from protocol.commands import CommandKind, Origin, decode_batch, encode_batch
 from protocol.entries import (
     INCONSISTENT_STORE,
+    Entry,
     EntryKind,
     MemberHash,
     decode_hash_check,
@@ -28,13 +32,14 @@ from protocol.entries import (
     encode_member_hash,
 )
 from protocol.errors import ErrorCode
-from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged
+from protocol.messages.gateway_applier import EventsSubscribed, HashComputed, HashFailed, MemberHashLogged
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
-from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis
+from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis, Revision, Term
 from storage.hash import LAST_HASH_CHECK_KEY, CheckWalk, next_hash_check
-from storage.mvcc.records import ROLE, USER
+from storage.mvcc.records import ROLE, USER, attachment_key, lease_key
+from storage.mvcc.store import MvccStore
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import StoreDriver
@@ -203,15 +208,60 @@ def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
     assert [two_to_one.is_undecided(voters) for voters in ([A, B, C], [A, B, third])] == [False, True]
 
 
+def complete_hash(before: Callable[[MvccStore], object], after: Callable[[MvccStore], object] = id) -> int:
+    """Return the hash of a new store that is changed `before` and `after` the entry of the check."""
+    driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
+    before(driver.store)
+    command = [CommandKind.AS_NODE, bytes([CommandKind.HASH_CHECK]) + encode_hash_check(None)]
+    data = encode_batch(Origin(ME, Incarnation(1), 1), command)
+    driver.store.apply(Entry(Term(1), Index(1), EntryKind.COMMANDS, data))
+    check, _ = driver.store.take_hash_checks()
+    assert check is not None
+    slices = CheckWalk().slices(driver.store.engine, check)
+    after(driver.store)
+    return finish(slices)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda store: store.engine.write([(lease_key(7), b"")]),
+        lambda store: store.engine.write([(attachment_key(7, b"lock"), b"")]),
+        lambda store: store.keys.add(b"none"),
+        lambda store: setattr(store.auth, "enabled", True),
+    ],
+)
+def test_complete_check_covers_state_without_history_as_of_its_entry(change: Callable[[MvccStore], object]) -> None:
+    assert complete_hash(change) != complete_hash(id) == complete_hash(id, change)
+
+
+def test_attachment_without_its_key_is_inconsistent_unless_both_are_gone_meanwhile() -> None:
+    def write(value: bytes | None) -> Callable[[MvccStore], object]:
+        return lambda store: store.engine.write([(attachment_key(7, b"lock"), value)])
+
+    assert complete_hash(write(b"")) == INCONSISTENT_STORE != complete_hash(write(b""), write(None))
+
+
 def test_complete_check_shows_a_wrong_role_but_no_other_salt() -> None:
     def hash_with(row: bytes, **user: Any) -> int:
-        driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
-        driver.store.engine.write([(ROLE + b"tenant", row), (USER + b"u", User(**user).SerializeToString())])
-        command = [CommandKind.AS_NODE, bytes([CommandKind.HASH_CHECK]) + encode_hash_check(None)]
-        driver.apply(EntryKind.COMMANDS, encode_batch(Origin(ME, Incarnation(1), 1), command))
-        check, _ = driver.store.take_hash_checks()
-        assert check is not None
-        return finish(CheckWalk().slices(driver.store.engine, check))
+        rows = [(ROLE + b"tenant", row), (USER + b"u", User(**user).SerializeToString())]
+        return complete_hash(lambda store: store.engine.write(rows))
 
     assert hash_with(b"/tenant1") == hash_with(b"/tenant1", password=b"salted") != hash_with(b"/tenant3")
     assert hash_with(b"/tenant1") != hash_with(b"/tenant1", roles=["root"])
+
+
+@pytest.mark.parametrize("outvoted", [ME, OTHER])
+def test_watchers_of_an_outvoted_store_are_cancelled_as_compacted(outvoted: MemberId) -> None:
+    gateway, now = make_core(), Millis(0)
+    lead(gateway, 1)
+    gateway.members = (*MEMBERS, view(MemberId(77), "third"))
+    gateway.streams.open(1, WATCH, StreamHead(), now)
+    request = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k"))
+    gateway.streams.message(1, request.SerializeToString(), now)
+    tell(gateway, "applier", EventsSubscribed(session=1, previous=False, revision=Revision(5)))
+    for each in gateway.members:
+        log(gateway, 4, each.member, int(each.member == outvoted))
+    messages, _ = gateway.streams.take(gateway.streams.dirty[0])
+    responses = [rpc.WatchResponse.FromString(b"".join(pieces)) for pieces in messages]
+    assert [each.compact_revision for each in responses] == ([0, 5] if outvoted == ME else [0])

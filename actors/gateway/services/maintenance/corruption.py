@@ -9,7 +9,7 @@ The alarm CORRUPT, which stops all writes, is for what cannot be repaired: the m
 unknown who is right.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Literal
 
@@ -133,8 +133,9 @@ def _ignore(_code: int, _body: bytes) -> None:
 class HashChecks:
     """Starts hash checks, proposes this member's hashes, and acts on those that differ."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, on_outvoted: Callable[[], None]) -> None:
         self._core = core
+        self._on_outvoted = on_outvoted
         self._interval_ms = core.config.storage.hash_check_interval_ms
         self._alarms: tuple[tuple[int, MemberId], ...] = ()
         self._size = HashCheckSize()
@@ -274,6 +275,7 @@ class HashChecks:
         core.scheduler.effects.append(Log("critical", "store_corrupt", fields))
         if verdict is StoreVerdict.REPLACE:
             self._tell_applier(comparison, "differs")
+            self._on_outvoted()
         elif core.watermark.is_caught_up:  # otherwise this may be the replay of a dispute that is long settled
             self._show_dispute(comparison.sides() if verdict is StoreVerdict.DISPUTE else [])
             if (rpc.CORRUPT, member) not in self._alarms:

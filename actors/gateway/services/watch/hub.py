@@ -383,6 +383,16 @@ class WatchHub:
         while self._job is None and self._unfinished:
             self._continue_job(self._unfinished.pop(next(iter(self._unfinished))))
 
+    def cancel_all(self) -> None:
+        """Have all clients list again, as after a compaction: their events came from a store that was outvoted."""
+        self.run(self._cancel_all())
+
+    def _cancel_all(self) -> Steps:
+        for watcher in list(self.all_watchers()):
+            if watcher.state is not WatcherState.GONE:
+                watcher.owner.cancel_compacted(watcher, self.current)
+            yield
+
     def applier_started(self) -> None:
         """Start a new session with a restarted applier, and try each watcher of the current job once more, alone."""
         job, self._job = self._job, None
