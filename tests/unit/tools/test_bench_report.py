@@ -10,7 +10,7 @@ from clusters import wait_until
 
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.compare_servers import selected
-from tools.bench.costs.__main__ import rises
+from tools.bench.costs.__main__ import deviations
 from tools.bench.kwok import latencies, parse_metrics
 from tools.bench.load_runners import busy_processes, h2load_rate
 from tools.bench.load_table import CASES, INFLIGHT, Case
@@ -115,8 +115,9 @@ def test_objective_of_kubernetes_is_the_worst_p99_of_frequent_calls_for_one_obje
 
 def test_cost_fails_if_it_rises_by_over_a_twentieth_or_is_not_recorded() -> None:
     recorded = {"put": {"calls": 1000, "turns": 6}}
-    assert not rises(recorded, {"put": {"calls": 1050, "turns": 5}})
-    assert rises(recorded, {"put": {"calls": 1051, "turns": 7}, "get": {"calls": 9}}) == [
+    assert not deviations(recorded, {"put": {"calls": 1050, "turns": 6}})
+    assert deviations(recorded, {"put": {"turns": 3}})
+    assert deviations(recorded, {"put": {"calls": 1051, "turns": 7}, "get": {"calls": 9}}) == [
         "put: 1,051 calls instead of 1,000",
         "put: 7 turns instead of 6",
         "get: 9 calls instead of 0",

@@ -30,6 +30,8 @@ from tools.command import Command
 RECORD: Final = ROOT / "costs.toml"
 HEADER: Final = "# What one request costs all actors. `python -m tools.bench.costs --write` records a change.\n"
 RISE_MAX: Final = 1.05
+FALL_MAX: Final = 0.85
+"""A gain must be recorded too, or it could be lost again unnoticed."""
 SAMPLES: Final = 31
 POLL_S: Final = 0.002
 SETTINGS: Final[Sections] = {
@@ -150,13 +152,13 @@ def line_of(name: str, counts: dict[str, int]) -> str:
     return f'"{name}" = {{ {fields} }}\n'
 
 
-def rises(recorded: Costs, found: Costs) -> list[str]:
-    """Return a line for each count that exceeds its record by more than `RISE_MAX` allows, or has none."""
+def deviations(recorded: Costs, found: Costs) -> list[str]:
+    """Return a line for each count that is too far from its record, or has none."""
     return [
         f"{name}: {count:,} {unit} instead of {before:,}"
         for name, counts in found.items()
         for unit, count in counts.items()
-        if count > RISE_MAX * (before := recorded.get(name, {}).get(unit, 0))
+        if not FALL_MAX * (before := recorded.get(name, {}).get(unit, 0)) <= count <= RISE_MAX * before
     ]
 
 
@@ -169,8 +171,10 @@ def main(write: Annotated[bool, typer.Option("--write", help="replace the record
             found |= measure(members, Path(directory))
     if write:
         RECORD.write_text(HEADER + "".join(map(line_of, found, found.values())))
-    elif risen := rises(tomllib.loads(RECORD.read_text()), found):
-        raise BenchFailed("\n".join([*risen, "if that is worth its price, record it with --write"]))
+    elif lines := deviations(tomllib.loads(RECORD.read_text()), found):
+        raise BenchFailed(
+            "\n".join([*lines, "if the machine was idle and the change is meant, record it with --write"])
+        )
 
 
 if __name__ == "__main__":

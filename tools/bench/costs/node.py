@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from struct import Struct
 from types import FrameType
@@ -37,6 +38,7 @@ def main() -> None:
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     os.register_at_fork(after_in_child=partial(_count, Path(sys.argv.pop(1))))
-    from tools import launch
-
-    launch.app()
+    # A slow machine would have these timers in most samples. Both stay below the election timeout.
+    vars(import_module("actors.runtime.actor"))["METRICS_INTERVAL_MS"] = 4000
+    vars(import_module("actors.raft.probes"))["PING_INTERVAL_MS"] = 4000
+    import_module("tools.launch").app()
