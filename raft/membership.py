@@ -374,7 +374,7 @@ def _remove(state: MemberState, change: MemberChange) -> ErrorCode:
         # Otherwise the removal of an inactive member is safe: the current quorum does not include it.
         if known and is_active(state, change.member) and _connected(state, voters) - 1 < majority(len(remaining)):
             return ErrorCode.UNHEALTHY
-        if known and not _lacks_store(state, change.member) and all(_lacks_store(state, each) for each in remaining):
+        if known and not state.is_damaged(change.member) and all(state.is_damaged(each) for each in remaining):
             return ErrorCode.UNHEALTHY  # it has the only whole store
     if not known:
         return ErrorCode.MEMBER_NOT_FOUND
@@ -382,11 +382,6 @@ def _remove(state: MemberState, change: MemberChange) -> ErrorCode:
         # Also without strict checks: a cluster without voters could never add one.
         return ErrorCode.NOT_ENOUGH_STARTED_MEMBERS
     return ErrorCode.OK
-
-
-def _lacks_store(state: MemberState, member: MemberId) -> bool:
-    progress = state.leading.progress.get(member) if state.leading is not None else None
-    return state.wants_store if member == state.member else progress is not None and progress.lacks_store
 
 
 def _update(state: MemberState, change: MemberChange) -> ErrorCode:

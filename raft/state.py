@@ -124,6 +124,8 @@ class MemberState:
         self.lacks_store = recovered.applied < recovered.mark.index
         """The store is gone, or about to be replaced. The member votes and acknowledges, but applies nothing, and leads
         only if no other member can be elected."""
+        self.reports_damage: Callable[[MemberId], bool] = lambda _member: False
+        """Whether a member's store is damaged, also if it may not ask for another one; set by the owner."""
         self.wants_store = self.lacks_store
         """The member asks for a snapshot although it has the log, because its store is gone or damaged."""
         self.is_unverified = False
@@ -185,6 +187,12 @@ class MemberState:
         """Whether a write has waited for the disk for at least an election timeout."""
         since = self.pending_writes.oldest_write_at()
         return since is not None and self.now - since >= self.config.election_timeout_ms
+
+    def is_damaged(self, member: MemberId) -> bool:
+        """Whether this leader knows that a member has no whole store."""
+        progress = self.leading.progress.get(member) if self.leading is not None else None
+        wants_store = self.wants_store if member == self.member else progress is not None and progress.lacks_store
+        return wants_store or self.reports_damage(member)
 
     def send(self, to: MemberId, message: PeerMessage, *, bulk: bool = False, after_sync: bool = False) -> None:
         """Queue a message; with `after_sync` it leaves only when all writes so far are on disk.

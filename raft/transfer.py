@@ -45,12 +45,11 @@ class LeadershipTransfer:
         return self._state.leading is not None and self.start(self._most_up_to_date_follower())
 
     def start_to_whole(self) -> bool:
-        """As `start_to_best`, but only to a follower that does not ask for a new store."""
-        leading = self._state.leading
-        if leading is None:
+        """As `start_to_best`, but only to a follower with a whole store."""
+        if self._state.leading is None:
             return False
         target = self._most_up_to_date_follower()
-        return target != NO_MEMBER and not leading.progress[target].lacks_store and self.start(target)
+        return target != NO_MEMBER and not self._state.is_damaged(target) and self.start(target)
 
     def _most_up_to_date_follower(self) -> MemberId:
         """Return the active voter with the longest matching log, if possible one with a whole store; or NO_MEMBER."""
@@ -60,7 +59,7 @@ class LeadershipTransfer:
         since = Millis(state.now - state.config.election_timeout_ms)
         best, best_rank = NO_MEMBER, (-1, -1)
         for member, progress in sorted(leading.progress.items()):
-            rank = (int(not progress.lacks_store), int(progress.matched))
+            rank = (int(not state.is_damaged(member)), int(progress.matched))
             if state.configuration.is_voter(member) and progress.replied_since(since) and rank > best_rank:
                 best, best_rank = member, rank
         return best

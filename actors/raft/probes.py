@@ -7,8 +7,8 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics, the time of new entries, and for whose hash a copied
-store waits. They add an entry for a jump of that time if no write follows it within a second.
+Invariant: pings and their replies change nothing but metrics, the time of new entries, and whose store counts as
+whole. They add an entry for a jump of that time if no write follows it within a second.
 """
 
 from collections import deque
@@ -134,6 +134,10 @@ class PeerProbes:
         """Return whether a member runs and knows of no damage in its store, so that its hash is only late."""
         link = self._links.get(member)
         return link is not None and not link.is_silent(now) and not link.is_damaged
+
+    def reports_damage(self, member: MemberId) -> bool:
+        link = self._links.get(member)
+        return self._is_damaged() if member == self._actor.identity.member else link is not None and link.is_damaged
 
     def on_volume_full(self, member: MemberId, now: Millis) -> None:
         if member in self._links:

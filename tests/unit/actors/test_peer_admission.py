@@ -444,3 +444,13 @@ def test_learners_that_are_behind_slow_the_applier_down_as_one_member() -> None:
     driver.turn(peer.ApplierBehind(behind_ms=900), sender=STRANGER)
     driver.turn(peer.ApplierBehind(behind_ms=900), sender=N3)
     assert [each.member for each in driver.sent(EntriesDelayed, "applier")] == [NO_MEMBER, N3]
+
+
+@pytest.mark.parametrize(("damaged", "whole"), [(N2, N3), (N3, N2)])
+def test_damaged_member_that_asks_for_no_copy_does_not_count_as_whole(damaged: MemberId, whole: MemberId) -> None:
+    driver = as_leader()
+    driver.actor.probes.start(lambda: 1 << 40)
+    driver.turn()
+    driver.turn(peer.DamagedPing(sent_at=driver.now), sender=damaged)
+    assert raft_of(driver).transfer.start_to_whole()
+    assert raft_of(driver).transfer.target == whole
