@@ -10,6 +10,7 @@ other work waits for one table at most; one hash check runs at a time, and compa
 
 from collections.abc import Callable, Generator
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from actors.applier.backlog import Backlog
@@ -154,7 +155,7 @@ class Checkpoints:
             )
         if not name.startswith((BACKUP, EXPORT_PREFIX, SCRUB_PREFIX)):
             self.backlog.begin(name, LogPosition(store.term, store.applied))
-        applied, term = store.applied, store.term
+        applied, attempted = store.applied, partial(CheckpointAttempted, name=name, attempt=attempt, term=store.term)
 
         def job() -> CheckpointAttempted:
             try:
@@ -162,15 +163,13 @@ class Checkpoints:
                     disk.remove_tree(path)
                     disk.make_dir(path)
                 is_exact = complete()
-                # RocksDB takes a damaged record of its manifest for a torn end, and opens an older store.
-                if is_exact and (found := self._peek(path)) not in (None, applied):
-                    raise StoreDamaged(f"the files of the store end at entry {found} instead of {applied}")
-                return CheckpointAttempted(name=name, attempt=attempt, index=applied if is_exact else None, term=term)
             except (DiskFailed, StoreDamaged) as error:
-                is_damaged = isinstance(error, StoreDamaged)
-                return CheckpointAttempted(
-                    name=name, attempt=attempt, index=None, term=term, failure=str(error), is_damaged=is_damaged
-                )
+                return attempted(index=None, failure=str(error))
+            # RocksDB takes a damaged record of its manifest for a torn end, and opens an older store.
+            if is_exact and (found := self._peek(path)) not in (None, applied):
+                failure = f"the files of the store end at entry {found} instead of {applied}"
+                return attempted(index=None, failure=failure, is_damaged=True)
+            return attempted(index=applied if is_exact else None)
 
         self.flushing += 1
         return [RunInBackground(job, "build_snapshot")] if attempt <= BACKGROUND_ATTEMPTS else self.on_attempted(job())
