@@ -235,18 +235,19 @@ class _TxnCheck:
             self.has_put = self.has_put or bool(puts)
             self.writes = True
         self.writes_twice = self.writes_twice or len(set(puts)) < len(puts)
-        if self.writes_twice or not (nested or ((puts or deleted) if inner else (puts and deleted))):
+        can_overlap = bool(puts or deleted) if inner else bool(puts and deleted)
+        if self.writes_twice or not (nested or can_overlap):
             return NO_WRITES
         return (yield from self._join(puts, deleted, nested))
 
     def _put(self, put: rpc.PutRequest, puts: list[bytes]) -> ErrorCode:
-        key, is_copied = put.key, put.ignore_value
+        key = put.key
         puts.append(key)
-        if is_copied:
+        if put.ignore_value:
             self.copied_keys[key] = None
         if len(key) > KEY_LIMIT_BYTES_MIN:
             self.long_keys.append(key)
-        return check_put(put) if is_copied or put.ignore_lease or not key else ErrorCode.OK
+        return check_put(put)
 
     def _join(self, puts: list[bytes], deleted: list[KeyRange], nested: list[tuple[Writes, Writes]]) -> Steps[Writes]:
         """Return what a branch writes, and set `writes_twice` by etcd's rules (etcd-semantics, rule 21).
