@@ -82,7 +82,7 @@ PROMISES = {
         "interop/test_restore.py::test_new_cluster_starts_with_the_snapshot",
         "interop/test_restore.py::test_cluster_starts_with_a_snapshot_of_real_etcd",
     ),
-    "Requests per second": ("unit/tools/test_bench_generator.py::test_load_gets_response_for_every_call",),
+    "Ratios to etcd": ("unit/tools/test_bench_generator.py::test_load_gets_response_for_every_call",),
     "shows them as a site": ("unit/tools/test_site.py::test_site_has_tabs_by_reader_and_pages_for_linked_sources",),
 }
 """Words of the README, and their tests: a file below `tests/`, a function in it, or a function with its parameters."""
