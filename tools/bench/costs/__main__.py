@@ -22,6 +22,7 @@ from hpack import Encoder
 
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.launcher.cluster import ROOT, ActdCluster, Sections
+from testing.launcher.process import WAIT_S
 from tools.bench.clients import grpc_load as http2
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.costs import node
@@ -113,9 +114,10 @@ def requests(connection: Connection) -> Iterator[tuple[str, Callable[[int], obje
 
 
 def counts_at_rest(directory: Path, processes: list[psutil.Process]) -> list[int]:
-    """Return the calls and the turns so far, as soon as all processes sleep."""
+    """Return the calls and the turns so far, as soon as all processes sleep. Raise `BenchFailed` if they do not."""
     before: list[int] = []
-    while True:
+    give_up_at = time.monotonic() + WAIT_S
+    while time.monotonic() < give_up_at:
         is_idle = all(each.status() == psutil.STATUS_SLEEPING for each in processes)
         counters = [node.COUNTERS.unpack(file.read_bytes()) for file in directory.glob("[0-9]*")]
         counts = [sum(column) for column in zip(*counters, strict=True)]
@@ -123,6 +125,7 @@ def counts_at_rest(directory: Path, processes: list[psutil.Process]) -> list[int
             return counts
         before = counts
         time.sleep(POLL_S)
+    raise BenchFailed(f"an actor is still busy {WAIT_S:.0f} s after a request")
 
 
 def measure(members: int, directory: Path) -> Costs:
