@@ -108,6 +108,12 @@ def run_backup(context: ProcessContext) -> int:
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 
+def run_feeder(context: ProcessContext) -> int:
+    from actors.feeder.main import run
+
+    return run(context)
+
+
 EXPORTER_NICENESS = 10
 ROLES: dict[str, Role] = {
     "raft": run_raft,
@@ -117,4 +123,5 @@ ROLES: dict[str, Role] = {
     "snapshot_receiver": run_snapshot_receiver,
     "snapshot_exporter": run_snapshot_exporter,
     "backup": run_backup,
+    "feeder": run_feeder,
 }

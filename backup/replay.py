@@ -13,9 +13,10 @@ from typing import Any, Final, cast
 from backup.archive import PIECE_BYTES, Archive, FileDamaged
 from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target, point_text
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
-from protocol.commands import Origin, decode_kinds_and_bodies, encode_batch
+from protocol.commands import CommandKind, Origin, decode_kinds_and_bodies, encode_batch
 from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has_doubtful_time, time_of, with_time_of
 from protocol.errors import Corruption, DiskFailed, InvariantViolation
+from protocol.feed import Feed
 from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
 from protocol.versions import NEWEST, V0_4, require_readable
@@ -28,6 +29,7 @@ from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreStat
 from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, is_in_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
+from storage.source import SOURCE_END, SOURCE_PREFIX
 
 NOBODY: Final = MemberId((1 << 64) - 1)
 """The member of a replayed store. It has proposed nothing, so no responses are made."""
@@ -82,7 +84,7 @@ class Replay:
                         raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
                     if to.revision not in (None, store.revision):
                         raise ArchiveError(
-                            f"revision {to.revision} is within one step of the v2 API; use --to {store.revision}"
+                            f"revision {to.revision} is within one step of the log; use --to {store.revision}"
                         )
                     on_failure.pop_all()
                 return store
@@ -303,6 +305,7 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None, now_ms:
     # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
     for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):
         store.engine.write([(key, None) for key in store.engine.scan_keys(start, end)])
+    store.engine.delete_range(SOURCE_PREFIX, SOURCE_END)  # the backup of a copy gives an ordinary cluster
     store.engine.write([(STATE_KEY, pack_state(state))])
     return state
 
@@ -325,11 +328,22 @@ def _steps(store: MvccStore, entry: Entry) -> Iterator[Entry]:
         window = store.engine.get(key)
         yield entry._replace(data=time + encode_batch(origin, []))
         is_duplicate = store.engine.get(key) == window
-        for at in range(0, 0 if is_duplicate else len(commands), 2):
-            own = Origin(NO_MEMBER, Incarnation(entry.index), at)
-            yield entry._replace(data=encode_batch(own, commands[at : at + 2]))
+        pairs = [] if is_duplicate else zip(commands[::2], commands[1::2], strict=True)
+        for at, command in enumerate(part for kind, body in pairs for part in _parts(kind, body)):
+            yield entry._replace(data=encode_batch(Origin(NO_MEMBER, Incarnation(entry.index), at), command))
     else:
         yield entry
+
+
+def _parts(kind: int, body: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield a command, or a feed as one for each of its entries."""
+    feed = Feed.unpack(body[1:]) if kind == CommandKind.AS_NODE and body[0] == CommandKind.FEED else None
+    if feed is not None:
+        for entry in feed.entries[:-1]:
+            part = Feed(number=feed.number, position=b"", action="part", entries=[entry], is_timely=feed.is_timely)
+            yield kind, body[:1] + part.pack()
+        body = body[:1] + feed.model_copy(update={"entries": feed.entries[-1:]}).pack()
+    yield kind, body
 
 
 def _compare(store: MvccStore, history: History, copy: Copy, source: str) -> None:

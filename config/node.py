@@ -60,6 +60,9 @@ class NodeConfig(BaseModel):
     listen_client_urls: tuple[str, ...] = Field(
         (), description="URLs to listen on for gRPC and HTTP clients, also unix://; default: `client`"
     )
+    inherited_client_urls: tuple[str, ...] = Field(
+        (), description="client URLs of an etcd on this machine, to listen on after `actd migrate switch`"
+    )
     listen_peer_urls: tuple[str, ...] = Field(
         (), description="URLs to listen on for other members, for example behind a proxy; default: `peer`"
     )
@@ -78,7 +81,7 @@ class NodeConfig(BaseModel):
     peer_transport_security: PeerTlsConfig = PeerTlsConfig()
     curve: CurveConfig = CurveConfig()
 
-    @field_validator("listen_client_urls", "listen_peer_urls", "listen_metrics_urls")
+    @field_validator("listen_client_urls", "inherited_client_urls", "listen_peer_urls", "listen_metrics_urls")
     @classmethod
     def _check_listen_urls(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         for url in value:
@@ -131,7 +134,7 @@ class NodeConfig(BaseModel):
 
     @model_validator(mode="after")
     def _check_encryption(self) -> Self:
-        for address in (*self.client_listeners, *self.metrics_listeners):
+        for address in (*self.client_listeners, *self.inherited_listeners, *self.metrics_listeners):
             if address.secure and not self.client_transport_security.enabled:
                 raise ValueError(f"{address.text} needs TLS: client_transport_security has no certificate")
         for address in self.peer_listeners:
@@ -143,7 +146,8 @@ class NodeConfig(BaseModel):
 
     def plain_text_listeners(self) -> PlainTextListeners:
         """Return the addresses where the network can read and write data without encryption, with their settings."""
-        return find_plain_text(self.listeners(), has_curve=self.curve.enabled)
+        listeners = self.listeners() | {"client": (*self.client_listeners, *self.inherited_listeners)}
+        return find_plain_text(listeners, has_curve=self.curve.enabled)
 
     @property
     def peer_urls(self) -> tuple[str, ...]:
@@ -176,6 +180,11 @@ class NodeConfig(BaseModel):
         return tuple(map(parse_listen_url, self.listen_client_urls or (self._client_url,)))
 
     @property
+    def inherited_listeners(self) -> tuple[Address, ...]:
+        """Further addresses for clients, which are etcd's while the cluster follows that."""
+        return tuple(map(parse_listen_url, self.inherited_client_urls))
+
+    @property
     def peer_listeners(self) -> tuple[Address, ...]:
         """Addresses to listen on for other members."""
         return tuple(map(parse_listen_url, self.listen_peer_urls or (self._peer_url,)))
@@ -186,7 +195,7 @@ class NodeConfig(BaseModel):
         return tuple(map(parse_listen_url, self.listen_metrics_urls))
 
     def listeners(self) -> dict[str, tuple[Address, ...]]:
-        """Return all addresses to listen on, by the setting that contains them."""
+        """Return all addresses to listen on from the start, by the setting that contains them."""
         return {
             "client": self.client_listeners,
             "peer": self.peer_listeners,

@@ -61,6 +61,8 @@ class CommandKind(IntEnum):
     """This and `MEMBER_HASH` occur only within `AS_NODE` (`protocol.entries`)."""
     MEMBER_HASH = 43
     DOWNGRADE = 44
+    FEED = 45
+    """Entries of the source that the cluster follows (`protocol.feed`); only within `AS_NODE`."""
     V2 = 50
     """A write of etcd's v2 keys API (`protocol.v2`)."""
 
@@ -102,6 +104,8 @@ class ReadKind(IntEnum):
     DEFRAGMENT = 142
     """Answered when the store is rewritten, long after the reads around it."""
     DOWNGRADE_VALIDATE = 143
+    SOURCE = 144
+    """The `SourceState`, for the feeder only."""
     RANGE_PAGE = 150
     """One page of a RangeRequest's pairs, without count; `RangeStream` sends such pages."""
     SIZES = 151

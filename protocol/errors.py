@@ -81,6 +81,8 @@ class ErrorCode(IntEnum):
     PERMISSIONS_CHANGED = 39
     INTERNAL = 40
     LOST_TWICE = 41
+    FOLLOWING = 42
+    FEED_OUTDATED = 43
     MEMBER_EXISTS = 50
     PEER_URL_EXISTS = 51
     NOT_ENOUGH_STARTED_MEMBERS = 52
@@ -206,6 +208,10 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
     ErrorCode.REPAIR_NOT_HELD: WireError(
         _G.FAILED_PRECONDITION, "actd: no repair of this member waits for a person, see actdctl doctor"
     ),
+    ErrorCode.FOLLOWING: WireError(
+        _G.FAILED_PRECONDITION, "actd: this cluster is a read-only copy, and serves only watches and serializable reads"
+    ),
+    ErrorCode.FEED_OUTDATED: WireError(_G.ABORTED, "actd: the cluster has moved on since the feed was made"),
     ErrorCode.UNIMPLEMENTED: WireError(_G.UNIMPLEMENTED, "unknown method"),
     ErrorCode.RANGE_STREAM_SORTED: WireError(_G.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),
     ErrorCode.RANGE_STREAM_FILTERED: WireError(_G.UNIMPLEMENTED, "RangeStream does not support revision filters"),

@@ -48,7 +48,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         ),
     },
     V0_4: {
-        "command": "ASSIGN_HASHED_TOKEN",
+        "command": "ASSIGN_HASHED_TOKEN FEED",
         "message": (
             "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement "
             "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull"

@@ -63,3 +63,8 @@ class RaftConfig(BaseModel):
                 f"({self.heartbeat_interval_ms}); raise the first or lower the second"
             )
         return self
+
+    @property
+    def lease_ttl_s_min(self) -> int:
+        """Etcd's minimum: one and a half election timeouts, rounded up to whole seconds."""
+        return -(-3 * self.election_timeout_ms // 2000)

@@ -38,13 +38,15 @@ READS_REFUSED_IF_CORRUPT: Final = (ReadKind.RANGE, ReadKind.TXN, ReadKind.RANGE_
 class AlarmStore:
     """The alarms of one open store."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, prefix: bytes = b"") -> None:
+        """`prefix` comes before the keys of its rows."""
+        self._prefix = prefix
         self.raised: dict[Alarm, None] = {}
         """Sorted, so that all members list them in the same order."""
         self.change_count = 0
         """Grows with each change."""
-        for key in engine.scan_keys(ALARM_PREFIX, ALARM_END):
-            self.raised[_parse(key)] = None
+        for key in engine.scan_keys(prefix + ALARM_PREFIX, prefix + ALARM_END):
+            self.raised[_parse(key[len(prefix) :])] = None
         self._sort()
 
     def has(self, kind: int) -> bool:
@@ -64,12 +66,12 @@ class AlarmStore:
             return self.listed(request.alarm)
         if request.action == AlarmRequest.ACTIVATE and request.alarm != AlarmType.NONE:
             if alarm not in self.raised:
-                changes[alarm_key(alarm)] = b""
+                changes[self._prefix + alarm_key(alarm)] = b""
                 self.raised[alarm] = None
                 self._sort()
             return [_member(alarm)]
         if request.action == AlarmRequest.DEACTIVATE and alarm in self.raised:
-            changes[alarm_key(alarm)] = None
+            changes[self._prefix + alarm_key(alarm)] = None
             del self.raised[alarm]
             self.change_count += 1
             return [_member(alarm)]

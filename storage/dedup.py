@@ -11,7 +11,8 @@ from typing import Final
 from protocol.commands import Origin
 from protocol.errors import Corruption
 from protocol.types import MemberId
-from storage.mvcc.records import WINDOW_PREFIX
+from storage.engine.engine import Engine
+from storage.mvcc.records import WINDOW_END, WINDOW_PREFIX
 
 WINDOW_BITS: Final = 1024
 """Batches further behind the highest number of their incarnation are treated as duplicates."""
@@ -69,12 +70,13 @@ class BatchWindow:
 class AppliedBatches:
     """The windows of all members."""
 
-    def __init__(self) -> None:
+    def __init__(self, engine: Engine, prefix: bytes = b"") -> None:
+        """`prefix` comes before the keys of its rows."""
+        self._prefix = prefix
         self._windows: dict[bytes, BatchWindow] = {}
-        """By their key in the store."""
-
-    def load(self, key: bytes, data: bytes) -> None:
-        self._windows[key] = BatchWindow.unpack(data)
+        """By their `window_key`."""
+        for key, data in engine.scan(prefix + WINDOW_PREFIX, prefix + WINDOW_END):
+            self._windows[key[len(prefix) :]] = BatchWindow.unpack(data)
 
     def last_of(self, member: MemberId) -> tuple[int, int]:
         """Return the highest incarnation and number of a member's batches; zeros if it has none."""
@@ -89,7 +91,7 @@ class AppliedBatches:
             window = self._windows[key] = BatchWindow()
         if not window.admit(origin.incarnation, origin.batch_number):
             return False
-        changes[key] = window.pack()
+        changes[self._prefix + key] = window.pack()
         return True
 
 

@@ -123,10 +123,11 @@ class LeaseStore:
             raise ClientError(ErrorCode.LEASE_NOT_FOUND)
         self._end(lease, self._writer.unwritten.scan_keys(*attachment_bounds(lease)))
 
-    def expire(self, grants: Sequence[GrantedLease], revision: int) -> int:
+    def expire(self, grants: Sequence[GrantedLease], revision: int, reader: Reader) -> int:
         """End expired leases, each in its own main revision; return the last revision.
 
-        Leases that were granted again or no longer exist are skipped.
+        Leases that were granted again or no longer exist are skipped. `reader` has their attached keys: the engine will
+        do if no unwritten change concerns those, and is faster than a merged scan.
         """
         unwritten = self._writer.unwritten
         for lease, granted in grants:
@@ -134,8 +135,7 @@ class LeaseStore:
             if record is None or record.granted != granted:
                 continue
             self._writer.begin(revision + 1)
-            # Scan the engine directly: no unwritten change concerns this lease's keys, and a merged scan is slow.
-            self._end(lease, unwritten.engine.scan_keys(*attachment_bounds(lease)))
+            self._end(lease, reader.scan_keys(*attachment_bounds(lease)))
             if self._writer.sub:
                 revision += 1
                 unwritten.changes[lease_expiry_key(revision)] = b""
@@ -147,6 +147,18 @@ class LeaseStore:
         record = lease_record(self._writer.unwritten, lease)
         if record is not None and record.granted == granted:
             self._write(LeaseId(lease), record._replace(remaining_ms=remaining_ms))
+
+    def all_records(self) -> list[tuple[LeaseId, LeaseRecord]]:
+        return [(parse_lease_key(key), unpack_lease(row)) for key, row in self._writer.unwritten.scan(LEASE, LEASE_END)]
+
+    def replace(self, ttls_s: dict[int, int], granted: Index, revision: int) -> int:
+        """Keep exactly these leases; return the last revision, which rises only if one of the others has keys."""
+        gone = [GrantedLease(lease, record.granted) for lease, record in self.all_records() if lease not in ttls_s]
+        for number, ttl_s in ttls_s.items():
+            if not self._writer.lease_exists(number):
+                self._writer.size_in_use += LEASE_COST_BYTES
+            self._write(LeaseId(number), LeaseRecord(ttl_s, granted))
+        return self.expire(gone, revision, self._writer.unwritten)
 
     def _end(self, lease: int, attachments: Iterator[bytes]) -> None:
         """End a lease; `attachments` are its rows in the `a` table before any change."""

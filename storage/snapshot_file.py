@@ -92,7 +92,8 @@ _TABLES: Final = DIRECTORY + EVENT + EXPIRY
 _KEY_WITH_NUMBER_BYTES: Final = 9
 
 ROWS_PER_WRITE: Final = 10_000
-"""Number of changes per write while a store is built."""
+BYTES_PER_WRITE: Final = 8 << 20
+"""Limits of one write while a store is built."""
 _REVISION: Final = Struct(">QcQ")
 _U64: Final = Struct(">Q")
 _AUTH_STATE: Final = Struct(">BBQ")
@@ -245,6 +246,19 @@ def content_crc(file: BoltFile) -> int:
     return crc
 
 
+def auth_state_in(file: BoltFile) -> tuple[bool, int]:
+    """Return whether authentication is enabled in a snapshot, and its auth revision."""
+    revision = file.value(b"auth", b"authRevision")
+    number = _U64.unpack(revision)[0] if revision is not None and len(revision) == _U64.size else 1
+    return file.value(b"auth", b"authEnabled") == b"\x01", max(1, number)
+
+
+def compacted_in(file: BoltFile) -> int:
+    """Return the compacted revision of a snapshot, or -1."""
+    known = [file.value(b"meta", name) for name in (b"finishedCompactRev", b"scheduledCompactRev")]
+    return max((_REVISION.unpack_from(value)[0] for value in known if value and len(value) >= 17), default=-1)
+
+
 def commit_in(file: BoltFile) -> Commit:
     """Return the last entry of a snapshot that is known to be committed. `actd snapshot` saves later ones too."""
     packed, last = file.value(b"cluster", _ACTD_COMMIT), history_in(file).last.index
@@ -288,7 +302,7 @@ class StoreBuilder:
         self._index = index
         self._revision = 1
         self._keys = 0
-        self._bytes = 0
+        self.built_bytes = self._written_bytes = 0
 
     def build(
         self, file: BoltFile, *, bump: int = 0, mark_compacted: bool = False, keep_alarms: bool = False
@@ -321,12 +335,16 @@ class StoreBuilder:
         except DecodeError as error:
             raise Corruption(f"a record of the snapshot cannot be read: {error}") from error
         self._remove_lost_attachments()
-        compacted = self._compacted_of(file)
+        compacted = compacted_in(file)
         self._revision = max(self._revision, compacted) + bump
         if mark_compacted:
             compacted = self._revision
         self._finish(compacted, last_time_in(file))
         return RestoredStore(self._revision, compacted, self._keys, leases, users)
+
+    def build_empty(self) -> None:
+        self._unwritten.changes[VERSION_KEY] = pack_cluster_version(ClusterVersion(NEWEST, is_held=False))
+        self._finish(-1)
 
     def build_with_root(self) -> None:
         """Make a store without keys, in which authentication is enabled, and root logs in only by a certificate."""
@@ -370,14 +388,14 @@ class StoreBuilder:
         row = separate(changes, row_key, record) if is_large(record) else record
         changes[row_key] = row
         changes[KV + pair.key] = None if is_tombstone else row
-        self._bytes += len(record) + LOG_KEY_BYTES
+        self.built_bytes += len(record) + LOG_KEY_BYTES
         self._write_some()
 
     def _add_lease(self, lease: Lease) -> bool:
         remaining_ms = lease.RemainingTTL * 1000 if lease.RemainingTTL > 0 else -1
         record = LeaseRecord(lease.TTL, self._index, remaining_ms)
         self._unwritten.changes[lease_key(LeaseId(lease.ID))] = pack_lease(record)
-        self._bytes += LEASE_COST_BYTES
+        self.built_bytes += LEASE_COST_BYTES
         self._write_some()
         return True
 
@@ -386,7 +404,7 @@ class StoreBuilder:
         if row is not None:
             key, value = row
             self._unwritten.changes[key] = value
-            self._bytes += row_bytes(key, value)
+            self.built_bytes += row_bytes(key, value)
             self._write_some()
 
     def _add_auth(self, file: BoltFile) -> int:
@@ -399,10 +417,7 @@ class StoreBuilder:
             User.FromString(value)
             changes[USER + key] = value
             users += 1
-        enabled = file.value(b"auth", b"authEnabled") == b"\x01"
-        revision = file.value(b"auth", b"authRevision")
-        number = _U64.unpack(revision)[0] if revision is not None and len(revision) == _U64.size else 1
-        changes[AUTH_KEY] = _AUTH_STATE.pack(_AUTH_FORMAT, enabled, max(1, number))
+        changes[AUTH_KEY] = _AUTH_STATE.pack(_AUTH_FORMAT, *auth_state_in(file))
         return users
 
     def _remove_lost_attachments(self) -> None:
@@ -411,11 +426,6 @@ class StoreBuilder:
         for row_key in self._unwritten.scan_keys(ATTACHMENT, ATTACHMENT_END):
             if self._unwritten.get(LEASE + row_key[1:9]) is None:
                 self._unwritten.changes[row_key] = None
-
-    @staticmethod
-    def _compacted_of(file: BoltFile) -> int:
-        known = [file.value(b"meta", name) for name in (b"finishedCompactRev", b"scheduledCompactRev")]
-        return max((_REVISION.unpack_from(value)[0] for value in known if value and len(value) >= 17), default=-1)
 
     def _finish(self, compacted: int, last_ms: int = 0) -> None:
         if last_ms:
@@ -426,17 +436,18 @@ class StoreBuilder:
             revision=Revision(self._revision),
             compacted=Revision(compacted),
             cursor=Revision(0),
-            size=self._bytes,
-            size_in_use=self._bytes,
+            size=self.built_bytes,
+            size_in_use=self.built_bytes,
             doubts=int(last_ms > 0),
         )
         self._unwritten.changes[STATE_KEY] = pack_state(state)
         self._write()
 
     def _write_some(self) -> None:
-        if len(self._unwritten.changes) >= ROWS_PER_WRITE:
+        if len(self._unwritten.changes) >= ROWS_PER_WRITE or self.built_bytes >= self._written_bytes + BYTES_PER_WRITE:
             self._write()
 
     def _write(self) -> None:
         self._unwritten.engine.write(self._unwritten.changes.items())
         self._unwritten.clear()
+        self._written_bytes = self.built_bytes

@@ -41,6 +41,7 @@ AT_THE_EDGE = {
     "storage/engine/checkpoint.py", "storage/engine/disk.py", "storage/engine/rocksdb.py", "backup/bucket.py",
     "storage/volumes.py",
     "backup/succession.py",
+    *(f"actors/feeder/{name}.py" for name in ("client", "comparison", "main", "peers", "transport")),
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""
 RNG_TYPE_ONLY = {"raft/core.py", "actors/raft/actor.py", "raft/election.py"}

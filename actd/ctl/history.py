@@ -45,7 +45,8 @@ def history(
     """Show the changes of a key or a prefix, newest first: revision, time, user, change, key and value."""
     key = os.fsencode(name)
     with connection.client() as client:
-        is_key = not prefix and key[-1:] not in b"/" and (client.get(key) or client.changes(key, limit=1).changes)
+        may_be_key = not prefix and key[-1:] not in b"/"
+        is_key = may_be_key and (client.changes(key, limit=1).changes or client.get(key, serializable=True))
         wanted = (key, b"") if is_key else prefix_range(key)
         last = client.revision_at(until) if isinstance(until, datetime) else until
         try:

@@ -33,6 +33,7 @@ HISTORY_REVISIONS: Final = 100_000
 HISTORY_SHARE: Final = 0.1
 """Of the quota. History matters above this or `HISTORY_REVISIONS`, if there are `REVISIONS_PER_KEY`."""
 REVISIONS_PER_KEY: Final = 5
+SOURCE_LAG_S: Final = 30
 CERTIFICATE_DAYS: Final = 30
 FLOOD_OPEN_REQUESTS: Final = 100
 FLOOD_BYTES_PER_S: Final = 10 << 20
@@ -97,7 +98,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         *_diverged(now),
         *(finding for finding in _passing(now) if finding.title in earlier),
     ]
-    found += [*_lost_disks(now), *_damage(now)]
+    found += [*_lost_disks(now), *_damage(now), *_feeders(now)]
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
@@ -120,6 +121,24 @@ def _passing(reading: Reading) -> Iterator[Finding]:
     if reading.leader is not None:  # without one, the requests of every client pile up
         for member in reading.answering:
             yield from _flood(member)
+
+
+def _feeders(reading: Reading) -> Iterator[Finding]:
+    commands = ("actd migrate status", "actd standby status")
+    feeding = [each for each in reading.answering if each.value("actd_feeder_lag_seconds") is not None]
+    if not feeding and reading.info("actd_following"):
+        evidence = "It refuses writes, and no member that answers has a running feeder."
+        remedy = "Run one of these on a member:"
+        yield Finding("source", "bad", "The cluster is a copy that follows nothing", evidence, remedy, commands)
+    for member in feeding:
+        lag_s, problems = member.value("actd_feeder_lag_seconds") or 0, member.value("actd_feeder_problems")
+        remedy = f"Run one of these on {member.name}:"
+        if problems:
+            evidence = "Its log has the reason, as feeder_problem."
+            yield Finding("source", "bad", f"The feeder of {member.name} has a problem", evidence, remedy, commands)
+        elif lag_s > SOURCE_LAG_S:
+            evidence = f"It may lack the last {duration_text(lag_s)}."
+            yield Finding("source", "warn", "The cluster is behind its source", evidence, remedy, commands)
 
 
 def _sentence(reason: str) -> str:

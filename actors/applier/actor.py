@@ -642,8 +642,12 @@ class ApplierActor:
         scheduler, reports = self._scheduler, self._reports
         effects, began = scheduler.effects, scheduler.clock()
         reports.unreported_bytes += len(entry.data)
-        compacted = store.compacted
+        compacted, followed = store.compacted, store.follows
         applied = store.apply(entry)
+        if store.follows != followed:
+            effects.append(reports.update_gateway(store, scheduler.now))
+            # A promotion skips revisions, and no watcher that waits for one of them may be carried over it.
+            effects += [Send("gateway", message) for message in self._event_publisher.skip(store)]
         if store.auth.changed:
             effects.append(auth_update(store, is_of_entry=True))
         if reports.has_news(store):

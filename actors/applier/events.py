@@ -136,7 +136,7 @@ class EventPublisher:
         return messages
 
     def skip(self, store: MvccStore) -> list[LocalMessage]:
-        """Confirm the session anew after a bug, so that the gateway reads what it has missed from the history."""
+        """Confirm the session anew, as after a bug, so that the gateway reads what it has missed from the history."""
         self._is_session_confirmed = False
         self._unacknowledged_bytes = 0
         return self.publish(store)

@@ -482,6 +482,11 @@ class LeaseRequests:
     def on_applied(self, store: MvccStore, entry: Entry, now: Millis) -> Effect | None:
         """Pass the lease changes of an applied entry to the lessor, while this member leads."""
         lessor, lease_store = self.lessor, store.leases
+        if store.follows:
+            lessor.clear()
+            lease_store.followed = False
+            lease_store.take_changes()
+            return None
         if lessor.timers_started_at is None:
             if entry.term != lessor.leader_term:
                 return None
@@ -508,7 +513,9 @@ class LeaseRequests:
                 identity = NO_IDENTITY
                 if kind == ReadKind.AS_USER:
                     identity, kind, body = decode_with_identity(body)
-                if store.auth.enabled and not checks.has_passed(identity, kind, body):
+                if store.follows:
+                    results.append((int(ErrorCode.FOLLOWING), b""))
+                elif store.auth.enabled and not checks.has_passed(identity, kind, body):
                     results.append(_RETRY)
                 elif kind == ReadKind.LEASE_KEEP_ALIVE:
                     results.append(self._keep_alive(body, store, confirmed_at, now))

@@ -85,9 +85,10 @@ class AppliedReports:
             compacted=Revision(store.compacted),
             logical_bytes=store.size,
             alarms=tuple(store.alarms.raised),
-            v2_expiry_ns=next_expiry(store.engine),
+            v2_expiry_ns=0 if store.follows else next_expiry(store.engine),
             copied_at=self.opened_at if store.is_copy else None,
             last_batch=store.last_batch,
+            is_following=store.follows,
         )
         return Send("gateway", progressed)
 

@@ -14,6 +14,7 @@ from actors.gateway.services.maintenance.compaction import AutoCompaction
 from actors.gateway.services.maintenance.corruption import HashChecks
 from actors.gateway.services.maintenance.snapshot import SnapshotService
 from actors.gateway.services.readiness import Readiness
+from actors.gateway.services.source import SourceService
 from actors.gateway.services.trace import TraceService
 from actors.gateway.services.usage import service as usage
 from actors.gateway.services.v2 import V2Expiry, V2Waits
@@ -48,5 +49,6 @@ class Gateway(Core):
         V2Waits(self)
         V2Expiry(self)
         TraceService(self)
+        SourceService(self)
         usage.register(self)
         self.client_list = ClientListService(self, self.watch.hub)

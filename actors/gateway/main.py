@@ -23,6 +23,7 @@ from actors.gateway.services.usage import audit
 from actors.gateway.transports.http2.asgi import PageQueue
 from actors.gateway.transports.listener.memory import ClientMemory
 from actors.gateway.transports.listener.port import ClientPort
+from actors.gateway.transports.local import listen_locally
 from actors.gateway.transports.zmq.endpoint import ZmqEndpoint
 from actors.links.poller import SocketPoller
 from actors.runtime.process import ProcessContext
@@ -79,6 +80,7 @@ def run_gateway(context: ProcessContext) -> int:
         memory.sources.append(zmq_listener.buffering_connections)
         core.client_list.sources.append(zmq_listener.client_connections)
     memory.start(loop)
+    _local_port = listen_locally(gateway.dispatcher, context.disk().root)
     tune_garbage_collection()
     os.umask(context.umask)  # the operator's umask decides who can connect to the client port's socket files
     with audit.recording(core):
@@ -119,5 +121,10 @@ def _client_ports(
     all_pages, monitoring_pages = PageQueue(build_app(routes, http)), PageQueue(build_app(monitoring, http))
     for addresses in addresses_by_socket(context.node.client_listeners):
         yield port(addresses, shared, all_pages)
+    for addresses in addresses_by_socket(context.node.inherited_listeners):
+        inherited = port(addresses, shared, all_pages)
+        # Not before: etcd must be able to start again. A member that is behind cannot know whose turn it is.
+        inherited.may_listen = lambda: core.watermark.is_caught_up and core.is_following is False
+        yield inherited
     for address in context.node.metrics_listeners:
         yield port((address,), GrpcServerState(shared.dispatcher, {}, limits, shared.health), monitoring_pages)

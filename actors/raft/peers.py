@@ -41,6 +41,7 @@ from protocol.caller import decode_token_assignment, decode_with_identity
 from protocol.commands import COMMAND_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind, decode_kinds_and_bodies
 from protocol.entries import TIME_MARK, decode_hash_check, decode_member_hash
 from protocol.errors import ClientError, Corruption, LogsDiverged, PeerFault
+from protocol.feed import Feed
 from protocol.message import Message
 from protocol.messages import peer, raft_wal
 from protocol.messages.membership import ChangeKind, MemberView
@@ -67,8 +68,9 @@ REASON_CHARS_MAX: Final = 500
 
 _COMMAND_AS_USER: Final = int(CommandKind.AS_USER)
 _AS_NODE: Final = int(CommandKind.AS_NODE)
+_FEED: Final = int(CommandKind.FEED)
 _COMMANDS_OF_NODES: Final = frozenset(map(int, CommandKind)) - {_COMMAND_AS_USER, _AS_NODE}
-_COMMANDS_OF_CLIENTS: Final = _COMMANDS_OF_NODES - {int(CommandKind.HASH_CHECK), int(CommandKind.MEMBER_HASH)}
+_COMMANDS_OF_CLIENTS: Final = _COMMANDS_OF_NODES - {CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.FEED}
 _DECODERS: Final[dict[int, Callable[[bytes], object]]] = {
     CommandKind.ASSIGN_TOKEN: decode_token_assignment,
     CommandKind.ASSIGN_HASHED_TOKEN: decode_token_assignment,
@@ -552,15 +554,19 @@ def _check_batch(data: bytes, sender: MemberId, check_command: Callable[[int, by
         raise PeerFault(str(error)) from error
 
 
-def _check_command(kind: int, body: bytes) -> None:
+def check_logged_command(kind: int, body: bytes, *, is_fed: bool = False) -> None:
     """Unwrap and decode a command as the store does. The store itself refuses a request with invalid protobuf."""
     kinds = _COMMANDS_OF_CLIENTS
     if kind == _COMMAND_AS_USER:
         _, kind, body = decode_with_identity(body)
     if kind == _AS_NODE and body:
         kind, body, kinds = body[0], body[1:], _COMMANDS_OF_NODES
-    if kind not in kinds:
+    if kind not in kinds or (is_fed and kind == _FEED):
         raise PeerFault(f"a batch with a command of kind {kind}")
+    if kind == _FEED:
+        for entry in Feed.unpack(body).entries:
+            for fed_kind, fed_body in entry.commands:
+                check_logged_command(fed_kind, fed_body, is_fed=True)
     decode = _DECODERS.get(kind)
     if decode is not None:
         try:
@@ -577,7 +583,7 @@ def _check_lease_request(kind: int, body: bytes) -> None:
 
 
 def _check_proposal(message: peer.ForwardProposal, sender: MemberId) -> None:
-    _check_batch(message.data, sender, _check_command)
+    _check_batch(message.data, sender, check_logged_command)
 
 
 def _check_lease_requests(message: peer.ForwardLeaseRequests, sender: MemberId) -> None:

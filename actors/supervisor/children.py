@@ -33,6 +33,9 @@ HELPERS: Final = (*HELPER_KINDS, "snapshot_exporter", "backup")
 """All helpers: actors that run for one task."""
 STOP_ORDER: Final = (("gateway", *HELPER_KINDS, "snapshot_exporter"), ("raft",), ("backup", "wal", "applier"))
 """raft itself stops the backup, when it commits nothing more."""
+FEEDER: Final = "feeder"
+"""It is a client of the gateway, and starts and ends by itself. It has nothing to finish at a stop."""
+_USING_BUCKETS: Final = ("backup", FEEDER)
 HELPER_REQUESTERS: Final = {"snapshot_exporter": "applier"}
 """The actor that starts a helper and receives `HelperEnded`, if it is not raft."""
 
@@ -134,7 +137,7 @@ class ActorProcesses:
             child.supervisor_link.close()
         if self._launcher is not None:
             self._launcher.close()
-        if role == "backup":  # a mount that hangs can keep it from dying
+        if role in _USING_BUCKETS:  # a mount that hangs can keep it from dying
             self._directory.close_locks()
         os.chdir(self._directory.path)
         setproctitle(f"actd: {self._node.name} {role}")
@@ -180,7 +183,7 @@ class ActorProcesses:
         """Kill and reap an actor."""
         if self.running.pop(child.pid, None) is None:
             return
-        kill(child.pid, can_hang=child.role == "backup")
+        kill(child.pid, can_hang=child.role in _USING_BUCKETS)
         self._slow_kills[child.role] += child.needs_more_time
         self._read_last_messages(child)
 

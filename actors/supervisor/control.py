@@ -28,12 +28,12 @@ REQUESTS: Final = (
 _CREDENTIALS: Final = struct.Struct("iII")
 
 
-def _address(data_dir: Path) -> str:
+def address_of(data_dir: Path, name: str = "control") -> str:
     lock = (data_dir / LOCK_FILE).stat()
-    return f"\0actd-control-{lock.st_dev}-{lock.st_ino}"
+    return f"\0actd-{name}-{lock.st_dev}-{lock.st_ino}"
 
 
-def _is_owner(connection: socket.socket, data_dir: Path) -> bool:
+def is_owner(connection: socket.socket, data_dir: Path) -> bool:
     _, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     return user in (0, os.geteuid(), (data_dir / LOCK_FILE).stat().st_uid)
 
@@ -46,8 +46,8 @@ def connect(data_dir: Path) -> SupervisorLink:
     """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with suppress(ConnectionRefusedError, FileNotFoundError):
-        connection.connect(_address(data_dir))
-        if _is_owner(connection, data_dir):
+        connection.connect(address_of(data_dir))
+        if is_owner(connection, data_dir):
             return SupervisorLink(connection, Progress())
     connection.close()
     if (loss := known_loss(data_dir)) is not None:
@@ -72,7 +72,7 @@ class ControlSocket:
         """Return what to poll before `receive`, while the node has the lock of its directory."""
         if not self._listener.getsockname():
             try:
-                self._listener.bind(_address(self._data_dir))
+                self._listener.bind(address_of(self._data_dir))
                 self._listener.listen()
             except OSError:
                 return []  # another user can take the address, and that must not stop the node
@@ -82,7 +82,7 @@ class ControlSocket:
         """Accept a command if one connects, and return the requests that have arrived."""
         with suppress(OSError):
             connection, _ = self._listener.accept()
-            if _is_owner(connection, self._data_dir):
+            if is_owner(connection, self._data_dir):
                 self._disconnect()
                 self._command = SupervisorLink(connection, Progress())
             else:

@@ -70,12 +70,17 @@ LOSS_FILE_OF_0_3: Final = "refused"
 RESTORING_DIR: Final = "restoring"
 """Where `actd restore` builds the store. No node starts while it exists."""
 
+FEEDER_DIR: Final = "feeder"
+FEEDER_SETTINGS: Final = f"{FEEDER_DIR}/settings.json"
+
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
 NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
-NODE_FILE_NAMES: Final = frozenset(
-    (IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR)
-) | {TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, RESERVE_FILE, "fixtures", "lost+found"}
+NODE_FILE_NAMES: Final = frozenset((
+    IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR,
+    TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, RESERVE_FILE, FEEDER_DIR, "fixtures",
+    "lost+found",
+))  # fmt: skip
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""

@@ -38,6 +38,7 @@ from actors.runtime.tuning import raise_open_files_limit
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found, reason_not_to_serve
 from actors.supervisor.cgroup import Cgroup
 from actors.supervisor.children import (
+    FEEDER,
     HELPER_REQUESTERS,
     HELPERS,
     RESTART_GROUP,
@@ -48,6 +49,7 @@ from actors.supervisor.children import (
 )
 from actors.supervisor.control import ControlSocket
 from actors.supervisor.data_dir import (
+    FEEDER_SETTINGS,
     LOCK_FILE,
     RESTORING_DIR,
     TIMELINE_FILE,
@@ -77,6 +79,8 @@ from storage.engine.disk import PosixDisk
 from storage.volumes import Volumes, volume_bytes
 
 WATCH_INTERVAL_S: Final = 0.5
+FEEDER_INTERVAL_S: Final = 1.0
+"""Between two starts of the feeder, and two looks for its settings."""
 
 
 class _RestoreIsDue(Exception):
@@ -132,6 +136,7 @@ class Supervisor:
         self._group_incarnation = Incarnation(0)
         self._restart_group_at: float | None = None
         self._restart_gateway_at: float | None = None
+        self._start_feeder_at = 0.0
         self._checked_at = time.monotonic()
         self._gateway_reported_stalled = False
         """Whether raft was notified that the gateway is stalled or not running."""
@@ -476,6 +481,10 @@ class Supervisor:
             self._start_group()
         if self._restart_gateway_at is not None and now >= self._restart_gateway_at and not self._is_ending:
             self._start_gateway()
+        if now >= self._start_feeder_at and self._children.find(FEEDER) is None:
+            self._start_feeder_at = now + FEEDER_INTERVAL_S
+            if os.access(self._directory.path / FEEDER_SETTINGS, os.F_OK) and not self._is_ending:
+                self._children.fork(FEEDER, self._group_incarnation, {}, {})
 
     def _timeout_ms(self) -> int:
         due = [at for at in (self._restart_group_at, self._restart_gateway_at) if at is not None]
@@ -578,6 +587,9 @@ class Supervisor:
             return
         if self._is_ending:
             return
+        if child.role == FEEDER:
+            self._log.info("feeder_ended", reason=reason)
+            return
         message = child.supervisor_link.progress.last_message
         self._log.error("actor_died", role=child.role, pid=child.pid, reason=reason, last_message=message)
         has_more_room = self._release_reserve()
@@ -602,7 +614,7 @@ class Supervisor:
             if self._gateway_reported_stalled and not child.stalled:
                 self._send_to_raft(lifecycle.ActorStalled(actor="gateway", stalled=True))
             return
-        for other in [other for other in self._children.running.values() if other.role != "gateway"]:
+        for other in [other for other in self._children.running.values() if other.role not in ("gateway", FEEDER)]:
             self._children.kill(other)
             if other.halted is not None and _is_fatal(other.halted, has_more_room=has_more_room):
                 self._on_fatal(other.halted)

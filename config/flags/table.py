@@ -334,6 +334,14 @@ MEMBER_FLAGS: Final = (
     Flag("raft-write-timeout", Kind.TIME, "5s", _I, "the limit for links between members is 10 s"),
     Flag("memory-mlock", Kind.BOOLEAN, "false", _I, "memory is not locked; disable swap instead"),
     Flag(
+        "inherited-client-urls",
+        Kind.URLS,
+        "",
+        _S,
+        "client URLs of an etcd on this machine, to listen on after `actd migrate switch`",
+        is_actd_only=True,
+    ),
+    Flag(
         "listen-zmq-urls",
         Kind.URLS,
         "",

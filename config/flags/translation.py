@@ -124,6 +124,7 @@ FLAG_OF_KEY: Final = {
     "nodes.0.name": "name",
     "nodes.0.zmq": "listen-zmq-urls",
     "nodes.0.listen_client_urls": "listen-client-urls",
+    "nodes.0.inherited_client_urls": "inherited-client-urls",
     "nodes.0.listen_peer_urls": "listen-peer-urls",
     "nodes.0.listen_metrics_urls": "listen-metrics-urls",
     "nodes.0.advertise_client_urls": "advertise-client-urls",
@@ -546,7 +547,8 @@ def node_table(settings: Settings) -> dict[str, Any]:
     for name in ("listen-client-urls", "listen-peer-urls", "initial-advertise-peer-urls"):
         if not settings.parts(name):
             raise ConfigError(f"{settings.source(name)}: no valid URLs given")
-    serves_https = any(address.secure for address in client + metrics)
+    inherited = _urls(settings, "inherited-client-urls", listening=True)
+    serves_https = any(address.secure for address in client + inherited + metrics)
     warn_about_unused_tls_flags(settings, has_https=serves_https or any(address.secure for address in peer))
     return {
         "name": settings.text("name"),
@@ -556,6 +558,7 @@ def node_table(settings: Settings) -> dict[str, Any]:
         "data_dir": str(data_dir_of(settings)),
         "wal_dir": settings.text("wal-dir"),
         "listen_client_urls": [_absolute(address) for address in client],
+        "inherited_client_urls": [_absolute(address) for address in inherited],
         "listen_peer_urls": [_absolute(address) for address in peer],
         "listen_metrics_urls": [_absolute(address) for address in metrics],
         "advertise_client_urls": settings.parts("advertise-client-urls"),

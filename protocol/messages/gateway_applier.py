@@ -84,7 +84,7 @@ class StoreProgressed(LocalMessage):
     """State of the store: sent after it opened, after an installation, once a second while entries are applied, and
     whenever it has grown by 1 MiB.
 
-    `alarms` are `(AlarmType, member)`; a change of them is sent immediately.
+    `alarms` are `(AlarmType, member)`; a change of them, or of `is_following`, is sent immediately.
     `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.
     `copied_at`: the store is a copy that is not verified yet, and was installed or opened at this index.
     `last_batch`: the highest incarnation and number of this member's batches that it has applied.
@@ -98,6 +98,7 @@ class StoreProgressed(LocalMessage):
     v2_expiry_ns: int = 0
     copied_at: Index | None = None
     last_batch: tuple[int, int] = (0, 0)
+    is_following: bool = False
 
 
 class AuthChanged(LocalMessage):

@@ -487,3 +487,59 @@ class LoggedRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LoggedRequest: _TypeAlias = LoggedRequest  # noqa: Y015
+
+@_typing.final
+class PeerMessage(_message.Message):
+    """What members send each other. A learner needs only these fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TYPE_FIELD_NUMBER: _builtins.int
+    TO_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    LOG_TERM_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    REJECT_FIELD_NUMBER: _builtins.int
+    REJECT_HINT_FIELD_NUMBER: _builtins.int
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    type: _builtins.int
+    to: _builtins.int
+    sender: _builtins.int
+    term: _builtins.int
+    log_term: _builtins.int
+    index: _builtins.int
+    commit: _builtins.int
+    reject: _builtins.bool
+    reject_hint: _builtins.int
+    context: _builtins.bytes
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogEntry]: ...
+    @_builtins.property
+    def snapshot(self) -> Global___MemberSnapshot: ...
+    def __init__(
+        self,
+        *,
+        type: _builtins.int | None = ...,
+        to: _builtins.int | None = ...,
+        sender: _builtins.int | None = ...,
+        term: _builtins.int | None = ...,
+        log_term: _builtins.int | None = ...,
+        index: _builtins.int | None = ...,
+        entries: _abc.Iterable[Global___LogEntry] | None = ...,
+        commit: _builtins.int | None = ...,
+        snapshot: Global___MemberSnapshot | None = ...,
+        reject: _builtins.bool | None = ...,
+        reject_hint: _builtins.int | None = ...,
+        context: _builtins.bytes | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "context", b"context", "index", b"index", "log_term", b"log_term", "reject", b"reject", "reject_hint", b"reject_hint", "sender", b"sender", "snapshot", b"snapshot", "term", b"term", "to", b"to", "type", b"type"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "context", b"context", "entries", b"entries", "index", b"index", "log_term", b"log_term", "reject", b"reject", "reject_hint", b"reject_hint", "sender", b"sender", "snapshot", b"snapshot", "term", b"term", "to", b"to", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerMessage: _TypeAlias = PeerMessage  # noqa: Y015

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from protocol.caller import FIRST_AUTH_REVISION, ROOT, TokenAssignment, password_id
 from protocol.errors import ClientError, Corruption, ErrorCode
+from protocol.feed import Tables
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import Permission, Role, User, UserAddOptions
 from protocol.types import Index
@@ -243,6 +244,19 @@ class AuthStore:
         self.enabled = False
         self._token_changes.append(TokenChanges("", ""))
         self._increment_revision()
+
+    def replace(self, tables: Tables) -> None:
+        """Take the users, the roles and the revision of another store. All tokens and permits end."""
+        users = {name: User.FromString(row) for name, row in tables.users.items()}
+        roles = {name: Role.FromString(row) for name, row in tables.roles.items()}
+        for name in sorted(self.users.keys() | users.keys()):
+            self._put_user(name, users.get(name))
+            self._log_out(name)
+        for name in sorted(self.roles.keys() | roles.keys()):
+            self._put_role(name, roles.get(name))
+        self._restricted.add("")
+        self.enabled, self.revision = tables.is_auth_enabled, tables.auth_revision
+        self._save_state()
 
     def assign_token(self, assignment: TokenAssignment, index: Index) -> str:
         """Return the `hash_token` of a new token for a user whose password was checked; the prefix is hashed already.

@@ -8,6 +8,7 @@ disk.
 """
 
 import errno
+import mmap
 import os
 import shutil
 from _thread import start_new_thread
@@ -306,3 +307,9 @@ class PosixDisk:
                     os.close(descriptor)
         except OSError as error:
             raise _failed("sync", full, error) from error
+
+
+def mapped(path: Path) -> memoryview:
+    """Return the content of a file, which is read only where it is used."""
+    with path.open("rb") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))

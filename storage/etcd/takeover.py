@@ -9,9 +9,9 @@ they were created.
 Invariant: pairs, revisions, hashes, leases, users, roles and alarms are those that etcd has after the last entry.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
 
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, LogPosition
@@ -21,7 +21,7 @@ from protocol.types import NO_MEMBER, Incarnation, Index, MemberId
 from protocol.v2 import PATH_PARTS_MAX, RAISED_INDEX_MAX, V2Action, V2Command, V2Error, V2ErrorCode, encode_v2_command
 from storage.bbolt import BoltFile
 from storage.engine.engine import Engine
-from storage.etcd.requests import LogTranslation
+from storage.etcd.requests import AppliedRules, LogTranslation, as_node
 from storage.etcd.v2_store import EtcdV2Store
 from storage.etcd.wal import EtcdLog
 from storage.mvcc.store import MvccStore
@@ -35,13 +35,6 @@ _U64: Final = Struct(">Q")
 COMMANDS_PER_ENTRY: Final = 500
 SHOWN_PATHS: Final = 5
 SHOWN_PATH_BYTES: Final = 80
-
-
-class AppliedRules(NamedTuple):
-    """What etcd takes from its configuration when it applies a request."""
-
-    lease_ttl_s_min: int
-    hash_password: Callable[[str], bytes]
 
 
 def consistent_index(database: BoltFile) -> Index:
@@ -62,7 +55,7 @@ def build_store(engine: Engine, database: BoltFile, log: EtcdLog, rules: Applied
     StoreBuilder(engine, log.term_at(applied), applied).build(database, keep_alarms=True)
     # Without a member id the store builds no responses.
     store = MvccStore(engine, log.cluster, NO_MEMBER)
-    translation = LogTranslation(engine, log.member, rules.lease_ttl_s_min, rules.hash_password)
+    translation = LogTranslation(engine, log.member, rules)
     for entry in log.entries(applied):
         store.apply(translation.translate(entry))
     store.save_counts()
@@ -120,7 +113,7 @@ class V2Takeover:
             if number == 1:
                 parts += _alarm_commands(AlarmRequest.DEACTIVATE, full)
             for command in commands:
-                parts += _as_node(CommandKind.V2, encode_v2_command(command))
+                parts += as_node(CommandKind.V2, encode_v2_command(command))
             if number == len(self._batches):
                 parts += _alarm_commands(AlarmRequest.ACTIVATE, full)
             index = Index(self._first.index + number)
@@ -160,9 +153,4 @@ def _has_other_data(reader: Reader, wanted: V2Command) -> bool:
 def _alarm_commands(action: AlarmRequest.AlarmAction.ValueType, members: list[MemberId]) -> Iterator[int | bytes]:
     for member in members:
         request = AlarmRequest(action=action, memberID=member, alarm=AlarmType.NOSPACE)
-        yield from _as_node(CommandKind.ALARM, request.SerializeToString())
-
-
-def _as_node(kind: CommandKind, body: bytes) -> tuple[int, bytes]:
-    """Return a command that needs no permissions."""
-    return int(CommandKind.AS_NODE), bytes((kind,)) + body
+        yield from as_node(CommandKind.ALARM, request.SerializeToString())

@@ -12,8 +12,9 @@ from google.protobuf.message import DecodeError
 
 from protocol.caller import NO_IDENTITY, TokenAssignment, decode_token_assignment, decode_with_identity, hash_prefix
 from protocol.commands import CommandKind, Origin, plain_put
-from protocol.entries import MemberHash, decode_hash_check, decode_member_hash
+from protocol.entries import GrantedLease, MemberHash, decode_hash_check, decode_member_hash
 from protocol.errors import ClientError, Corruption, ErrorCode
+from protocol.feed import Feed, SourceEntry
 from protocol.protobuf.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -55,6 +56,7 @@ from storage.mvcc.records import VERSION_KEY, StoreState, unpack_cluster_version
 from storage.mvcc.stamps import StampWriter
 from storage.mvcc.txn import TxnRun, check_path, choose, read_only_txn
 from storage.mvcc.writer import KeyWriter, check_put_key, check_put_lease, check_put_shape, do_delete, do_put
+from storage.source import SourceStore
 from storage.v2.apply import V2Commands
 
 Result = tuple[int, bytes]
@@ -68,6 +70,7 @@ _NOSPACE: Final = int(AlarmType.NOSPACE)
 _OK: Final = int(ErrorCode.OK)
 _OK_WITHOUT_BODY: Final = (_OK, _NO_BODY)
 _QUEUED: Final = (int(ErrorCode.QUEUED), _NO_BODY)
+_OWN_WHILE_FOLLOWING: Final = (int(CommandKind.ALARM), int(CommandKind.ASSIGN_HASHED_TOKEN))
 _PENDING: Final = (int(ErrorCode.PENDING), _NO_BODY)
 
 
@@ -111,6 +114,11 @@ class CommandHandlers:
         self.auth = AuthStore(engine, writer.unwritten)
         self.permissions = PermissionChecks(self.auth, lambda: self.version)
         self.alarms = AlarmStore(engine)
+        self.source = SourceStore(engine)
+        self.follows = self.source.is_following
+        """Whether only the entries of a source change keys, leases and users."""
+        self._source_index: Index | None = None
+        """That of the source's entry which is being applied."""
         self.downgrade = DowngradeState(engine)
         self._check: HashCheck | None = None
         self._member_hashes: list[MemberHash] = []
@@ -124,8 +132,8 @@ class CommandHandlers:
             CommandKind.DOWNGRADE: self._downgrade,
             CommandKind.V2: self._v2,
         }
-        self._unchecked_commands = _NONE if self.auth.enabled else self._commands
-        """Commands applied without a permission check: none while authentication is enabled."""
+        self._unchecked_commands = _NONE
+        """Commands applied without a check: none while authentication is enabled, or the store follows."""
         self._allowed = dict(self._commands)
         self._update_refused_commands()
 
@@ -171,8 +179,12 @@ class CommandHandlers:
             kind, body = body[0], body[1:]
             if kind in (CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH):
                 return self._apply_hash_check(kind, body)
+            if kind == CommandKind.FEED and self._source_index is None:
+                return self._feed(Feed.unpack(body), origin)
         elif self.auth.enabled:
             self.permissions.check_command(identity, kind, body, self._writer.unwritten)
+        if self.follows and self._source_index is None and kind not in _OWN_WHILE_FOLLOWING:
+            raise ClientError(ErrorCode.FOLLOWING)
         handler = self._commands.get(kind)
         if handler is not None:
             self._stamps.attribute(self.revision)
@@ -185,11 +197,52 @@ class CommandHandlers:
         change = AUTH_COMMANDS.get(kind)
         if change is not None:
             change(self.auth, body)
-            self._unchecked_commands = _NONE if self.auth.enabled else self._commands
+            self._update_refused_commands()
             return _OK, self.header(self.revision) if encode else _NO_BODY
         if kind in (CommandKind.ASSIGN_HASHED_TOKEN, CommandKind.ASSIGN_TOKEN):
             return self._assign_token(kind, body, encode=encode)
         raise Corruption(f"command kind {kind}, which this build does not know")
+
+    def _feed(self, feed: Feed, origin: Origin) -> Result:
+        """Apply entries of the source as it has applied them, and begin or end to follow."""
+        if feed.entries and self.alarms.has(_NOSPACE):
+            raise ClientError(ErrorCode.NO_SPACE)
+        if not self.source.admit(feed, self._writer.unwritten.changes):
+            raise ClientError(ErrorCode.FEED_OUTDATED)
+        stamps, room = self._stamps, self._room
+        stamps.end_entry(self.revision)
+        stamps.is_muted = not feed.is_timely
+        try:
+            for entry in feed.entries:
+                self._apply_source_entry(entry, origin)
+            if feed.tables is not None:
+                self.auth.replace(feed.tables)
+                self.revision = self.leases.replace(dict(feed.tables.leases), Index(self.applied + 1), self.revision)
+            if feed.action == "end":
+                self._end_following(feed.skip_to)
+        finally:
+            stamps.end_entry(self.revision)
+            stamps.is_muted, self._room, self._source_index = False, room, None
+            self.follows = self.source.is_following
+            self._update_refused_commands()
+        return _OK, self.source.state(self.revision).pack()
+
+    def _apply_source_entry(self, entry: SourceEntry, origin: Origin) -> None:
+        unwritten, self._source_index = self._writer.unwritten, Index(entry.index)
+        if entry.origin is None or self.source.batches.admit(Origin._make(entry.origin), unwritten.changes):
+            self._run(origin, [part for command in entry.commands for part in command], encode=False)
+        if entry.expired:
+            expired = [GrantedLease._make(each) for each in entry.expired]
+            self.revision = self.leases.expire(expired, self.revision, unwritten)
+
+    def _end_following(self, skip_to: int) -> None:
+        """Leases begin with their full time, because no keep-alive is in a log."""
+        for lease, record in self.leases.all_records():
+            if record.remaining_ms >= 0:
+                self.leases.record_remaining(lease, record.granted, -1)
+        if skip_to > self.revision:
+            self.revision = skip_to
+            self._compact_to(skip_to)
 
     def _assign_token(self, kind: int, body: bytes, *, encode: bool) -> Result:
         """Answer with the hashed token; the gateway that has made the token puts that in its place."""
@@ -276,11 +329,7 @@ class CommandHandlers:
     def _compact(self, body: bytes, origin: Origin, position: int, *, encode: bool) -> Result:
         request = CompactionRequest.FromString(body)
         check_compaction(request.revision, self.compacted, self.revision)
-        if not self.compacting:
-            self.cursor = max(self.finished, 0)
-        not_hashed_yet = CompactedChanges(self.compacted, request.revision)
-        self._writer.unwritten.changes[COMPACTED_CHANGES_KEY] = not_hashed_yet.pack()
-        self.compacted = request.revision
+        self._compact_to(request.revision)
         answer = self.header(self.revision)
         if request.physical and encode:
             self.pending_compactions.append(
@@ -289,9 +338,16 @@ class CommandHandlers:
             return _PENDING
         return _OK, answer
 
+    def _compact_to(self, revision: int) -> None:
+        if not self.compacting:
+            self.cursor = max(self.finished, 0)
+        not_hashed_yet = CompactedChanges(self.compacted, revision)
+        self._writer.unwritten.changes[COMPACTED_CHANGES_KEY] = not_hashed_yet.pack()
+        self.compacted = revision
+
     def _lease_grant(self, body: bytes, encode: bool) -> Result:
         request = LeaseGrantRequest.FromString(body)
-        self.leases.grant(request.ID, request.TTL, Index(self.applied + 1))
+        self.leases.grant(request.ID, request.TTL, self._source_index or Index(self.applied + 1))
         if not encode:
             return _OK_WITHOUT_BODY
         return _OK, self.header(self.revision) + LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString()
@@ -305,14 +361,15 @@ class CommandHandlers:
 
     def _v2(self, body: bytes, encode: bool) -> Result:
         command = decode_v2_command(body)
-        if self.alarms.has(_NOSPACE) and command.action not in V2_REMOVALS:
+        if self._refusing_alarms().has(_NOSPACE) and command.action not in V2_REMOVALS:
             raise ClientError(ErrorCode.NO_SPACE)
         room = self._room if encode else None
         self.revision, answer = self.v2.apply(command, self.revision, Index(self.applied + 1), self.term, room)
         return self._result(answer) if encode else _OK_WITHOUT_BODY
 
     def _alarm(self, body: bytes, encode: bool) -> Result:
-        answer = self.alarms.apply(AlarmRequest.FromString(body), self._writer.unwritten.changes)
+        alarms = self.alarms if self._source_index is None else self.source.alarms
+        answer = alarms.apply(AlarmRequest.FromString(body), self._writer.unwritten.changes)
         self._update_refused_commands()
         if not encode:
             return _OK_WITHOUT_BODY
@@ -356,14 +413,18 @@ class CommandHandlers:
         answer = self.downgrade.apply(DowngradeRequest.FromString(body), self._writer.unwritten.changes)
         return _OK, self.header(self.revision) + answer if encode else _NO_BODY
 
+    def _refusing_alarms(self) -> AlarmStore:
+        return self.source.alarms if self.follows else self.alarms
+
     def _update_refused_commands(self) -> None:
         """Replace the handlers of commands that an alarm refuses, so that other commands need no check."""
-        commands = self._commands
+        commands, alarms = self._commands, self._refusing_alarms()
+        self._unchecked_commands = _NONE if self.auth.enabled or self.follows else commands
         commands.pop(CommandKind.COMPACT, None)
         commands.update(self._allowed)
-        if self.alarms.has(_NOSPACE):
+        if alarms.has(_NOSPACE):
             commands[CommandKind.TXN] = self._txn_without_space
-        for kind, code in self.alarms.refusals().items():
+        for kind, code in alarms.refusals().items():
             commands[kind] = partial(_refuse, code)
 
     def _txn_without_space(self, body: bytes, encode: bool) -> Result:

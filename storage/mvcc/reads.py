@@ -44,6 +44,7 @@ from storage.mvcc.sizes import SizesRequest, sizes_slices
 from storage.mvcc.stamps import revisions_at
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
+from storage.mvcc.txn import is_serializable
 from storage.mvcc.values import record_bytes
 from storage.v2.reads import v2_response_slices
 
@@ -161,6 +162,8 @@ def begin_read(
             return 0, b""
         if kind == ReadKind.STATUS:
             return 0, status_body(store, header, status)
+        if kind == ReadKind.SOURCE:
+            return 0, store.source.state(store.revision).pack()
         if kind == ReadKind.ALARMS:
             alarms = store.alarms.listed(AlarmRequest.FromString(body).alarm)
             return 0, header + AlarmResponse(alarms=alarms).SerializeToString()
@@ -226,10 +229,33 @@ def begin_corrupt_store_read(
     return choose_begin_read(store, is_corrupt=False)(store, kind, body, header, status)
 
 
+def begin_following_store_read(
+    store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
+) -> Result | ReadJob:
+    """Serve a read of a store that follows: refuse what promises the newest pairs, which only the source knows."""
+    asked, request = kind, body
+    if kind == ReadKind.AS_USER:
+        _, asked, request = decode_with_identity(body)
+    if _needs_newest(asked, request):
+        return int(ErrorCode.FOLLOWING), b""
+    if store.auth.enabled:
+        return begin_authorized_read(store, kind, body, header, status)
+    return begin_read(store, kind, body, header, status)
+
+
+def _needs_newest(kind: int, body: bytes) -> bool:
+    if kind in (ReadKind.RANGE, ReadKind.RANGE_PAGE):
+        request = RangeRequest.FromString(body)
+        return not request.serializable and request.revision <= 0
+    return kind == ReadKind.V2 or (kind == ReadKind.TXN and not is_serializable(TxnRequest.FromString(body)))
+
+
 def choose_begin_read(store: MvccStore, *, is_corrupt: bool) -> Callable[..., Result | ReadJob]:
     """Return the function that starts reads in the store's current state."""
     if is_corrupt:
         return begin_corrupt_store_read
+    if store.follows:
+        return begin_following_store_read
     return begin_authorized_read if store.auth.enabled else begin_read
 
 

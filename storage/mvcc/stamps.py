@@ -2,7 +2,7 @@
 
 The table ``w`` has one row for the revisions that one author has made in one entry: the last of them (8 bytes) -> the
 first, the entry's time, whether they are expiries, and the user's name. So a forward seek finds the row of a revision.
-Revisions from before cluster version 0.3, or from a snapshot file, have no row.
+Revisions from before cluster version 0.3, from a snapshot file, or from a late feed have no row.
 
 A time is *doubtful* if its leader says so, or if it is earlier than the one before. Its revisions get the last sure
 time instead, and a row of their own names each stretch of them. If a time goes back, either clock can be the wrong one,
@@ -103,6 +103,8 @@ class StampWriter:
         self._last: int = state.revision
         self._user = ""
         self._is_expiry = False
+        self.is_muted = False
+        """While this is set, revisions get no row, because they were made elsewhere at another time."""
 
     @property
     def highest_ms(self) -> int:
@@ -279,7 +281,7 @@ class StampWriter:
         self._write()
 
     def _write(self) -> None:
-        if self._last > self._written and (self.unix_ms or self.doubts):
+        if self._last > self._written and (self.unix_ms or self.doubts) and not self.is_muted:
             head = _HEAD.pack(self._written + 1, self.unix_ms, self._is_expiry)
             self._unwritten.changes[_KEY.pack(STAMP, self._last)] = head + self._user[:USER_CHARACTERS_MAX].encode()
         self._written = self._last

@@ -29,8 +29,6 @@ from storage.mvcc.records import (
     ORIGIN_KEY,
     STATE_KEY,
     VERSION_KEY,
-    WINDOW_END,
-    WINDOW_PREFIX,
     StoreState,
     pack_cluster_version,
     pack_state,
@@ -80,9 +78,7 @@ class MvccStore(CommandHandlers):
         """Time on the engine's clock; below 0: no compaction has started since the store was opened."""
         self.on_commit: Callable[[dict[bytes, bytes | None]], None] | None = None
         """Called with the changes of each write, if set."""
-        self._windows = AppliedBatches()
-        for key, data in engine.scan(WINDOW_PREFIX, WINDOW_END):
-            self._windows.load(key, data)
+        self._windows = AppliedBatches(engine)
         self._counts_revision = writer.keys.restore(engine)
         self.listings = Listings()
         self.origin = MemberId(int.from_bytes((engine.get(ORIGIN_KEY) or b"")[1:], "big"))
@@ -241,12 +237,12 @@ class MvccStore(CommandHandlers):
         lease.
         """
         upkeep = decode_upkeep(entry.data)
-        if upkeep.term != entry.term:
+        if upkeep.term != entry.term or self.follows:
             self.counters["lease_upkeeps_ignored"] += 1
             return
         for lease, granted, remaining_ms in upkeep.recorded:
             self.leases.record_remaining(lease, granted, remaining_ms)
-        self.revision = self.leases.expire(upkeep.expired, self.revision)
+        self.revision = self.leases.expire(upkeep.expired, self.revision, self.engine)
         self._stamps.attribute(self.revision, is_expiry=True)
 
     def _commit(self, began: float) -> None:

@@ -204,3 +204,9 @@ def read_only_txn(request: TxnRequest, writer: KeyWriter, store: StoreView, room
         raise ClientError(ErrorCode.MALFORMED)
     check_path(path, writer, store)
     return TxnRun(writer, store, room, encode=True).run(path)
+
+
+def is_serializable(request: TxnRequest) -> bool:
+    """Return whether all ranges of a read-only txn are serializable."""
+    ranges = [operation.request_range for operation in (*request.success, *request.failure)]
+    return bool(ranges) and all(each.serializable for each in ranges)

@@ -166,7 +166,7 @@ def replies_early_despite_alarms(monkeypatch: pytest.MonkeyPatch) -> None:
     offer = EarlyReplies.offer
 
     def offer_despite_alarms(self: EarlyReplies, batch: Batch, *, is_alone: bool) -> Index | None:
-        self.has_no_alarms = True
+        self.takes_puts = True
         return offer(self, batch, is_alone=is_alone)
 
     monkeypatch.setattr(EarlyReplies, "offer", offer_despite_alarms)

@@ -169,7 +169,7 @@ def accepts_former_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
         upkeep = decode_upkeep(entry.data)
         for lease, granted, remaining_ms in upkeep.recorded:
             store.leases.record_remaining(lease, granted, remaining_ms)
-        store.revision = store.leases.expire(upkeep.expired, store.revision)
+        store.revision = store.leases.expire(upkeep.expired, store.revision, store.engine)
 
     monkeypatch.setattr(MvccStore, "_apply_lease_upkeep", apply_lease_upkeep)
 

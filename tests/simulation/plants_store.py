@@ -107,7 +107,8 @@ class _RepeatingApplier(ApplierActor):
 
     def _use(self, store: MvccStore) -> None:
         store.applied = max(Index(store.applied - 3), min(store.applied, getattr(self, "_behind", store.applied)))
-        store._windows = AppliedBatches()
+        store._windows = AppliedBatches(store.engine)
+        store._windows._windows.clear()
         super()._use(store)
 
 

@@ -6,7 +6,6 @@ positions of the log. The log is in `member/wal`, or where `--wal-dir` says.
 
 import fcntl
 import hashlib
-import mmap
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ from protocol.errors import Corruption, StartRefused
 from protocol.protobuf.etcd_log_pb2 import MemberSnapshot
 from protocol.types import Index, MemberId, Term
 from storage.bbolt import BoltFile
+from storage.engine.disk import mapped
 from storage.etcd.members import EtcdMembers, read_snapshot
 from storage.etcd.takeover import consistent_index
 from storage.etcd.wal import EtcdLog, LogFile
@@ -165,9 +165,3 @@ def _newest_snapshot(path: Path, log: EtcdLog) -> tuple[LogPosition, MemberSnaps
             if position in log.snapshots:
                 return position, snapshot
     return LOG_START, None
-
-
-def mapped(path: Path) -> memoryview:
-    """Return the content of a file, which is read only where it is used."""
-    with path.open("rb") as file:
-        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))

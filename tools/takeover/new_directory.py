@@ -17,8 +17,6 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from actors.gateway.services.auth.passwords import BcryptPasswords
-from actors.gateway.services.lease import lease_ttl_s_min
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR, DataDirectory
 from config.cluster import ClusterConfig
@@ -29,9 +27,10 @@ from protocol.timeline import Origin, Timeline, TimelineId, unnamed_id
 from protocol.types import MemberId, Term
 from raft.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
 from storage.bbolt import BoltFile
-from storage.engine.disk import PosixDisk
+from storage.engine.disk import PosixDisk, mapped
 from storage.engine.rocksdb import RocksEngine
-from storage.etcd.takeover import AppliedRules, V2Takeover, build_store
+from storage.etcd.requests import AppliedRules
+from storage.etcd.takeover import V2Takeover, build_store
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import content_crc
 from storage.wal.reader import WAL_DIR
@@ -45,7 +44,6 @@ from tools.takeover.etcd_directory import (
     has_etcd_log,
     locked,
     log_end,
-    mapped,
     read_member,
 )
 
@@ -216,7 +214,7 @@ def write_node(
         StartRefused: the member was removed, or the keys of API v2 cannot be added.
     """
     _remove(target)
-    rules = AppliedRules(lease_ttl_s_min(config.raft), BcryptPasswords(config.auth.bcrypt_cost).hash)
+    rules = AppliedRules.of(config)
     log, v2_store = source.log, source.members.v2_store
     v2_keys = V2Takeover(v2_store, log.last, log.member, time.time_ns()) if with_v2 else None
     if v2_store.client_nodes() and not with_v2:

@@ -27,8 +27,8 @@ class EarlyReplies:
     """The one batch that can be answered at commit."""
 
     def __init__(self, identity: NodeIdentity, watermark: Watermark, access: Authorization) -> None:
-        self.has_no_alarms = False
-        """Whether the applier has reported that no alarm is raised."""
+        self.takes_puts = False
+        """Whether the applier has reported that no alarm is raised, and that the cluster follows no source."""
         self.unmeasured_us = 0.0
         """The work that was answered early since the applier's last answer, and may still wait for it."""
         self._prefix = header_prefix(identity.cluster, identity.member)
@@ -45,7 +45,7 @@ class EarlyReplies:
             and self.unmeasured_us + batch.cost_us < TURN_US
             and watermark.applied
             and not self._access.must_authorize  # permissions can refuse a put
-            and self.has_no_alarms  # and so can an alarm
+            and self.takes_puts  # and so can an alarm
             and batch.size <= EARLY_REPLY_BYTES_MAX
             and len(batch.calls) <= EARLY_REPLY_COMMANDS_MAX
             and can_reply_early(batch.kinds_and_bodies())
@@ -68,5 +68,5 @@ class EarlyReplies:
 
     def applier_started(self) -> None:
         """Leave the batch in flight to the restarted applier, even if raft still reports it as committed."""
-        self.has_no_alarms = False
+        self.takes_puts = False
         self._offered = None

@@ -92,6 +92,8 @@ class Core:
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
         self.is_joining = False
         """Whether this member is to vote, but the change is not complete: the quorum cannot count on it yet."""
+        self.is_following: bool | None = None
+        """Whether the cluster follows a source; None until the store has said. The store refuses the requests."""
         self.has_added_member = False
         """Whether this gateway has ever tried that. The new member can serve clients before raft's report is read."""
         self._alone_from: int | None = None
@@ -453,7 +455,8 @@ class Core:
     def _on_store_progressed(self, message: StoreProgressed) -> None:
         if message.applied == self.watermark.applied:
             self.watermark.advance(message.applied, message.revision)  # only checks an early reply
-        self._early.has_no_alarms = not message.alarms
+        self.is_following = message.is_following
+        self._early.takes_puts = not message.alarms and not message.is_following
         self.batch_numbers.skip(*message.last_batch)
         voters = [view.member for view in self.members if not view.is_learner]
         self.quota.on_progressed(message, voters)

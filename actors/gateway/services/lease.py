@@ -16,7 +16,6 @@ from actors.gateway.core.methods import STORE, Method, StreamMethod, command, li
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Stream
-from config.cluster import RaftConfig
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_raft import LeaseRequestsAnswered, LeaseRequestsRefused, SendLeaseRequests
@@ -67,11 +66,6 @@ KEEP_ALIVE_STREAM: Final = StreamMethod(103, _LEASE, "LeaseKeepAlive", ("/lease/
 METHODS: Final = (GRANT, REVOKE, KEEP_ALIVE, TIME_TO_LIVE, LEASES, KEEP_ALIVE_STREAM)
 
 
-def lease_ttl_s_min(config: RaftConfig) -> int:
-    """Return etcd's minimum: one and a half election timeouts, rounded up to whole seconds."""
-    return -(-3 * config.election_timeout_ms // 2000)
-
-
 def _note_lease(holder: Holder, keep_alive: bytes) -> None:
     leases = holder.leases
     if keep_alive not in leases:
@@ -108,7 +102,7 @@ class LeaseService:
         core, request = self._core, parse_to_keep(rpc.LeaseGrantRequest, call.body)
         if request.TTL > LEASE_TTL_S_MAX:
             raise ClientError(ErrorCode.LEASE_TTL_TOO_LARGE)
-        request.TTL = max(request.TTL, lease_ttl_s_min(core.config.raft))
+        request.TTL = max(request.TTL, core.config.raft.lease_ttl_s_min)
         while not request.ID:
             self._granted += 1
             node, now = core.identity, core.scheduler.now  # a machine that resumes with its memory repeats the rest

@@ -9,7 +9,7 @@ from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import EntryKind
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import Incarnation, MemberId
-from storage.dedup import WINDOW_BITS, AppliedBatches, BatchWindow, window_key
+from storage.dedup import WINDOW_BITS, AppliedBatches, BatchWindow
 from storage.engine.disk import PosixDisk
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.store_driver import StoreDriver
@@ -44,17 +44,14 @@ def test_batch_below_window_is_treated_as_duplicate() -> None:
     assert len(window.pack()) <= 16 + WINDOW_BITS // 8
 
 
-def test_each_member_has_its_own_stored_window() -> None:
-    windows = AppliedBatches()
+def test_each_member_has_its_own_stored_window(tmp_path: Path) -> None:
+    windows = AppliedBatches(engine := SimEngine(PosixDisk(tmp_path), "store"))
     changes: dict[bytes, bytes | None] = {}
     assert windows.admit(Origin(HERE, Incarnation(1), 1), changes)
     assert windows.admit(Origin(THERE, Incarnation(1), 1), changes)
     assert not windows.admit(Origin(HERE, Incarnation(1), 1), changes)
-    again = AppliedBatches()
-    for key in (window_key(HERE), window_key(THERE)):
-        data = changes[key]
-        assert data is not None
-        again.load(key, data)
+    engine.write(list(changes.items()))
+    again = AppliedBatches(engine)
     assert not again.admit(Origin(THERE, Incarnation(1), 1), {})
     assert again.admit(Origin(THERE, Incarnation(1), 2), {})
 
@@ -79,9 +76,9 @@ def test_distance_of_batch_numbers_costs_no_memory() -> None:
     assert [window.admit(1, number) for number in (1, 2**64 - 1, 2)] == [True, True, False]
 
 
-def test_interleaved_series_of_an_old_log_are_each_applied_once() -> None:
+def test_interleaved_series_of_an_old_log_are_each_applied_once(tmp_path: Path) -> None:
     """The second series has the later incarnation, which must not end the first."""
     member = MemberId(1)
     origins = [Origin(member, Incarnation(3), (1 << 48) + 1), Origin(member, Incarnation(2), 1)]
-    windows = AppliedBatches()
+    windows = AppliedBatches(SimEngine(PosixDisk(tmp_path), "store"))
     assert [windows.admit(origin, {}) for origin in origins * 2] == [True, True, False, False]

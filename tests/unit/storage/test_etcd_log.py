@@ -15,7 +15,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, MemberSnapshot, SnapshotFile, V2Request
 from protocol.types import Index, LeaseId, MemberId, Term
 from storage.etcd.members import EtcdMembers, read_snapshot
-from storage.etcd.requests import LogTranslation
+from storage.etcd.requests import AppliedRules, LogTranslation
 from storage.etcd.wal import EtcdLog, LogFile
 from storage.mvcc.records import LeaseRecord, lease_key, pack_lease
 from testing.simulator.storage.memory_engine import SimEngine
@@ -157,7 +157,7 @@ def translation() -> LogTranslation:
     """A translation for a store with the lease 5, granted in entry 3."""
     engine = SimEngine(SimDisk(random.Random(0)), "store")
     engine.write([(lease_key(5), pack_lease(LeaseRecord(60, Index(3))))])
-    return LogTranslation(engine, MemberId(7), 2, lambda password: f"hash of {password}".encode())
+    return LogTranslation(engine, MemberId(7), AppliedRules(2, lambda password: f"hash of {password}".encode()))
 
 
 def translated(translation: LogTranslation, made: LoggedRequest) -> tuple[int, bytes]:

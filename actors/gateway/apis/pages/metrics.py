@@ -162,6 +162,13 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
         "1 for each folder with old data that can have writes which the cluster lacks. Alert if there is one.",
         from_start=False,
     ),
+    "actd_following": Description(_G, "1 while the cluster is a read-only copy: of etcd, or as a standby."),
+    "actd_feeder_lag_seconds": Description(
+        _G, "By how much the copy is behind its source, at the member whose feeder runs.", from_start=False
+    ),
+    "actd_feeder_problems": Description(
+        _G, "Problems that this member's feeder has found; its log names them. Alert above 0.", from_start=False
+    ),
     "actd_timeline_info": Description(
         _G, "1, with this member's timeline, what has begun it, and whether it takes part in it.", from_start=False
     ),

@@ -19,6 +19,7 @@ from protocol.commands import CommandKind, ReadKind, plain_put
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.mvcc.guarded_put import guarded_put
+from storage.mvcc.txn import is_serializable
 
 TXN_BYTES_AT_ONCE_MAX: Final = 64 * 1024
 """A larger txn is left to `LargeTxns`, because even parsing it would delay other requests."""
@@ -64,7 +65,7 @@ def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Rou
     result = yield from validation.txn_steps(request, operations_max)
     _require(result.code)
     if result.read_only:
-        return (serializable if validation.is_serializable(request) else linearizable)(ReadKind.TXN)
+        return (serializable if is_serializable(request) else linearizable)(ReadKind.TXN)
     route = command(CommandKind.TXN, grows_store=result.has_put)
     if result.lookup is None and not result.can_scan:
         return route

@@ -268,9 +268,3 @@ class _TxnCheck:
         own = Writes(puts, ())
         self.writes_twice = self.writes_twice or joined.overlap_puts(own)
         return joined.merge(own)
-
-
-def is_serializable(request: rpc.TxnRequest) -> bool:
-    """Return whether all ranges of a read-only txn are serializable."""
-    ranges = [operation.request_range for operation in (*request.success, *request.failure)]
-    return bool(ranges) and all(each.serializable for each in ranges)

@@ -62,7 +62,7 @@ class AutoCompaction:
             self._samples.append(self._revision)
         else:
             target = self._revision - self._config.auto_retention_revisions
-        if core.is_leader and not self._is_in_progress and target > self._done:
+        if core.is_leader and not core.is_following and not self._is_in_progress and target > self._done:
             self._is_in_progress = True
             core.scheduler.effects.append(Log("info", "auto_compaction", {"revision": target}))
             request = rpc.CompactionRequest(revision=target).SerializeToString()

@@ -61,7 +61,7 @@ def _measure(core: Core, stream: Stream, request: DiskUsageRequest, viewer: View
     ranges = viewer.readable.within(*request_bounds(prefix or b"\0", prefix_end(prefix)))
     keys_expected = 0
     for start, end in ranges:
-        count = rpc.RangeRequest(key=start, range_end=end or b"\0", count_only=True)
+        count = rpc.RangeRequest(key=start, range_end=end or b"\0", count_only=True, serializable=True)
         keys_expected += rpc.RangeResponse.FromString((yield _COUNT, count.SerializeToString())).count
     report_at = 0
     for start, end in ranges:

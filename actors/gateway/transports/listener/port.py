@@ -10,8 +10,11 @@ Invariants:
 import asyncio
 import resource
 import socket
+from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
+
+import structlog
 
 from actors.gateway.apis.rpc import GrpcServerState
 from actors.gateway.core.sharing import FairQueue, Holder, SharedLimit, address_of
@@ -29,6 +32,7 @@ from actors.tls.transport import Handshakes, TlsConnection
 from config.cluster import LimitsConfig
 from protocol.types import Millis
 
+LISTEN_RETRY_S: Final = 0.05
 SWEEP_S: Final = 5.0
 """The interval between two checks for stalled connections."""
 UNDETECTED_CONNECTIONS_MAX: Final = 2000
@@ -121,6 +125,8 @@ class ClientPort:
         self.port = 0
         """The port in use after `start`; 0 for a socket file."""
         self.http2_limits = Http2Limits(limits.max_concurrent_streams, limits.max_queue_delay_ms)
+        self.may_listen: Callable[[], bool] | None = None
+        """If set, the port opens only when this is true, and waits for its address to be free."""
         self.undetected_max = UNDETECTED_CONNECTIONS_MAX
         self.connections: dict[Connection, Millis] = {}
         """The connections, with the time at which they were registered."""
@@ -146,13 +152,30 @@ class ClientPort:
     # --- for the loop -----------------------------------------------------------------------------
 
     def start(self) -> None:
+        if self.may_listen is None:
+            self._loop.run_until_complete(self._listen())
+        else:
+            self._opening = self._loop.create_task(self._listen_later(self.may_listen))
+
+    async def _listen_later(self, may_listen: Callable[[], bool]) -> None:
+        has_failed = False
+        while self._server is None and not self._draining:
+            try:
+                if may_listen():
+                    await self._listen()
+            except OSError as error:
+                if not has_failed:
+                    structlog.get_logger().warning("port_awaited", address=self._address, reason=error.strerror)
+                has_failed = True
+            await asyncio.sleep(LISTEN_RETRY_S)
+
+    async def _listen(self) -> None:
         listener = listen(self._address, self._limits)
         name = listener.getsockname()
         self.port = name[1] if isinstance(name, tuple) else 0
         log_free_port(self._address, listener)
         create = self._loop.create_unix_server if listener.family is socket.AF_UNIX else self._loop.create_server
-        server = create(self._protocol_factory, sock=listener, backlog=BACKLOG_CONNECTIONS)
-        self._server = self._loop.run_until_complete(server)
+        self._server = await create(self._protocol_factory, sock=listener, backlog=BACKLOG_CONNECTIONS)
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
 
     def drain(self) -> None:

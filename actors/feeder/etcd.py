@@ -1,0 +1,169 @@
+"""Makes feeds of etcd's log, and watches for the end of etcd. No clock and no socket.
+
+After an outage etcd no longer has the missed entries, and sends a snapshot. That has the missed revisions unless etcd
+has compacted them, so each becomes a txn, and watchers of the copy miss nothing.
+"""
+
+from collections.abc import Callable, Collection, Iterator
+from itertools import groupby
+from typing import Final
+
+from actors.feeder.learner import ATTACH_AGAIN, Learner, snapshot_file
+from actors.feeder.position import FEED_BYTES, FEED_COMMANDS, EtcdMember, Position, SourceProblem, feed_after
+from protocol.commands import COMMAND_BYTES_MAX, Command, CommandKind
+from protocol.feed import Feed, SourceEntry, SourceState, Tables
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.protobuf.etcd_log_pb2 import LogEntry
+from protocol.protobuf.lease_pb2 import Lease
+from protocol.protobuf.mvcc_pb2 import KeyValue
+from storage.bbolt import BoltFile
+from storage.etcd.requests import AppliedRules, as_node, command_of, v3_request
+from storage.snapshot_file import auth_state_in, compacted_in
+
+TIMELY_S: Final = 1.0
+"""The most by which the time of a revision is later than in etcd."""
+BLIND_S_MAX: Final = 5.0
+"""etcd can have a quorum without a leader for so long, and nobody lifts the fence, writes and stops it meanwhile."""
+COPY_ANEW: Final = "run `actd migrate cancel`, and start again with empty directories"
+
+
+def is_fenced(state: SourceState) -> bool:
+    """Whether etcd has the alarm of a switch at the cluster's position."""
+    return (rpc.CORRUPT, Position.of(state).learner) in state.alarms
+
+
+class EtcdFeeds:
+    """The feeds from one learner. Times are in seconds."""
+
+    def __init__(self, learner: Learner, rules: AppliedRules, open_file: Callable[[str], BoltFile]) -> None:
+        self._learner, self._rules, self._open_file = learner, rules, open_file
+        self.current_at = float("-inf")
+        """The cluster has all that etcd had committed by then."""
+        self._watched_at = float("-inf")
+        self._missed: tuple[int, int, Iterator[SourceEntry]] | None = None
+        """The index of a snapshot, a revision, and that snapshot's revisions after it."""
+
+    def take(self, state: SourceState) -> tuple[int, list[LogEntry]]:
+        """Note the cluster's state; return the start of the log, and the next entries. Only this uses the learner."""
+        learner, position = self._learner, Position.of(state)
+        learner.release(position.index)
+        while learner.readings and learner.readings[0][1] <= position.index:
+            self.current_at = max(self.current_at, learner.readings.popleft()[0])
+        if position.index < learner.first:
+            return learner.first, []
+        return learner.first, learner.entries(position.index, min(learner.commit, position.index + FEED_COMMANDS))
+
+    def make(self, state: SourceState, first: int, entries: list[LogEntry], now: float) -> Feed | None:
+        """Return the feed for what `take` has returned, if there is one. It can take long.
+
+        Raises:
+            SourceProblem | Corruption: the cluster cannot go on.
+        """
+        position, disk = Position.of(state), self._learner.disk
+        for name in disk.list(""):
+            if name.endswith(".db") and int(name.removesuffix(".db")) <= max(position.index, first - 1):
+                disk.remove(name)
+        if position.index < first:
+            if not disk.exists(snapshot_file(first)):
+                raise SourceProblem(f"the cluster lacks entries that it has had before; {ATTACH_AGAIN}")
+            return self._catch_up(state, first)
+        if entries and position.is_partial:
+            raise SourceProblem(f"the feeder was replaced in the middle of a snapshot; {COPY_ANEW}")
+        fed = _some(self._translated(entry) for entry in entries)
+        if not fed:
+            return None
+        is_timely, with_effect = now - self.current_at <= TIMELY_S, [each for each in fed if each.commands]
+        return feed_after(state, {"index": fed[-1].index}, entries=with_effect, is_timely=is_timely)
+
+    def _translated(self, entry: LogEntry) -> SourceEntry:
+        command = command_of(*v3_request(entry), self._rules)
+        return SourceEntry(index=entry.index, commands=[command] if command else [])
+
+    def _catch_up(self, state: SourceState, index: int) -> Feed:
+        file = self._open_file(snapshot_file(index))
+        if state.alarms:  # they would refuse the revisions
+            lifting = [_alarm(rpc.AlarmRequest.DEACTIVATE, *each) for each in state.alarms]
+            return feed_after(state, {"is_partial": True}, entries=[SourceEntry(index=index, commands=lifting)])
+        if compacted_in(file) > state.revision:
+            raise SourceProblem(f"etcd has compacted revisions while the feeder was away; {COPY_ANEW}")
+        known, self._missed = self._missed, None
+        missed = known[2] if known and known[:2] == (index, state.revision) else _revisions(file, index, state.revision)
+        if fed := _some(missed):
+            self._missed = index, state.revision + len(fed), missed
+            return feed_after(state, {"is_partial": True}, entries=fed)
+        compaction = rpc.CompactionRequest(revision=compacted_in(file)).SerializeToString()
+        alarms = [rpc.AlarmMember.FromString(key) for key, _ in file.pairs(b"alarm")]
+        raising = [_alarm(rpc.AlarmRequest.ACTIVATE, each.alarm, each.memberID) for each in alarms]
+        last = SourceEntry(index=index, commands=[as_node(CommandKind.COMPACT, compaction), *raising])
+        return feed_after(state, {"index": index, "is_partial": False}, entries=[last], tables=_tables(file))
+
+    def has_seen_end(self, state: SourceState, stopped: Collection[EtcdMember], now: float) -> bool:
+        """Return `FeederReport.has_seen_end`. Call it often while the fence stands, with the members found `stopped`.
+
+        Somebody can lift the fence or change roles at any time, so the fence in the cluster's state is not enough.
+        """
+        learner, position = self._learner, Position.of(state)
+        voters = [each for each in position.others if not each.is_learner]
+        self._watched_at = max([self._watched_at, self.current_at, *(at for at, _ in learner.readings)])
+        if 2 * sum(each in stopped for each in voters) < len(voters) or now - self._watched_at > BLIND_S_MAX:
+            return False
+        self._watched_at = now
+        has_all = position.index >= learner.first and all(index <= learner.last for _, index in learner.readings)
+        return (
+            has_all and is_fenced(state) and not any(map(_passes_fence, learner.entries(position.index, learner.last)))
+        )
+
+
+def _passes_fence(entry: LogEntry) -> bool:
+    name, request = v3_request(entry)
+    is_alarm = name == "alarm" and rpc.AlarmRequest.FromString(request.alarm).action == rpc.AlarmRequest.DEACTIVATE
+    return is_alarm or name.startswith("auth_")
+
+
+def _some(entries: Iterator[SourceEntry]) -> list[SourceEntry]:
+    """Take the entries of one feed."""
+    taken, size = [], 0
+    for entry in entries:
+        taken.append(entry)
+        size += sum(len(body) for _, body in entry.commands)
+        if size > COMMAND_BYTES_MAX - FEED_BYTES:
+            raise SourceProblem(f"a change of etcd is too large for an entry; {COPY_ANEW}")
+        if size >= FEED_BYTES or len(taken) >= FEED_COMMANDS:
+            break
+    return taken
+
+
+def _revisions(file: BoltFile, index: int, after: int) -> Iterator[SourceEntry]:
+    """Yield the commands that make each revision of a snapshot after `after`."""
+    by_revision = groupby(file.pairs(b"key"), lambda pair: int.from_bytes(pair[0][:8], "big"))
+    for expected, (revision, versions) in enumerate((each for each in by_revision if each[0] > after), after + 1):
+        if revision != expected:
+            raise SourceProblem(f"etcd's snapshot lacks revision {expected}; {COPY_ANEW}")
+        txn, grants = rpc.TxnRequest(), {}
+        for name, value in versions:
+            pair = KeyValue.FromString(value)
+            if name[17:] == b"t":
+                txn.success.add().request_delete_range.key = pair.key
+            else:
+                txn.success.add(request_put=rpc.PutRequest(key=pair.key, value=pair.value, lease=pair.lease))
+            if pair.lease:  # `Tables` corrects its time, or ends it
+                grants[pair.lease] = rpc.LeaseGrantRequest(ID=pair.lease, TTL=1).SerializeToString()
+        commands = [as_node(CommandKind.LEASE_GRANT, each) for each in grants.values()]
+        yield SourceEntry(index=index, commands=[*commands, as_node(CommandKind.TXN, txn.SerializeToString())])
+
+
+def _tables(file: BoltFile) -> Tables:
+    leases = [Lease.FromString(row) for _, row in file.pairs(b"lease")]
+    is_enabled, revision = auth_state_in(file)
+    return Tables(
+        leases=[(each.ID, each.TTL) for each in leases],
+        users={name.decode(): row for name, row in file.pairs(b"authUsers")},
+        roles={name.decode(): row for name, row in file.pairs(b"authRoles")},
+        is_auth_enabled=is_enabled,
+        auth_revision=revision,
+    )
+
+
+def _alarm(action: rpc.AlarmRequest.AlarmAction.ValueType, kind: int, member: int) -> Command:
+    request = rpc.AlarmRequest(action=action, memberID=member, alarm=rpc.AlarmType.ValueType(kind))
+    return as_node(CommandKind.ALARM, request.SerializeToString())

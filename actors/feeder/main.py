@@ -1,0 +1,274 @@
+"""The feeder's process: tasks that block, each in its thread, and the reports of their problems.
+
+After the switch or the promotion it stays for a week, to tell if the source runs again.
+"""
+
+import math
+import os
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final
+
+import structlog
+
+from actors.feeder import peers
+from actors.feeder.client import LocalClient, NodeUnreachable
+from actors.feeder.comparison import compare
+from actors.feeder.etcd import COPY_ANEW, EtcdFeeds, is_fenced
+from actors.feeder.learner import ATTACH_AGAIN, Learner
+from actors.feeder.position import Position, SourceProblem, feed_after
+from actors.feeder.settings import FeederSettings, read_settings
+from actors.feeder.standby import BackupFeeds, ends_of
+from actors.feeder.transport import EtcdTransport, listen
+from actors.runtime.process import LOCKED_DIR, ProcessContext
+from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS
+from backup.reading import open_archive
+from protocol.documents.feeder import FeederReport
+from protocol.errors import WIRE_ERRORS, ActdError, ClientError
+from protocol.feed import SourceState
+from storage.bbolt import BoltFile
+from storage.engine.disk import PosixDisk, mapped
+from storage.etcd.requests import AppliedRules
+
+TURN_S: Final = 0.05
+REFRESH_S: Final = 0.5
+"""An idle feeder reads the state and reports so often."""
+LISTING_S: Final = 1.0
+SILENT_S: Final = 10.0
+COMPARISON_S: Final = 60.0
+COMPARISON_SHARE: Final = 50
+"""The pause after a comparison is at least so many times its duration, because etcd reads its whole store for it."""
+AFTER_END_S: Final = 7 * 86_400
+AFTER_END_INTERVAL_S: Final = 5.0
+SOURCE_IS_BACK: Final = (
+    "the former source's backup has grown since the promotion, so clients can see two stores; stop that cluster, and "
+    f"then delete the folder `{FEEDER_DIR}` in this member's data directory"
+)
+
+
+class Feeder:
+    """What the feeders of both sources share. A task returns the seconds until its next run."""
+
+    def __init__(self, settings: FeederSettings) -> None:
+        self.settings = settings
+        self.node = LocalClient(LOCKED_DIR)
+        self.state: SourceState | None = None
+        self.current_at = 0.0
+        self.has_seen_end = False
+        self.failures: dict[str, str] = {}
+        """By task."""
+        self._log = structlog.get_logger(actor="feeder")
+        self._started_at = time.monotonic()
+        self._read_at = 0.0
+        self._logged: tuple[str, ...] = ()
+
+    def spawn(self, task: Callable[[], float]) -> None:
+        def repeat() -> None:
+            while True:
+                pause_s = REFRESH_S
+                try:
+                    pause_s = task()
+                    self.failures.pop(task.__name__, None)
+                except ActdError as error:
+                    is_passing = isinstance(error, ClientError) and WIRE_ERRORS[error.code].retryable
+                    if not is_passing and not isinstance(error, NodeUnreachable):  # the node reports those itself
+                        self.failures[task.__name__] = str(error)
+                except Exception:  # noqa: BLE001 - the supervisor starts the next feeder
+                    self._log.exception("feeder_failed")
+                    os._exit(1)
+                time.sleep(pause_s)
+
+        threading.Thread(target=repeat, daemon=True).start()
+
+    def read_state(self) -> SourceState:
+        """Return the state that the last feed has left, or a newer one."""
+        if self.state is None or time.monotonic() > self._read_at + REFRESH_S:
+            self.state, self._read_at = self.node.state(), time.monotonic()
+        return self.state
+
+    def problems(self) -> Iterator[str]:
+        yield from list(self.failures.values())
+
+    @property
+    def lag_s(self) -> float:
+        has_ended = self.state is not None and not self.state.is_following
+        return 0 if has_ended else time.monotonic() - max(self.current_at, self._started_at)
+
+    @property
+    def is_needless(self) -> bool:
+        if self.state is None:
+            return False
+        position = Position.of(self.state)
+        is_over = not self.state.is_following and time.time() > position.ended_s + AFTER_END_S
+        return is_over or not position.source or position.learner != self.settings.learner
+
+    def report(self) -> float:
+        problems = tuple(self.problems())
+        for problem in problems:
+            if problem.partition(";")[2] not in [each.partition(";")[2] for each in self._logged]:  # the remedy
+                self._log.error("feeder_problem", reason=problem)
+        if self._logged and not problems:
+            self._log.info("feeder_recovered")
+        self._logged = problems
+        report = FeederReport(
+            current_at=max(self.current_at, 0), lag_s=self.lag_s, problems=problems, has_seen_end=self.has_seen_end
+        )
+        self.node.call("Report", report.model_dump_json().encode())
+        return TURN_S if self.state and self.state.is_following and is_fenced(self.state) else REFRESH_S
+
+
+class EtcdFeeder(Feeder):
+    """Follows etcd as its learner."""
+
+    def __init__(self, settings: FeederSettings, rules: AppliedRules) -> None:
+        super().__init__(settings)
+        directory = LOCKED_DIR / FEEDER_DIR
+        listener = listen(settings.learner_url)
+        learner = Learner(PosixDisk(directory), settings.cluster, settings.learner)
+        self._transport = EtcdTransport(settings, learner, directory)
+        self._feeds = EtcdFeeds(learner, rules, lambda name: BoltFile(mapped(directory / name)))
+        self._transport.start(listener)
+        for task in (self._feed, self._compare, self._watch):
+            self.spawn(task)
+
+    def _feed(self) -> float:
+        transport = self._transport
+        if transport.crash is not None:
+            raise RuntimeError("a connection's thread has ended") from transport.crash
+        state = self.read_state()
+        position = Position.of(state)
+        if not state.is_following or self.is_needless:
+            transport.close()
+            return REFRESH_S
+        if not transport.has_members:
+            transport.members = position.members
+        with transport.lock:
+            first, entries = self._feeds.take(state)
+        self.current_at = self._feeds.current_at
+        if transport.members != position.members:
+            feed = feed_after(state, {"members": transport.members})
+        elif not (made := self._feeds.make(state, first, entries, time.monotonic())):
+            return TURN_S
+        else:
+            feed = made
+        self.state = self.node.feed(feed) or self.node.state()
+        return 0 if not entries or not feed.is_timely or Position.of(self.state).index < entries[-1].index else TURN_S
+
+    def _compare(self) -> float:
+        state, began = self.state, time.monotonic()
+        if state is None or not state.is_following or is_fenced(state) or began - self.current_at > REFRESH_S * 2:
+            return REFRESH_S
+        position, leader = Position.of(state), self._transport.learner.leader
+        try:
+            if not position.mismatch:
+                compare(self.node, self.settings, sorted(position.others, key=lambda each: each.id == leader))
+        except ActdError as error:  # `status` shows the age of the last result, and `switch` compares by itself
+            self._log.warning("hashes_not_compared", reason=str(error))
+        return max(COMPARISON_S, COMPARISON_SHARE * (time.monotonic() - began))
+
+    def _watch(self) -> float:
+        state = self.state
+        if state is None or not is_fenced(state):
+            self.has_seen_end = False
+            return TURN_S
+        members = Position.of(state).others
+        if not state.is_following:
+            time.sleep(AFTER_END_INTERVAL_S)
+            for member in members:
+                with suppress(SourceProblem):
+                    peers.members_of(self.settings, [member])
+                    raise ActdError(f"etcd's member {member.title} runs again, with old data; stop and disable it")
+            return 0
+        # While a stream is open, the last entries can be unread.
+        silent = [each for each in members if each.id not in self._transport.dialled]
+        stopped = [each for each, is_running in peers.running(silent).items() if is_running is False]
+        with self._transport.lock:
+            self.has_seen_end = self._feeds.has_seen_end(state, stopped, time.monotonic()) and silent == members
+        return TURN_S
+
+    def problems(self) -> Iterator[str]:
+        yield from super().problems()
+        transport, learner = self._transport, self._transport.learner
+        if transport.is_closed:
+            return
+        own = [each for each in transport.members if each.id == learner.member]
+        if transport.has_members and own and not own[0].is_learner:
+            yield (
+                "somebody has promoted the feeder, so etcd counts on a vote that it never gives; restart no member, "
+                f"run `etcdctl member remove {learner.member:x}` while this node runs, and then {ATTACH_AGAIN}"
+            )
+        if self.state is not None and (mismatch := Position.of(self.state).mismatch):
+            yield f"{mismatch}; {COPY_ANEW}"
+        if learner.problem:
+            yield learner.problem
+        elif learner.is_full:
+            yield "the feeder takes no more entries; make room on its disk, and see `actdctl doctor`"
+        elif transport.has_members and not own and learner.leader not in transport.dialled:
+            yield f"etcd has removed the feeder; {ATTACH_AGAIN}"
+        elif self.lag_s > SILENT_S and not learner.readings and not self.has_seen_end:
+            reason = transport.failure or f"it does not connect to {self.settings.learner_url}"
+            yield f"no leader of etcd answers ({reason}); check etcd, the firewall and the peer certificate"
+
+
+class BackupFeeder(Feeder):
+    """Follows a continuous backup."""
+
+    def __init__(self, settings: FeederSettings) -> None:
+        super().__init__(settings)
+        self._feeds = BackupFeeds(open_archive(settings.url, settings.identities))
+        self._found: list[str] = []
+        self.spawn(self._feed)
+
+    def _feed(self) -> float:
+        state, feeds, began = self.read_state(), self._feeds, time.monotonic()
+        position = Position.of(state)
+        if not position.source:
+            return REFRESH_S
+        if not state.is_following:
+            self._found = [each for each in self._found if each == SOURCE_IS_BACK]
+            with suppress(ActdError):  # the bucket can be lost with its site
+                feeds.look(position)
+                self._found = [SOURCE_IS_BACK] * bool(set(ends_of(feeds.histories)) - set(position.ends))
+            return AFTER_END_INTERVAL_S
+        feeds.look(position)
+        listing_s = time.monotonic() - began
+        self._found = list(feeds.problems(state))
+        while state.is_following and not (position := Position.of(state)).is_paused:
+            feed = feeds.make(state, (time.time() - position.delay_s) * 1000 if position.delay_s else math.inf)
+            if feed is None:
+                self.current_at = self.current_at if self._found else began
+                break
+            state = self.state = self.node.feed(feed) or self.node.state()
+        return max(LISTING_S - (time.monotonic() - began), listing_s)
+
+    def problems(self) -> Iterator[str]:
+        yield from (*super().problems(), *self._found)
+        if self.state is not None and self.state.is_following and Position.of(self.state).is_paused:
+            yield "a promotion has paused the standby; finish it, or go on with `actd standby URL`"
+
+
+def run(context: ProcessContext) -> int:
+    """Feed the cluster until the settings change, or nothing is left to do."""
+    settings, retry_at = read_settings(LOCKED_DIR), math.inf
+    if settings is None:
+        return 0
+    try:
+        feeder: Feeder = (
+            BackupFeeder(settings) if settings.url else EtcdFeeder(settings, AppliedRules.of(context.config))
+        )
+    except (ActdError, OSError) as error:
+        feeder, retry_at = Feeder(settings), time.monotonic() + SILENT_S
+        feeder.failures["start"] = (
+            f"the feeder cannot start: {error}; if that lasts, repeat the command that has made it"
+        )
+    feeder.spawn(feeder.report)
+    while read_settings(LOCKED_DIR) == settings and time.monotonic() < retry_at:
+        if feeder.is_needless:
+            (LOCKED_DIR / FEEDER_SETTINGS).unlink()
+            shutil.rmtree(LOCKED_DIR / FEEDER_DIR, ignore_errors=True)
+        context.supervisor_link.progress.turned()
+        time.sleep(REFRESH_S)
+    return 0

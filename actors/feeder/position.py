@@ -1,0 +1,77 @@
+"""Where a cluster is in its source. All members have it, and so does their backup: it has no credential."""
+
+from typing import Any, Final, Literal, Self
+
+from protocol.documents.rpc import Document
+from protocol.errors import ActdError
+from protocol.feed import Feed, SourceState
+
+FEED_BYTES: Final = 1 << 20
+FEED_COMMANDS: Final = 1000
+"""A feed ends with the entry that reaches one of these."""
+
+
+class SourceProblem(ActdError):
+    """The source cannot be followed; the text has the remedy."""
+
+
+class EtcdMember(Document):
+    """A member of etcd."""
+
+    id: int
+    name: str
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...] = ()
+    is_learner: bool = False
+
+    @property
+    def title(self) -> str:
+        return self.name or f"{self.id:x}"
+
+
+class Position(Document):
+    """The content of `Feed.position`."""
+
+    source: Literal["", "etcd", "backup"] = ""
+    """Empty after `actd migrate cancel` or `back`: nothing feeds the cluster."""
+    cluster: int = 0
+    index: int = 0
+    """The last entry of the source that the cluster has."""
+    ended_s: int = 0
+    """Unix time of the switch or the promotion."""
+
+    learner: int = 0
+    members: tuple[EtcdMember, ...] = ()
+    is_partial: bool = False
+    """The cluster has revisions after `index`, of a snapshot that it does not have completely."""
+    equal: tuple[int, int] | None = None
+    """The revision and the Unix time of the last equal hash."""
+    mismatch: str = ""
+    is_going_back: bool = False
+
+    generation: int = 0
+    ends: tuple[tuple[int, int], ...] = ()
+    """The generations of the backup with their last entries, when the standby was made or promoted."""
+    delay_s: int = 0
+    is_paused: bool = False
+    unix_ms: int = 0
+    """The last time in the source's log up to `index`."""
+    revision: int | None = None
+    """The source's at `index`, if a file's name tells it."""
+
+    @classmethod
+    def of(cls, state: SourceState) -> Self:
+        return cls.model_validate_json(state.position or b"{}")
+
+    def pack(self) -> bytes:
+        return self.model_dump_json(exclude_defaults=True).encode()
+
+    @property
+    def others(self) -> list[EtcdMember]:
+        """The members of etcd without the feeder."""
+        return [each for each in self.members if each.id != self.learner]
+
+
+def feed_after(state: SourceState, changes: dict[str, Any], **fields: Any) -> Feed:
+    """Return the feed that follows `state`, with these `changes` of the position and these `fields` of its own."""
+    return Feed(number=state.number, position=Position.of(state).model_copy(update=changes).pack(), **fields)

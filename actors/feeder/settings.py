@@ -1,0 +1,49 @@
+"""How a feeder reaches its source. The supervisor runs a feeder while its data directory has this file."""
+
+from pathlib import Path
+
+from actors.feeder.position import EtcdMember
+from actors.supervisor.data_dir import FEEDER_SETTINGS
+from actors.tls.x509 import write_file
+from protocol.documents.rpc import Document
+from protocol.errors import ConfigError
+
+
+class TlsFiles(Document):
+    """Absolute paths, or empty."""
+
+    ca: str = ""
+    cert: str = ""
+    key: str = ""
+
+
+class FeederSettings(Document):
+    """The fields for etcd, or those for a backup."""
+
+    cluster: int = 0
+    learner: int = 0
+    learner_url: str = ""
+    members: tuple[EtcdMember, ...] = ()
+    """Whom to ask first."""
+    peer_tls: TlsFiles = TlsFiles()
+    allowed_names: tuple[str, ...] = ()
+    endpoints: tuple[str, ...] = ()
+    client_tls: TlsFiles = TlsFiles()
+    """These two only spare later commands their options."""
+
+    url: str = ""
+    identities: tuple[Path, ...] = ()
+
+    def write(self, data_dir: Path) -> None:
+        write_file(data_dir / FEEDER_SETTINGS, self.model_dump_json(indent=2, exclude_defaults=True).encode(), 0o600)
+
+
+def read_settings(data_dir: Path) -> FeederSettings | None:
+    """Return None if this member has no feeder. Raises `ConfigError` for a damaged file."""
+    file = data_dir / FEEDER_SETTINGS
+    try:
+        return FeederSettings.model_validate_json(file.read_bytes())
+    except FileNotFoundError:
+        return None
+    except ValueError:
+        raise ConfigError(f"{file}: is damaged; remove it, and repeat the command that has made the feeder") from None

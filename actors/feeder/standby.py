@@ -1,0 +1,126 @@
+"""Makes feeds of another cluster's continuous backup, which it only reads. No clock.
+
+It follows one generation, and stops at a gap: nothing shows that what comes after one continues what came before.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Final
+
+from actors.feeder.position import FEED_BYTES, FEED_COMMANDS, Position, SourceProblem, feed_after
+from actors.raft.peers import check_logged_command
+from backup.archive import Archive
+from backup.catalog import History, Target, point_text
+from backup.names import Generation, LogFile, Point
+from protocol.caller import decode_with_identity
+from protocol.commands import CommandKind, decode_batch
+from protocol.entries import Entry, EntryKind, check_checksums, decode_upkeep, has_doubtful_time, time_of
+from protocol.errors import Corruption
+from protocol.feed import Feed, SourceEntry, SourceState
+from protocol.versions import NEWEST, cluster_version_of, require_readable
+
+COPY_ANEW: Final = "make the standby again with empty directories"
+_OF_MEMBERS: Final = (
+    CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.ASSIGN_TOKEN, CommandKind.ASSIGN_HASHED_TOKEN
+)  # fmt: skip
+"""Commands that concern only the source's own members."""
+
+
+class BackupFeeds:
+    """The feeds from one archive. Its methods raise `ActdError` if the bucket or a file fails."""
+
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        self.history = History(Generation(0, 0), [])
+        self.histories: list[History] = []
+        """All generations of the source that have data."""
+        self._stored_ms = 0
+        self._parts: deque[tuple[LogFile, LogFile, bytes]] = deque()
+        self._part: tuple[list[Entry], Point, int] | None = None
+        """The entries of the open part, its end, and when its file was stored."""
+
+    def look(self, position: Position) -> None:
+        """List the archive."""
+        catalog, own = self._archive.catalog(position.cluster), Generation(position.cluster, position.generation)
+        self.history = catalog.histories.get(own) or History(own, [])
+        self.histories = catalog.with_data()
+
+    def problems(self, state: SourceState) -> Iterator[str]:
+        """Yield why the standby will not get all that the source has, as of the last `look`."""
+        position, history = Position.of(state), self.history
+        own = Point(position.index, 0, state.revision, position.unix_ms)
+        if history.end.index < position.index:
+            yield f"the backup no longer has entry {position.index} of generation {position.generation}; check its URL"
+        elif not history.leads_to(own, Target()):
+            reach, end = point_text(history.reach(own)), point_text(history.end)
+            yield f"the backup has a gap or a damaged file after {reach}, and ends with {end}; {COPY_ANEW}"
+        for began_ms in dict(ends_of(self.histories)).keys() - dict(position.ends):
+            yield (
+                f"the backup has the new generation {began_ms}, in which its cluster may go on; {COPY_ANEW}. If that "
+                f"is a drill, repeat `actd standby URL` with --generation {position.generation}"
+            )
+
+    def make(self, state: SourceState, until_ms: float) -> Feed | None:
+        """Return the next feed of entries that the source has made by the Unix time `until_ms`, if there are any."""
+        position = Position.of(state)
+        if position.revision not in (None, state.revision):
+            raise SourceProblem(f"the source had revision {position.revision} instead of {state.revision}; {COPY_ANEW}")
+        if not self._open_part(position.index + 1) or self._part is None:
+            return None
+        (entries, end, stored_ms), unix_ms = self._part, position.unix_ms
+        fed: list[SourceEntry] = []
+        size = commands = 0
+        for entry in entries[position.index + 1 - entries[0].index :]:
+            # The bucket's clock is a second witness, so that a wrong time neither holds the standby nor hurries it.
+            made_ms = stored_ms if has_doubtful_time(entry) else min(time_of(entry) or 0, stored_ms)
+            if made_ms > until_ms or (fed and (size + len(entry.data) > FEED_BYTES or commands >= FEED_COMMANDS)):
+                break
+            fed.append(_translated(entry))
+            size, commands, unix_ms = size + len(entry.data), commands + len(fed[-1].commands), made_ms or unix_ms
+        if not fed:
+            return None
+        revision = end.revision if fed[-1].index == end.index else None
+        return feed_after(state, {"index": fed[-1].index, "unix_ms": unix_ms, "revision": revision}, entries=fed)
+
+    def _open_part(self, index: int) -> bool:
+        if self._part is not None and self._part[0][0].index <= index <= self._part[1].index:
+            return True
+        while self._parts and not self._parts[0][1].first <= index <= self._parts[0][1].last.index:
+            self._parts.popleft()
+        for log in [] if self._parts else self.history.logs_after(index - 1)[:1]:
+            self._parts += [(log, part, data) for part, data in self._archive.parts(log) if part.last.index >= index]
+            self._stored_ms = self.history.stored_ms[log.name]
+        if not self._parts:
+            return False
+        log, part, data = self._parts.popleft()
+        self._part = self._archive.entries(log, part, data), part.last, self._stored_ms
+        return True
+
+
+def ends_of(histories: list[History]) -> tuple[tuple[int, int], ...]:
+    """Return the value for `Position.ends`."""
+    return tuple((each.generation.began_ms, each.end.index) for each in histories)
+
+
+def _translated(entry: Entry) -> SourceEntry:
+    """A bucket is untrusted, and a command that cannot be applied would halt every member."""
+    check_checksums((entry,), Corruption)
+    if entry.kind == EntryKind.COMMANDS:
+        origin, commands = decode_batch(entry.data)
+        return SourceEntry(index=entry.index, origin=origin, commands=[each for each in commands if _is_fed(*each)])
+    if entry.kind == EntryKind.LEASE_UPKEEP and (upkeep := decode_upkeep(entry.data)).term == entry.term:
+        return SourceEntry(index=entry.index, expired=list(upkeep.expired))
+    if entry.kind == EntryKind.CONFIGURATION:
+        require_readable(cluster_version_of(entry.data).number, NEWEST)
+    return SourceEntry(index=entry.index)
+
+
+def _is_fed(kind: int, body: bytes) -> bool:
+    check_logged_command(kind, body)
+    if kind == CommandKind.AS_USER:
+        _, kind, body = decode_with_identity(body)
+    if kind == CommandKind.AS_NODE:
+        kind, body = body[0], body[1:]
+    if kind == CommandKind.FEED and Feed.unpack(body).action == "begin":
+        raise SourceProblem(f"the source has stopped its writes for `actd migrate back`; if it goes on, {COPY_ANEW}")
+    return kind not in (*_OF_MEMBERS, CommandKind.FEED)
