@@ -27,6 +27,9 @@ PROMISES = {
     "that restores any second": (
         "interop/test_restore_from_backup.py::test_one_member_is_restored_to_a_time_and_the_others_join_it",
     ),
+    "follows your running etcd": (
+        "workshop/test_workshop.py::test_chapter_with_two_sites_shows_what_its_commands_print",
+    ),
     "takes back a wrong deletion": ("ctl/test_history.py::test_undo_to_a_time_asks_and_spares_later_work",),
     "who loads the cluster": ("ctl/test_command_line.py::test_top_and_du_name_the_heaviest_prefix",),
     "what is wrong with it": ("ctl/test_doctor.py::test_lost_members_are_named_also_without_a_quorum",),

@@ -68,6 +68,8 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "inspect": "tools.inspect.__main__",
         "keygen": "tools.keygen",
         "launch": "tools.launch",
+        "migrate": "tools.migrate.__main__",
+        "standby": "tools.standby",
         "recover": "tools.recover",
         "restore": "tools.restore",
         "skip-entry": "tools.skip_entry",

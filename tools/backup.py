@@ -31,6 +31,7 @@ from protocol.timeline import timeline_text
 from protocol.types import Index
 from protocol.versions import NEWEST, require_readable
 from storage.mvcc.records import LEASE, LEASE_END, USER, USER_END
+from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import RestoredStore
 from tools.command import Command
@@ -139,24 +140,31 @@ class Source:
             replay.on_progress = lambda size: progress.advance(task, size)
             yield replay
 
+    def replay(self, directory: Path) -> MvccStore:
+        """Return the store of the moment in `directory/store`. The caller closes its engine."""
+        with self._replaying(directory, self._bytes_from(self._copy)) as replay:
+            store = replay.restore(STORE_DIR, self._history.generation, self._target)
+        for name, reason in self._archive.damaged.items():
+            typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
+        typer.echo(f"Restored {point_text(Point.of(store.state()))}.")
+        whole = replay.before_partial or Point.of(store.state())
+        self.last_whole = LogPosition(store.term, Index(whole.index))
+        self.last_whole_ms = 0 if whole.is_doubtful else whole.unix_ms
+        return store
+
     def restore(self, directory: Path, bump: int | None) -> RestoredStore:
         """Write the store of a new cluster to `directory/store`.
 
         Its revision is `bump` above all in the backup, or else follows the clock, and its history is compacted. With a
         `bump` of 0, both stay as they were.
         """
-        with self._replaying(directory, self._bytes_from(self._copy)) as replay:
-            store = replay.restore(STORE_DIR, self._history.generation, self._target)
+        store = self.replay(directory)
         with closing(store.engine):
             require_readable(store.version, NEWEST)
-            for name, reason in self._archive.damaged.items():
-                typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
-            typer.echo(f"Restored {point_text(Point.of(store.state()))}.")
             self.has_authentication = store.auth.enabled
-            whole = replay.before_partial or Point.of(store.state())
-            self.last_whole = LogPosition(store.term, Index(whole.index))
-            self.last_whole_ms = 0 if whole.is_doubtful else whole.unix_ms
-            revision = self.highest_revision + bump if bump else self._revision_by_clock()
+            revision = (
+                self.highest_revision + bump if bump else revision_by_clock(self.highest_revision, self._began_ms)
+            )
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
             if bump != 0 and revision >= BEGIN_MAX:
                 raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")
@@ -164,15 +172,6 @@ class Source:
             users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
-
-    def _revision_by_clock(self) -> int:
-        """Return a revision above all that an earlier restore has served, which can have left no trace in the backup.
-
-        It rises with the time, also if the backup is of a cluster that was restored a moment ago, and so is ahead.
-        """
-        now_s, began_s = time.time(), max(self._began_ms / 1000, INCARNATION_EPOCH_S)
-        after_backup = self.highest_revision + REVISION_MARGIN + max(now_s - began_s, 0) * REVISIONS_PER_S
-        return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
 
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
         """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""
@@ -203,6 +202,17 @@ class Source:
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end
+
+
+def revision_by_clock(highest: int, began_ms: int) -> int:
+    """Return a revision above all that an earlier restore has served, which can have left no trace in the backup.
+
+    `highest` is the highest in the backup, and `began_ms` its latest generation. The result rises with the time, also
+    if the backup is of a cluster that was restored a moment ago, and so is ahead.
+    """
+    now_s, began_s = time.time(), max(began_ms / 1000, INCARNATION_EPOCH_S)
+    after_backup = highest + REVISION_MARGIN + max(now_s - began_s, 0) * REVISIONS_PER_S
+    return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
 
 
 def _as_json(catalog: Catalog, history: History) -> dict[str, object]:

@@ -2,14 +2,15 @@
 
 Writes two authorities, the node's configuration, and credentials for the user root. Then runs the node in this
 terminal, or with `--systemd` as a service. Run it again after an interruption: it keeps what exists. With `--restore`
-the cluster begins with the data and the users of a backup. It is refused if members call this machine within some
-seconds, or if the backup has a cluster. Members that are down cannot call, so do not run it at each boot.
+the cluster begins with the data and the users of a backup or a snapshot. It is refused if members call this machine
+within some seconds, or if the backup has a cluster. Members that are down cannot call, so do not run it at each boot.
 """
 
 import secrets
 import shutil
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Annotated, Final
 
 import typer
@@ -27,8 +28,9 @@ from protocol.entries import LogMark
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
 from raft.configuration import founding_configuration
-from storage.engine.disk import PosixDisk
-from storage.snapshot_file import StoreBuilder
+from storage.bbolt import BoltFile
+from storage.engine.disk import PosixDisk, mapped
+from storage.snapshot_file import StoreBuilder, auth_state_in
 from tools.actd import resolve
 from tools.backup import END, Chosen, Identities, Source, To
 from tools.command import Command
@@ -36,7 +38,7 @@ from tools.pki import console
 from tools.pki.authorities import Authorities
 from tools.pki.directory import CLIENT_PORT, NodeDirectory, listen_address
 from tools.pki.keeper import listen
-from tools.restore import FIRST_POSITION, NewNode, restore_moment, write_directory
+from tools.restore import FIRST_POSITION, NewNode, restore_from_file, restore_moment, write_directory
 
 LIFETIME_S_MIN: Final = 10
 HELLO_S_MAX: Final = 0.5
@@ -45,17 +47,26 @@ BACKUP_FLAGS: Final = ("backup-url", "backup-recipients")
 FOUNDING_FILE: Final = "founding"
 """Exists until the data directory is complete. Without it, missing data is lost data."""
 
+BackupUrl = Annotated[str, typer.Option(help="place of the continuous backup, also for the nodes that join")]
+BackupRecipients = Annotated[str, typer.Option(help="public keys of age for it, separated by commas")]
+
 app = Command("init", __doc__)
 
 
-def write_first_data(node: NodeDirectory, source: Source | None) -> None:
+def write_first_data(node: NodeDirectory, source: Source | Path | None) -> None:
     """Create the data directory of a cluster of one. Without a backup, it begins with authentication enabled."""
     settings = node.settings()
     settings.given |= {"initial-cluster-state": "new", "initial-cluster-token": secrets.token_hex(16)}
     first = plan(settings, resolve, has_data=False)
     if source is not None:
-        restore_moment(source, NewNode(first.config, first.node.name, first.founding, node.data), None, dry_run=False)
-        if not source.has_authentication:
+        new = NewNode(first.config, first.node.name, first.founding, node.data)
+        if isinstance(source, Path):
+            restore_from_file(source, [new], 0, mark_compacted=False, skip=False)
+            has_authentication, _ = auth_state_in(BoltFile(mapped(source)))
+        else:
+            restore_moment(source, new, None, dry_run=False)
+            has_authentication = source.has_authentication
+        if not has_authentication:
             typer.echo("As in the backup, authentication is off: every user with a certificate can do everything.")
         return
     fresh = node.data.with_name("data.new")
@@ -108,6 +119,47 @@ def check_uncalled(peer_url: str, listens_s: float) -> None:
                         )
 
 
+def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: dict[str, str], restore: str) -> bool:
+    """Write the files of a cluster's first node but its data; return whether that is to be written before `finish`.
+
+    `shared` are its `backup_flags`. Their URL may have a cluster only if it is the one to `restore`.
+    """
+    own, founding = console.own_member(node, host, port), node.path / FOUNDING_FILE
+    lacks_data = not node.has_data or (node.data / RESTORING_DIR).exists()
+    if node.config.exists():
+        has_failed, noted = founding.exists() and lacks_data, node.shared_flags()
+        if has_failed and shared != {flag: noted[flag] for flag in BACKUP_FLAGS if flag in noted}:
+            node.config.unlink()  # such as a restore without its key
+        elif not shared.items() <= noted.items():
+            raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
+    if not node.config.exists():
+        if node.data.exists() and not (founding.exists() and lacks_data):
+            raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
+        console.check_ports(own)
+    if lacks_data and (founding.exists() or not node.config.exists()):  # also after an attempt that has failed
+        if (backup_url := shared.get("backup-url")) and backup_url.rstrip("/") != restore.rstrip("/"):
+            check_unused(backup_url)
+        if not parse_url(own.peer_urls[0]).is_local:
+            check_uncalled(own.peer_urls[0], LISTEN_MS / 1000)
+        node.path.mkdir(parents=True, exist_ok=True)
+        founding.touch()
+    if founding.exists():
+        authorities = node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s)
+        node.create(own, [own], authorities, shared)
+    elif not node.has_data:
+        raise ConfigError(f"{node.path}: belongs to a cluster, but has no data; `actd start` gets it from the members")
+    return founding.exists() and lacks_data
+
+
+def finish(node: NodeDirectory) -> None:
+    """Note that the node has its data, and say how to use it."""
+    (node.path / FOUNDING_FILE).unlink(missing_ok=True)
+    PosixDisk(node.path).sync_dir(".")
+    join = console.join_command(node, console.TOKEN_TTL_S)
+    typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
+    typer.echo(f"To use actdctl or etcdctl as root:\n\n    . {node.root.variables}\n")
+
+
 @app.command()
 def main(
     host: Annotated[str, typer.Option(help="IP address or name by which clients and members reach this machine")],
@@ -117,57 +169,32 @@ def main(
         str, typer.Option(help="of the certificates, which are renewed after two thirds of it")
     ] = "365d",
     systemd: console.Systemd = False,
-    backup_url: Annotated[str, typer.Option(help="place of the continuous backup, also for the nodes that join")] = "",
-    backup_recipients: Annotated[str, typer.Option(help="public keys of age for it, separated by commas")] = "",
-    restore: Annotated[str, typer.Option(help="URL of a continuous backup to begin with")] = "",
+    backup_url: BackupUrl = "",
+    backup_recipients: BackupRecipients = "",
+    restore: Annotated[str, typer.Option(help="URL of a continuous backup, or a snapshot file of etcd or actd")] = "",
     to: To = END,
     identity: Identities = None,
     generation: Chosen = None,
 ) -> None:
     """Found a cluster with mutual TLS and authentication, and run its first node."""
     node = console.open_directory(node_dir)
-    own, lifetime_s = console.own_member(node, host, port), console.seconds("--lifetime", lifetime, LIFETIME_S_MIN)
-    founding = node.path / FOUNDING_FILE
-    if not restore and (to != END or identity or generation):
+    lifetime_s, founding = console.seconds("--lifetime", lifetime, LIFETIME_S_MIN), node.path / FOUNDING_FILE
+    console.own_member(node, host, port)
+    if "://" not in restore and (to != END or identity or generation):
         raise ConfigError("--to, --identity and --generation need --restore URL")
     if restore and node.config.exists() and not founding.exists():
         raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")
     shared = backup_flags(backup_url, backup_recipients)
-    if restore and not backup_url:
+    if "://" in restore and not backup_url:
         typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")
     elif identity and not backup_recipients:
         typer.echo("The new cluster's backup is NOT encrypted: that needs --backup-recipients.")
-    lacks_data = not node.has_data or (node.data / RESTORING_DIR).exists()
-    if node.config.exists():
-        has_failed, noted = founding.exists() and lacks_data, node.shared_flags()
-        if has_failed and shared != {flag: noted[flag] for flag in BACKUP_FLAGS if flag in noted}:
-            node.config.unlink()  # such as a restore without its key
-        elif not shared.items() <= noted.items():
-            raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
-    source = Source(restore, to, identity, generation) if restore else None
-    if not node.config.exists():
-        if node.data.exists() and not (founding.exists() and lacks_data):
-            raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
-        console.check_ports(own)
-    if lacks_data and (founding.exists() or not node.config.exists()):  # also after an attempt that has failed
-        if backup_url and backup_url.rstrip("/") != restore.rstrip("/"):
-            check_unused(backup_url)
-        if not parse_url(own.peer_urls[0]).is_local:
-            check_uncalled(own.peer_urls[0], LISTEN_MS / 1000)
-        node.path.mkdir(parents=True, exist_ok=True)
-        founding.touch()
-    if founding.exists():
-        authorities = node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s)
-        node.create(own, [own], authorities, shared)
-        if lacks_data:
-            write_first_data(node, source)
-        founding.unlink()
-        PosixDisk(node.path).sync_dir(".")
-    elif not node.has_data:
-        raise ConfigError(f"{node.path}: belongs to a cluster, but has no data; `actd start` gets it from the members")
-    join = console.join_command(node, console.TOKEN_TTL_S)
-    typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
-    typer.echo(f"To use actdctl or etcdctl as root:\n\n    . {node.root.variables}\n")
+    source: Source | Path | None = Source(restore, to, identity, generation) if "://" in restore else None
+    if restore and source is None and not (source := Path(restore)).is_file():
+        raise ConfigError(f"{restore}: is no snapshot file, and no URL of a backup such as file:///var/backups/actd")
+    if prepare(node, host, port, lifetime_s, shared, restore):
+        write_first_data(node, source)
+    finish(node)
     console.run_node(node, systemd=systemd)
 
 

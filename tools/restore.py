@@ -265,7 +265,7 @@ def restore_from_backup(
         if claim is not None:
             configuration = replace(configuration, generation=claim.next_generation(unix_ms))
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
-        with _with_log(directory, node.config.storage, state.term, mark):
+        with with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(target / STORE_DIR)
         # Last of all: with it, the backup shows the data of a volume that comes late as succeeded.
         _check_held(target, node.data_dir)
@@ -385,14 +385,15 @@ def write_directory(
         mark: the position and the members of the store.
         fill: writes the store.
     """
-    with _with_log(directory, config, term, mark), closing(RocksEngine(directory.path, STORE_DIR, config)) as engine:
+    with with_log(directory, config, term, mark), closing(RocksEngine(directory.path, STORE_DIR, config)) as engine:
         result = fill(engine)
         engine.flush()
     return result
 
 
 @contextmanager
-def _with_log(directory: DataDirectory, config: StorageConfig, term: Term, mark: LogMark) -> Iterator[None]:
+def with_log(directory: DataDirectory, config: StorageConfig, term: Term, mark: LogMark) -> Iterator[None]:
+    """Return a context with a new directory that lacks only its store. The arguments are as for `write_directory`."""
     directory.open(is_restoring=True)
     with closing(directory):
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)

@@ -34,7 +34,8 @@ END = "\x1e"
 TIMEOUT_S = 120.0
 BUILD_TIMEOUT_S = 3000.0
 SHOWS_STATE = re.compile(
-    r"(?!.*( -d| -X|[;<>]))(sh on \d )?(curl|actdctl status|etcdctl (--\S+ \S+ )*(endpoint|member list|get))\b"
+    r"(?!.*( -d| -X|[;<>]))(sh on \d )?"
+    r"(curl|actdctl status|actd (\w+ status|backup list)|etcdctl (--\S+ \S+ )*(endpoint|member list|get))\b"
 )
 """Commands that are repeated until their output is that of the page: a node may need a moment to get there."""
 

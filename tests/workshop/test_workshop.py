@@ -126,6 +126,13 @@ def test_chapter_with_three_hosts_shows_what_its_commands_print() -> None:
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.needs("etcd")
+def test_chapter_with_two_sites_shows_what_its_commands_print() -> None:
+    follow([page for page in PAGES if page.name == "18-moving-in.md"])
+
+
+@pytest.mark.processes
+@pytest.mark.slow
 def test_pages_of_actdctl_show_what_their_commands_print() -> None:
     follow([ROOT / "docs" / "actdctl.md", ROOT / "docs" / "doctor.md"])
 

@@ -113,15 +113,24 @@ def join_command(node: NodeDirectory, ttl_s: int) -> str:
 
 def run_node(node: NodeDirectory, *, systemd: bool) -> None:
     """Start the node with systemd, or else replace this process, whose command line can have a token, by it."""
-    program = Path(sys.argv[0] if Path(sys.argv[0]).name == "actd" else f"{sysconfig.get_path('scripts')}/actd")
-    command = [str(program.absolute()), "start", "--dir", str(node.path)]
+    arguments = ["start", "--dir", str(node.path)]
     if systemd:
-        _start_unit(command)
+        _start_unit([_program(), *arguments])
     elif is_locked(node.data):
         typer.echo("The node is running already.")
     else:
-        typer.echo(f"The node runs until Ctrl-C. To start it again: actd {shlex.join(command[1:])}")
-        os.execv(command[0], command)  # noqa: S606
+        become_node(arguments)
+
+
+def become_node(arguments: list[str]) -> None:
+    """Replace this process by `actd` with these arguments."""
+    typer.echo(f"The node runs until Ctrl-C. To start it again: actd {shlex.join(arguments)}")
+    os.execv(_program(), [_program(), *arguments])  # noqa: S606
+
+
+def _program() -> str:
+    is_actd = Path(sys.argv[0]).name == "actd"
+    return str(Path(sys.argv[0] if is_actd else f"{sysconfig.get_path('scripts')}/actd").absolute())
 
 
 def _start_unit(command: list[str]) -> None:

@@ -1,0 +1,203 @@
+"""`actd migrate` against real etcd: the whole way, mistakes, and a kill of each party at each step."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from clusters import START_S, wait_until
+from etcd_versions import INSTALLED, VERSIONS
+from flag_nodes import FlagNode
+from migration_site import PASSWORD, MigrationSite, run_actd, running_etcd, takes_writes
+
+import actd
+from testing.launcher.machine import free_ports
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+OLDEST_AND_NEWEST = (INSTALLED, "3.7")
+
+
+def contents(client: actd.Client) -> dict[str, Any]:
+    found = client.get_prefix("", serializable=True)
+    users = {name: client.auth.user_roles(name) for name in client.auth.users()}
+    return {"revision": found.revision, "pairs": list(found), "leases": set(client.leases()), "users": users}
+
+
+def await_equal(site: MigrationSite) -> None:
+    wait_until(lambda: contents(site.new) == contents(site.old), START_S, "actd has what etcd has")
+
+
+def await_line(command: FlagNode, text: str) -> None:
+    wait_until(lambda: text in command.log or command.ended, START_S, lambda: command.log)
+    assert text in command.log, command.log
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_etcd_is_followed_replaced_and_restored(tmp_path: Path, version: str) -> None:
+    with running_etcd(tmp_path, version, is_secure=True) as site:
+        old, new = site.old, site.new
+        first = old.put("shop/held", "1", lease=old.lease_grant(600)).revision
+        site.outrun_log()
+        assert "Nothing was changed" in run_actd(*site.start_arguments(), status=1)
+        assert len(old.members()) == 1
+        assert "Copied" in site.follow()
+        old.put("brief", "1", ttl=3)
+        old.compact(first)
+        old.auth.user_add("late", PASSWORD)
+        shop = site.client(site.etcd, user="shop", password=PASSWORD)
+        with pytest.raises(actd.PermissionDenied):
+            shop.put("forbidden", "1")  # it is in the log
+        wait_until(lambda: not old.get("brief"), START_S, "the lease has expired")
+        await_equal(site)
+        for refused in (lambda: new.put("a", "1"), lambda: new.get("a"), lambda: new.lease_grant(5)):
+            with pytest.raises(actd.ActdError, match="read-only copy"):
+                refused()
+        assert [each.time is not None for each in new.changes("brief").changes] == [True, True]
+        with shop.watch_prefix("shop/") as watch:
+            before = contents(old)
+            assert "actd takes writes" in site.migrate("switch", site.stop_option("TERM"), "--yes")
+            assert contents(new) == before
+            revision = shop.put("shop/new", "1").revision
+            assert revision == before["revision"] + 1 == next(watch).pair.mod_revision
+        assert "actd has taken over" in site.migrate("cancel", "--yes", status=2)
+        before = contents(new)
+        assert "Writes pause for about" in site.go_back()
+        assert contents(site.old) == before
+        assert takes_writes(site.old)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+@pytest.mark.parametrize("compacts", [False, True])
+def test_outage_beyond_the_log_of_etcd_skips_no_revision(tmp_path: Path, version: str, compacts: bool) -> None:
+    with running_etcd(tmp_path, version) as site:
+        old = site.old
+        site.follow()
+        old.put("ends", "1", lease=(ending := old.lease_grant(600)))
+        await_equal(site)
+        site.actd.kill_everything()
+        old.lease_revoke(ending)
+        old.put("begins", "1", ttl=500)
+        old.auth.user_add("late", PASSWORD)
+        site.outrun_log()
+        deleted = old.delete_prefix("filler/1").revision
+        old.compact(deleted if compacts else 2)
+        site.actd.launch_separately()
+        if compacts:
+            site.await_status("etcd has compacted revisions")
+            assert "there is no switch" in site.migrate("switch", "--yes", status=2)
+        else:
+            await_equal(site)
+            assert "actd takes writes" in site.migrate("switch", site.stop_option(), "--yes")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+def test_promoted_or_lost_feeder_is_replaced_and_cancel_needs_no_node(tmp_path: Path, version: str) -> None:
+    with running_etcd(tmp_path, version, 3) as site:
+        old, members = site.old, site.old.members()
+        site.follow()
+        (learner,) = [each.id for each in old.members() if each.is_learner]
+        old.member_promote(learner)
+        site.await_status(f"etcdctl member remove {learner:x}")
+        old.member_remove(learner)
+        run_actd(*site.start_arguments("n1", "--yes"))
+        site.await_status()
+        site.actd.kill_node("n1")
+        old.put("meanwhile", "1")
+        run_actd(*site.start_arguments("n2", "--yes"))
+        await_equal(site)
+        site.actd.kill_everything()
+        shutil.rmtree(site.actd.data)
+        site.migrate("cancel", "--endpoints", site.urls(site.etcd)[0], "--learner-url", site.learner_url, "--yes")
+        assert (old.members(), old.alarms()) == (members, ())
+
+
+def kill_party(site: MigrationSite, party: str, command: FlagNode) -> None:
+    """Kill one party, and start it again unless it is the command."""
+    if party == "command":
+        command.close()
+    elif party == "feeder":
+        next(each for each in site.actd.all_processes() if each.cmdline()[0].endswith(" feeder")).kill()
+    else:
+        cluster = site.etcd if party == "etcd" else site.actd
+        cluster.kill_node(name := cluster.leader() or "n1")
+        cluster.launch(name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("party", ["command", "feeder", "etcd", "actd"])
+@pytest.mark.parametrize("step", ["Comparing hashes", "Switch from etcd", "Waiting until", "etcd has stopped"])
+def test_repeated_switch_finishes_after_a_kill(tmp_path: Path, step: str, party: str) -> None:
+    with running_etcd(tmp_path, "3.7", 3) as site:
+        for flags in site.actd.flags.values():
+            del flags["inherited-client-urls"]
+        site.follow()
+        acknowledged = site.old.put("probe", "").revision
+        command = site.spawn("migrate", "switch", site.data, "--yes")
+        await_line(command, "Waiting until" if step == "etcd has stopped" else step)
+        if step == "etcd has stopped":
+            site.etcd.kill_everything()
+        kill_party(site, party, command)
+        wait_until(lambda: command.ended or "Waiting until" in command.log, START_S, lambda: command.log)
+        writable = [takes_writes(site.new), takes_writes(site.old)]
+        assert not all(writable)
+        command.close()
+
+        def repeat() -> bool:
+            output = site.migrate("switch", site.stop_option(), "--yes", status=None)
+            if "Start etcd" in output:
+                site.etcd.launch_separately()
+            return "actd takes writes." in output or "actd takes writes," in output
+
+        wait_until(repeat, 3 * START_S, "the switch has finished")
+        assert site.new.put("after", "").revision > acknowledged + sum(writable)
+        site.etcd.kill_everything()
+        site.etcd.launch_separately()
+        site.await_status("runs again")
+        site.etcd.await_leader()
+        assert not takes_writes(site.old)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("party", ["command", "etcd"])
+@pytest.mark.parametrize("file", ["feeder", "feeder/wal", "feeder/*.db", "restoring/store"])
+def test_repeated_start_finishes_after_a_kill(tmp_path: Path, file: str, party: str) -> None:
+    with running_etcd(tmp_path, "3.7") as site:
+        site.outrun_log()
+        command = site.spawn(*site.start_arguments("n1", "--yes", "--no-run"))
+        wait_until(lambda: command.ended or list(site.data.glob(file)), START_S, file)
+        kill_party(site, party, command)
+        command.await_end()
+        site.follow()
+        assert len(site.old.members()) == 2
+        assert takes_writes(site.old)
+        await_equal(site)
+
+
+@pytest.mark.long
+def test_switch_is_taken_back_if_etcd_goes_on(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, INSTALLED) as site:
+        site.follow()
+        assert "has not stopped" in site.migrate("switch", "--stop=true", "--wait=1s", "--yes", status=2)
+        assert takes_writes(site.old)
+        for end in (FlagNode.stop, FlagNode.close):
+            await_line(command := site.spawn("migrate", "switch", site.data, "--yes"), "Waiting until")
+            end(command)
+            assert takes_writes(site.old) == (end is FlagNode.stop)
+        assert "a switch is unfinished" in site.migrate("status", status=1)
+        site.migrate("cancel", "--yes")
+        assert (takes_writes(site.old), takes_writes(site.new), len(site.old.members())) == (True, False, 1)
+
+
+@pytest.mark.long
+def test_init_takes_a_snapshot_of_etcd(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, INSTALLED) as site:
+        site.old.put("a", "1")
+        site.old.snapshot(tmp_path / "etcd.db")
+        port, root = free_ports(1)[0], tmp_path / "node" / "users" / "root"
+        options = ["--host=127.0.41.1", f"--port={port}", "--dir=node", "--restore=etcd.db"]
+        site.spawn("init", *options).await_ready()
+        files: Any = {"ca": root / "ca.pem", "cert": root / "client.pem", "key": root / "client.pem"}
+        with actd.Client([f"https://127.0.41.1:{port}"], **files) as client:
+            assert contents(client) == contents(site.old)

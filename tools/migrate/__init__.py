@@ -1,0 +1,1 @@
+"""`actd migrate`: from a running etcd to actd, and back."""

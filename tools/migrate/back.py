@@ -1,0 +1,130 @@
+"""The way back: actd stops its writes, and etcd's own tool makes data directories of its snapshot."""
+
+import os
+import secrets
+import shutil
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from actd.units import duration_text
+from actors.feeder import peers
+from actors.feeder.client import LocalClient
+from actors.feeder.position import EtcdMember, Position, feed_after
+from config.flags.translation import parse_initial_cluster
+from protocol.errors import ActdError, ConfigError
+from protocol.feed import SourceState
+from protocol.protobuf.rpc_pb2 import SnapshotResponse
+from storage.engine.disk import PosixDisk
+from tools.follower import confirm
+
+NOTE_FILE: Final = "made-by-actd"
+"""Tells which stop of the writes the directories are from."""
+
+
+def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *, yes: bool) -> None:
+    """Make one directory for each member of etcd in `target`. A rehearsal first shows that it works, and how fast."""
+    state = node.state()
+    position, partial = Position.of(state), target.with_name(f"{target.name}.actd-partial")
+    if state.is_following and not position.is_going_back:
+        raise ActdError(
+            "this cluster has taken no writes, so its source has all; `actd migrate cancel` ends a migration"
+        )
+    members = _members(position, initial_cluster)
+    if not target.exists():
+        program = shutil.which(tool or "etcdutl") or shutil.which(tool or "etcdctl")
+        if program is None:
+            raise ConfigError("give --etcdutl with the path of etcdutl, or for 3.4 of etcdctl, in your etcd's version")
+        try:
+            if not state.is_following:
+                _check_stopped(members, "stop it, because it has old data")
+                typer.echo("Rehearsing, while actd goes on...")
+                began = time.monotonic()
+                _write_directories(node, partial, members, program)
+                confirm(_plan(members, target, time.monotonic() - began), yes=yes)
+                changes = {"source": "", "is_going_back": True, "members": members, "ended_s": int(time.time())}
+                state = node.feed(feed_after(state, changes, action="begin")) or node.state()
+            typer.echo("actd refuses writes. If this fails, repeat it, or run `actd migrate back --undo`.")
+            _write_directories(node, partial, members, program)
+            if not state.is_following or node.state() != state:
+                raise ActdError("another command has let actd take writes again; repeat this one")
+            (partial / NOTE_FILE).write_text(_note(state))
+            os.sync()
+            partial.rename(target)
+            PosixDisk(target.parent).sync_dir(".")
+        finally:
+            shutil.rmtree(partial, ignore_errors=True)
+    elif not (target / NOTE_FILE).exists() or (target / NOTE_FILE).read_text() != _note(state):
+        raise ConfigError(f"{target}: exists; give a new directory")
+    typer.echo(f"These have all writes up to revision {state.revision}:")
+    for member in members:
+        typer.echo(f"    {target / member.name}: for {','.join(member.peer_urls)}")
+    typer.echo("Put each in the place of its member's data directory, stop all nodes of actd, and start etcd.")
+
+
+def stay(node: LocalClient, *, yes: bool) -> None:
+    """Let actd take writes again."""
+    state = node.state()
+    if state.is_following:
+        position = Position.of(state)
+        if not position.is_going_back:
+            raise ActdError("this cluster is not on the way back; see `actd migrate status`")
+        _check_stopped(position.others, "to keep its writes, migrate from it into a new cluster")
+        lost = "If etcd has run on the new directories, its writes are lost. Delete those, so that it never does."
+        confirm([f"Let actd take writes again after revision {state.revision}:", lost], yes=yes)
+        if node.feed(feed_after(state, {"is_going_back": False}, action="end")) is None:
+            raise ActdError("another command has changed the cluster meanwhile; see `actd migrate status`")
+    typer.echo("actd takes writes.")
+
+
+def _members(position: Position, initial_cluster: str) -> tuple[EtcdMember, ...]:
+    known = {each.name: each.peer_urls for each in position.others if each.name and not each.is_learner}
+    named = parse_initial_cluster(initial_cluster, "--initial-cluster") if initial_cluster else known
+    if not named or any("/" in name or name in (".", "..") for name in named):
+        raise ConfigError("give etcd's members with --initial-cluster NAME=PEER_URL,...")
+    return tuple(EtcdMember(id=at, name=name, peer_urls=tuple(named[name])) for at, name in enumerate(sorted(named), 1))
+
+
+def _check_stopped(members: Sequence[EtcdMember], remedy: str) -> None:
+    for member, is_running in peers.running(members).items():
+        if is_running:
+            raise ActdError(f"something runs at {member.peer_urls[0]}, the address of etcd's {member.name}; {remedy}")
+
+
+def _note(state: SourceState) -> str:
+    return f"revision {state.revision}, stopped at {Position.of(state).ended_s}, feed {state.number}\n"
+
+
+def _plan(members: tuple[EtcdMember, ...], target: Path, took_s: float) -> list[str]:
+    return [
+        f"Return to etcd on {', '.join(each.name for each in members)}:",
+        "actd stops its writes and its linearizable reads.",
+        f"{target} gets a data directory for each member, with all revisions, leases and users, and a new cluster id.",
+        f"Writes pause for about {duration_text(took_s + 1)}, and then until you have copied those and started etcd.",
+        "Restart the clients that log in with a password: etcd lets a request with a simple token of actd wait.",
+    ]
+
+
+def _write_directories(node: LocalClient, folder: Path, members: tuple[EtcdMember, ...], program: str) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(mode=0o700, parents=True)
+    snapshot = folder / "snapshot.db"
+    with snapshot.open("wb") as file:
+        for message in node.stream("Snapshot"):
+            file.write(SnapshotResponse.FromString(message).blob)
+    # With a new token, a member that starts on its directory from before the migration is not heard.
+    shared = [f"--initial-cluster-token={secrets.token_hex(16)}"]
+    shared.append(f"--initial-cluster={','.join(f'{each.name}={url}' for each in members for url in each.peer_urls)}")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD")}
+    for member in members:
+        own = [f"--name={member.name}", f"--initial-advertise-peer-urls={','.join(member.peer_urls)}"]
+        command = [program, "snapshot", "restore", str(snapshot), f"--data-dir={folder / member.name}", *own, *shared]
+        done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+        if done.returncode or not (folder / member.name / "member").is_dir():
+            reason = done.stderr.strip().rpartition("\n")[2]
+            raise ActdError(f"{program} has restored nothing: {reason}; give --etcdutl in the version of your etcd")
+    snapshot.unlink()
