@@ -13,7 +13,7 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
-from protocol.errors import Corruption, DiskFailed
+from protocol.errors import Corruption, DiskFailed, StoreDamaged
 from protocol.message import Message
 from protocol.messages.gateway_applier import (
     ContinueExport,
@@ -24,6 +24,7 @@ from protocol.messages.gateway_applier import (
     ExportSnapshot,
 )
 from protocol.messages.lifecycle import StopActor
+from protocol.messages.raft_applier import CheckpointDamaged
 from protocol.types import Millis
 from storage.engine.engine import Engine
 from storage.snapshot_dirs import snapshot_path
@@ -66,7 +67,8 @@ class SnapshotExporter:
             piece = next(self._exports[name], None)
         except (DiskFailed, Corruption) as error:
             failed = Log("error", "snapshot_failed", {"name": name, "reason": str(error)})
-            return [failed, Send("gateway", ExportFailed(name=name))]
+            found = [Send("applier", CheckpointDamaged(reason=str(error)))] * isinstance(error, StoreDamaged)
+            return [failed, *found, Send("gateway", ExportFailed(name=name, is_damaged=bool(found)))]
         except Exception as error:  # noqa: BLE001 - only this export fails
             errors = InternalErrors(ActorMetrics())  # the gateway counts it
             errors.report(error, "export")
@@ -97,14 +99,21 @@ class SnapshotExporter:
 
     def _pieces(self, name: str) -> Generator[ExportPiece, None, None]:
         with closing(self._open_engine(snapshot_path(name))) as engine:
-            file = etcd_file(engine)
-            remaining, size = file.size, 0
-            parts: list[bytes] = []
-            for node in file.pieces():
-                for at in range(0, len(node), PIECE_BYTES):
-                    parts.append(node[at : at + PIECE_BYTES])
-                    size += len(parts[-1])
-                    if size >= min(PIECE_BYTES, remaining):
-                        remaining -= size
-                        yield ExportPiece(name=name, data=b"".join(parts), remaining_bytes=remaining)
-                        parts, size = [], 0
+            try:
+                yield from _pieces_of(engine, name)
+            except Exception as error:  # noqa: BLE001 - it is raised again
+                raise engine.classify_error(error) from None
+
+
+def _pieces_of(engine: Engine, name: str) -> Generator[ExportPiece, None, None]:
+    file = etcd_file(engine)
+    remaining, size = file.size, 0
+    parts: list[bytes] = []
+    for node in file.pieces():
+        for at in range(0, len(node), PIECE_BYTES):
+            parts.append(node[at : at + PIECE_BYTES])
+            size += len(parts[-1])
+            if size >= min(PIECE_BYTES, remaining):
+                remaining -= size
+                yield ExportPiece(name=name, data=b"".join(parts), remaining_bytes=remaining)
+                parts, size = [], 0

@@ -38,11 +38,11 @@ class SnapshotExports:
         handlers.add(ExportClosed, lambda message: self._delete_closed([message.name]))
         handlers.add(HelperEnded, self._on_helper_ended)
 
-    def checkpointed(self, name: str, *, has_failed: bool) -> list[Effect]:
+    def checkpointed(self, name: str, *, has_failed: bool, is_damaged: bool) -> list[Effect]:
         if name not in self._exports:
             return self._delete(name)
         if has_failed:
-            return [*self._delete(name), *self._fail([name])]
+            return [*self._delete(name), *self._fail([name], is_damaged=is_damaged)]
         self._checkpointed.append(name)
         return [Send(HELPER, self._exports[name])] if self._has_started else []
 
@@ -73,8 +73,11 @@ class SnapshotExports:
         self._closing = [name for name in self._closing if name not in names]
         return [effect for name in closed for effect in self._delete(name)]
 
-    def _fail(self, names: list[str]) -> list[Effect]:
-        return [*[Send("gateway", ExportFailed(name=name)) for name in names], *self._drop(names)]
+    def _fail(self, names: list[str], *, is_damaged: bool = False) -> list[Effect]:
+        return [
+            *[Send("gateway", ExportFailed(name=name, is_damaged=is_damaged)) for name in names],
+            *self._drop(names),
+        ]
 
     def _drop(self, names: list[str]) -> list[Effect]:
         """Forget these exports, and stop the helper if there are no others."""

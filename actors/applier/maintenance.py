@@ -98,6 +98,8 @@ class Checkpoints:
     ) -> None:
         """`store` returns the open store, or raises `StoreDamaged`. `peek` is as `StoreOpener.peek`."""
         self._peek = peek
+        self._undurable: MvccStore | None = None
+        """The store whose files were found to open at an earlier entry."""
         self.on_scrub_checkpoint: Callable[[str, bool], list[Effect]] = lambda name, _has_failed: self.delete(name)
         self.flushing = 0
         """The number of flushes and checkpoints whose result the applier has not got yet."""
@@ -107,12 +109,16 @@ class Checkpoints:
         self._store = store
 
     def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
-        handlers.add(FlushStore, lambda _message: self.flush(StoreFlushed(durable=self._store().applied)))
+        handlers.add(FlushStore, self._on_flush)
         handlers.add(BuildSnapshot, lambda message: self.begin(message.name))
         handlers.add(DropSnapshot, lambda message: self.delete(message.name))
         handlers.add(CheckpointDeleted, lambda _message: [])
         self.exports.add_handlers(handlers)
         self.backlog.add_handlers(handlers)
+
+    def _on_flush(self, _message: FlushStore) -> list[Effect]:
+        store = self._store()
+        return self.flush(StoreFlushed(durable=None if store is self._undurable else store.applied))
 
     def flush(self, result: Message) -> list[Effect]:
         """Return the job that makes all applied entries durable, and ends with `result`."""
@@ -178,6 +184,9 @@ class Checkpoints:
         """Begin the checkpoint again, or answer the one who has asked for it."""
         self.flushing -= 1
         name, index = message.name, message.index
+        if message.is_damaged:
+            with suppress(StoreDamaged):
+                self._undurable = self._store()
         if index is None and not message.failure:
             return self.begin(name, message.attempt + 1)
         if index is None:
@@ -187,7 +196,7 @@ class Checkpoints:
         if name.startswith(SCRUB_PREFIX):
             return [*self.on_scrub_checkpoint(name, index is None), *([log] if index is None else [])]
         if name.startswith(EXPORT_PREFIX):
-            return [*self.exports.checkpointed(name, has_failed=index is None), log]
+            return [*self.exports.checkpointed(name, has_failed=index is None, is_damaged=message.is_damaged), log]
         answer = BackupCheckpointBuilt if name.startswith(BACKUP) else SnapshotBuilt
         return [Send("raft", answer(name=name, index=index, term=message.term)), log]
 

@@ -147,8 +147,8 @@ class SnapshotScheduler:
     # --- log cuts ----------------------------------------------------------------------------------
 
     def _on_flushed(self, message: raft_applier.StoreFlushed, core: Raft, _now: Millis) -> None:
-        self._flushing = False
-        if self.installing:
+        self._flushing = message.durable is None  # another flush would not help
+        if self.installing or message.durable is None:
             return
         mark = snapshot.cut(core, message.durable)
         if mark is not None:

@@ -279,6 +279,7 @@ class ExportFailed(LocalMessage):
 
     name: str
     is_bug: bool = False
+    is_damaged: bool = False
 
 
 class DropExport(LocalMessage):

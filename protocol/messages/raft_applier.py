@@ -53,7 +53,7 @@ class CopyCompared(LocalMessage):
 
 
 class CheckpointDamaged(LocalMessage):
-    """From the snapshot's sender through raft to the applier: a checkpoint, and so the store, has a damaged block."""
+    """To the applier, from a helper that reads a checkpoint: that, and so the store, has a damaged block."""
 
     reason: str
 
@@ -168,7 +168,8 @@ class FlushStore(LocalMessage):
 class StoreFlushed(LocalMessage):
     """Everything up to `durable` survives a power failure."""
 
-    durable: Index
+    durable: Index | None
+    """None: its files open as an older store, so the log must be kept until the store is replaced."""
 
 
 class BuildSnapshot(LocalMessage):

@@ -855,6 +855,10 @@ def test_checkpoint_that_opens_as_an_older_store_is_damage(tmp_path: Path) -> No
         effects = node.run_background()
         assert sent(effects, SnapshotBuilt)[0].index == (1 if name == "whole" else None)
     assert "end at entry 1 instead of 2" in sent(effects, StoreDamageFound)[0].damage.reason
+    node.turn(FlushStore())
+    assert sent(node.run_background(), StoreFlushed) == [StoreFlushed(durable=None)], "the log has the last copy"
+    node.turn(ExportSnapshot(name="export-1", pieces=1))
+    assert sent(node.run_background(), ExportFailed)[0].is_damaged
 
 
 def test_store_whose_manifest_was_cut_keeps_the_tables_with_the_last_copy(tmp_path: Path) -> None:

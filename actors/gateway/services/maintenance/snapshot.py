@@ -81,7 +81,8 @@ class SnapshotService:
             self.core.streams.errors.count()  # a helper has no metrics
         each = self._streams.get(message.name)
         if each is not None:
-            self.core.streams.abort(each.stream, ErrorCode.INTERNAL if message.is_bug else ErrorCode.STOPPED)
+            lasts = message.is_bug or message.is_damaged  # etcdctl repeats the other error without end
+            self.core.streams.abort(each.stream, ErrorCode.INTERNAL if lasts else ErrorCode.STOPPED)
 
     def _on_restart(self, message: ActorStarted) -> None:
         """Fail the streams, because the helper has ended with the applier."""
