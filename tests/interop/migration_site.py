@@ -9,7 +9,7 @@ from typing import Any
 
 from certificate_files import HOSTS, CertificateFiles
 from clusters import START_S, wait_until
-from etcd_versions import etcd_version
+from etcd_versions import INSTALLED, etcd_version
 from flag_nodes import ACTD, FlagNode
 
 import actd
@@ -58,6 +58,7 @@ class MigrationSite:
         """Those of root, as arguments of a client."""
         self._peer_tls: dict[str, object] = {}
         flags: dict[str, object] = {"election-timeout": 2000}
+        flags["experimental-" * (version in (INSTALLED, "3.5")) + "watch-progress-notify-interval"] = "5s"  # as kubeadm
         if is_secure:
             files = CertificateFiles(directory / "certificates")
             cert, key = files.write("root", issue(files.ca, "root", HOSTS, 10, server=True, client=True))

@@ -72,3 +72,11 @@ def test_all_pods_of_kwok_run_although_the_leader_is_killed(tmp_path: Path) -> N
     options = f"--nodes 20 --pods 300 --qps 15 --directory {tmp_path}"
     rows = figures_of("tools.bench.kwok", options, tmp_path / "figures.json")
     assert all(rows["calls for one object, count"]["3"][server][0] > 3 * 300 for server in ("actd", "etcd"))
+
+
+@pytest.mark.needs("etcd")
+def test_migration_and_standby_are_measured() -> None:
+    options = f"--etcd {shutil.which('etcd')} --megabytes 5 --rate 50 --seconds 2"
+    assert b"standby's lag" in subprocess.check_output(
+        [sys.executable, "-m", "tools.bench.migration", *options.split()]
+    )

@@ -3,7 +3,9 @@
 import ssl
 import time
 import urllib.request
+from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from testing.launcher.machine import free_ports
@@ -20,12 +22,19 @@ def start_api_server(program: str, target: Target) -> str:
     Raises:
         BenchFailed: it does not become ready.
     """
+    store = {"etcd-servers": ",".join(f"http://{client}" for client in target.clients)}
+    return run_api_server(lambda flags: target.spawn([program, *flags]), store, *target.certificate_files())
+
+
+def run_api_server(
+    spawn: Callable[[list[str]], object], more_flags: dict[str, str], certificate: Path, key: Path
+) -> str:
+    """As `start_api_server`, for any store. `spawn` gets the flags, and `certificate` is self-signed."""
     (port,) = free_ports(1)
-    certificate, key = target.certificate_files()
-    tokens = target.directory / "tokens.csv"
+    tokens = key.with_name("tokens.csv")
     tokens.write_text(f"{TOKEN},bench,bench,system:masters\n")
     flags = {
-        "etcd-servers": ",".join(f"http://{client}" for client in target.clients),
+        **more_flags,
         "bind-address": "127.0.0.1",
         "secure-port": port,
         "advertise-address": "127.0.0.1",
@@ -38,7 +47,7 @@ def start_api_server(program: str, target: Target) -> str:
         "service-account-signing-key-file": key,
         "service-cluster-ip-range": "10.96.0.0/16",
     }
-    target.spawn([program, *(f"--{name}={value}" for name, value in flags.items())])
+    spawn([f"--{name}={value}" for name, value in flags.items()])
     url = f"https://127.0.0.1:{port}"
     context = ssl.create_default_context(cafile=certificate)
     ready = urllib.request.Request(f"{url}/readyz", headers={"Authorization": f"Bearer {TOKEN}"})  # noqa: S310
@@ -47,4 +56,4 @@ def start_api_server(program: str, target: Target) -> str:
         with suppress(OSError), urllib.request.urlopen(ready, timeout=5, context=context):  # noqa: S310
             return url
         time.sleep(0.2)
-    raise BenchFailed(f"the API server on {target.name} is not ready; see {target.directory}")
+    raise BenchFailed(f"the API server is not ready; see {key.parent}")
