@@ -83,6 +83,7 @@ class Source:
         self.highest_revision = max(end.revision for end in self._ends)
         self._began_ms = max(each.generation.began_ms for each in catalog.with_data())
         """When the latest generation began, whichever is chosen."""
+        self._is_unattended = cluster is not None
         self.last_whole = LOG_START
         """After `restore`: the last entry of the backup that the store has completely."""
         self.last_whole_ms = 0
@@ -161,6 +162,10 @@ class Source:
         store = self.replay(directory)
         with closing(store.engine):
             require_readable(store.version, NEWEST)
+            if store.follows:
+                if self._is_unattended:
+                    raise ArchiveError("this backup is of a read-only copy; make that again, or use `actd restore`")
+                typer.echo("warning: this backup is of a read-only copy, but the new cluster takes writes", err=True)
             self.has_authentication = store.auth.enabled
             revision = (
                 self.highest_revision + bump if bump else revision_by_clock(self.highest_revision, self._began_ms)

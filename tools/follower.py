@@ -16,6 +16,7 @@ from typing import Annotated, Final
 import msgpack
 import typer
 
+from actd.units import size_text
 from actors.feeder.client import LocalClient
 from actors.feeder.position import Position
 from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS, RESTORING_DIR, DataDirectory, has_identity
@@ -27,6 +28,7 @@ from config.flags.values import data_dir_of
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import ActdError, ConfigError
 from protocol.node import InitialCluster
+from protocol.protobuf.rpc_pb2 import MemberListResponse, StatusResponse
 from protocol.timeline import Origin, branched, unpack_lineage
 from protocol.types import ClusterId, Term
 from raft.configuration import founding_configuration
@@ -41,6 +43,7 @@ from tools.pki import console
 from tools.pki.directory import YEAR_S, default_directory
 from tools.restore import NewNode, check_empty, with_log
 
+QUOTA_SHARE_MAX: Final = 0.95
 TERM_MARGIN: Final = 10_000_000
 """For the source's later elections. Some clients take a lower term than before for that of a stale member."""
 
@@ -56,7 +59,7 @@ def confirm(plan_lines: list[str], *, yes: bool) -> None:
     """Show a plan, and end the command unless the operator agrees."""
     typer.echo("\n".join([plan_lines[0], *(f"  - {line}" for line in plan_lines[1:])]))
     if not yes and not (sys.stdin.isatty() and typer.confirm("Apply this plan?")):
-        typer.echo("Nothing was changed." + ("" if sys.stdin.isatty() else " To apply the plan, add --yes."))
+        typer.echo("The plan was not applied." + ("" if sys.stdin.isatty() else " To apply it, add --yes."))
         raise typer.Exit(1)
 
 
@@ -79,6 +82,18 @@ def exclusive(node: LocalClient) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
+
+
+def obstacles(node: LocalClient) -> Iterator[str]:
+    """Yield why the cluster is not fit to take writes, each with its remedy."""
+    status = StatusResponse.FromString(node.call("Status"))
+    for error in status.errors:
+        yield f"actd reports `{error.strip()}`; see `actdctl doctor`"
+    if 0 < status.dbSizeQuota * QUOTA_SHARE_MAX < status.dbSize:
+        yield f"the store has {size_text(status.dbSize)}; restart actd's members with a higher --quota-backend-bytes"
+    for member in MemberListResponse.FromString(node.call("MemberList")).members:
+        if not member.name:
+            yield f"actd's member at {member.peerURLs[0]} is missing; start it with --initial-cluster-state=existing"
 
 
 def clear_feeder(data_dir: Path) -> Path:
@@ -109,7 +124,7 @@ class Follower:
         self.is_running = self.has_data and is_locked(self.data_dir)
         if self.has_data and (owner := self.data_dir.stat().st_uid) != os.getuid():
             raise ConfigError(f"{self.data_dir}: belongs to another user; run this command with `sudo -u '#{owner}'`")
-        if self.has_data and not self.is_running and not (self.data_dir / FEEDER_SETTINGS).exists():
+        if self.has_data and not self.is_running and not (self.data_dir / FEEDER_DIR).exists():
             raise ConfigError(f"{self.data_dir}: has data; give a new directory, or start its node if that is a copy")
         if not self.has_data:
             if not flags and not host:
@@ -120,7 +135,7 @@ class Follower:
         """Return the new node, after the checks of its start. One of `actd init` gets all its files but the data."""
         shared = init.backup_flags(backup_url, backup_recipients)
         if self._directory is not None:
-            init.prepare(self._directory, self._host, self._port, YEAR_S, shared, "")
+            init.prepare(self._directory, self._host, self._port, YEAR_S, shared, backup_url)
             self._settings = self._directory.settings()
         elif shared:
             raise ConfigError("--backup-url belongs among the node's flags, after `--`")
@@ -129,7 +144,9 @@ class Follower:
         check_ports([node.node])
         list(check_tls(node.node, is_alone=len(node.founding.initial_members) == 1))
         if node.config.backup is not None:
-            init.check_unused(node.config.backup.url)
+            if node.config.backup.restore_at_start:
+                raise ConfigError("a copy cannot restore itself, because it would then take writes; remove that flag")
+            init.check_unused(node.config.backup.url, "a copy needs an empty one for its own backup")
         if others := [each.name for each in node.founding.initial_members if each.name != node.node.name]:
             typer.echo(f"When this node runs, start {', '.join(others)} with --initial-cluster-state=existing.")
         return NewNode(node.config, node.node.name, node.founding, self.data_dir)

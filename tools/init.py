@@ -92,14 +92,14 @@ def backup_flags(url: str, recipients: str) -> dict[str, str]:
     return {flag: value for flag, value in zip(BACKUP_FLAGS, (url, recipients), strict=True) if value}
 
 
-def check_unused(backup_url: str) -> None:
+def check_unused(backup_url: str, remedy: str = "--restore that URL, or give another one") -> None:
     """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
     try:
         clusters = clusters_of(open_bucket(backup_url, probes=True, must_exist=True))
     except BucketFailed as error:
         raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
     if clusters:
-        raise ConfigError(f"{backup_url} has the backup of a cluster; --restore that URL, or give another one")
+        raise ConfigError(f"{backup_url} has the backup of a cluster; {remedy}")
 
 
 def check_uncalled(peer_url: str, listens_s: float) -> None:

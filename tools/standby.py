@@ -39,6 +39,7 @@ from tools.follower import (
     confirm,
     exclusive,
     local_node,
+    obstacles,
     write_follower,
 )
 from tools.init import BackupRecipients, BackupUrl
@@ -90,6 +91,8 @@ def _source(settings: FeederSettings, generation: int | None, delay_s: int) -> t
 
 
 def _copy(source: Source, position: Position, node: NewNode, settings: FeederSettings) -> None:
+    if settings.identities and node.config.backup and not node.config.backup.recipients:
+        raise ConfigError("the standby's own backup would not be encrypted; give --backup-recipients")
     with restoring(node.data_dir) as target:
         store = source.replay(target / RESTORING_DIR)
         with closing(store.engine):
@@ -106,6 +109,8 @@ def _copy(source: Source, position: Position, node: NewNode, settings: FeederSet
 
 
 def _attach(node: LocalClient, settings: FeederSettings, generation: int | None, delay_s: int | None) -> None:
+    if not settings.identities and (known := read_settings(node.data_dir)):
+        settings = settings.model_copy(update={"identities": known.identities})
     state, feeds = node.state(), BackupFeeds(open_archive(settings.url, settings.identities))
     position = _position(state)
     if not state.is_following:
@@ -113,6 +118,10 @@ def _attach(node: LocalClient, settings: FeederSettings, generation: int | None,
     feeds.look(position)
     if not feeds.history.files or generation not in (None, position.generation):
         raise ConfigError(f"this standby follows generation {position.generation}; another one needs new directories")
+    for span in feeds.history.spans[-1:]:
+        Source(
+            settings.url, f"{ENTRY_PREFIX}{span.last.index}", list(settings.identities), position.generation
+        ).check_keys()
     ends = ends_of(feeds.histories) if generation else position.ends
     node.note(is_paused=False, ends=ends, delay_s=position.delay_s if delay_s is None else delay_s)
     clear_feeder(node.data_dir)
@@ -166,7 +175,7 @@ def status(data_dir: DataDir = None) -> None:
         typer.echo(f"It has {_text(state)}. Lag behind the backup: {lag}.")
     else:
         typer.echo(f"Promoted: it takes writes, and has revision {state.revision}.")
-    problems = report.problems if report else [NO_FEEDER] * state.is_following
+    problems = [*(report.problems if report else [NO_FEEDER] * state.is_following), *obstacles(node)]
     for problem in problems:
         typer.echo(f"Problem: {problem}.")
     raise typer.Exit(EXIT_PROBLEM if problems else 0)
@@ -186,7 +195,7 @@ class Promotion:
                 raise ConfigError(f"--to: {error}") from None
             if not isinstance(moment, datetime):
                 raise ConfigError("--to: give end, here or a time; `actd restore` takes a revision")
-            self._until_ms = moment.timestamp() * 1000
+            self._until_ms = round(moment.timestamp() * 1000)
 
     def look(self, state: SourceState, *, force: bool) -> list[str]:
         """Return what may be lost, as lines of the plan. Raises `ActdError` if the source runs, or --to is not met."""
@@ -203,7 +212,8 @@ class Promotion:
             self._feeds, problems = feeds, list(feeds.problems(state))
         except (ActdError, OSError) as error:
             problems = [f"the backup cannot be read: {error}"]
-        if problems and self._to != HERE:
+        reach = self._feeds and self._feeds.history.reach(Point(position.index, 0, 0, 0))
+        if problems and self._to != HERE and not (reach and reach.unix_ms >= self._until_ms):
             raise ActdError(f"{problems[0]}. Or give up what follows {_text(state)} with --to here")
         self._check_quiet(state, force=force)
         lines = [f"Later writes are LOST, since {each.partition(';')[0]}." for each in problems]
@@ -225,13 +235,14 @@ class Promotion:
         self._check_quiet(state := node.state(), force=force)
         while state.is_following:
             position, histories = Position.of(state), feeds.histories if feeds else []
-            feed = feeds.make(state, self._until_ms) if feeds and self._to != HERE else None
+            feed = feeds.make(state, self._until_ms, is_exact=self._to != END) if feeds and self._to != HERE else None
             if feed is None:
-                if feeds and self._to == END and position.index < feeds.history.end.index:
+                is_short = feeds and not feeds.held_ms and position.index < feeds.history.end.index
+                if is_short and self._to != HERE and position.unix_ms < self._until_ms:
                     raise ActdError(f"the backup leads only to {_text(state)}; repeat this command")
                 typer.echo(f"It has {_text(state)}.")
                 highest = max([state.revision, *(each.end.revision for each in histories)])
-                changes = {"ended_s": int(time.time()), "ends": ends_of(histories) or position.ends}
+                changes = {"ended_s": int(time.time()), "ends": ends_of(histories)}
                 feed = feed_after(state, changes, action="end", skip_to=revision_by_clock(highest, position.generation))
             state = node.feed(feed) or node.state()
         return state
@@ -258,6 +269,7 @@ def promote(
             plan = [
                 f"Promote the standby of cluster {position.cluster:x}, which has {_text(state)}:",
                 *promotion.look(state, force=force),
+                *(f"Note that {each}." for each in obstacles(node)),
                 "Writes that the source has acknowledged but not uploaded are LOST: normally those of its last second.",
                 "Revisions go on above all that clients can have seen, so watches end as compacted and list again.",
                 "An idle source cannot be told from a lost one. Make sure that it stays down, or both take writes.",

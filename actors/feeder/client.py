@@ -10,18 +10,26 @@ import msgpack
 from actors.feeder.position import feed_after
 from actors.supervisor.control import address_of, is_owner
 from protocol.documents.feeder import FeederReport
-from protocol.errors import ActdError, ClientError, ErrorCode
+from protocol.errors import WIRE_ERRORS, ActdError, ClientError, ErrorCode
 from protocol.feed import Feed, SourceState
 
 READ_BYTES: Final = 256 << 10
 
 
 class NodeUnreachable(ActdError):
-    """No gateway answers. The outcome of a feed is unknown."""
+    """The member or its quorum does not answer. The outcome of a feed is unknown."""
+
+
+def _error_of(code: ErrorCode) -> ActdError:
+    if WIRE_ERRORS[code].retryable:
+        return NodeUnreachable(f"actd's cluster does not serve ({WIRE_ERRORS[code].text}); see `actdctl doctor`")
+    if code is ErrorCode.NO_SPACE:
+        return ActdError("actd's cluster has the alarm NOSPACE; make room, and disarm that there")
+    return ClientError(code)
 
 
 class LocalClient:
-    """The member that runs on a data directory. Its methods raise `NodeUnreachable` or `ClientError`."""
+    """The member that runs on a data directory. Its methods raise `ActdError`."""
 
     def __init__(self, data_dir: Path) -> None:
         self.data_dir = data_dir
@@ -36,7 +44,7 @@ class LocalClient:
                     with connection.makefile("rb", buffering=0) as file:
                         for code, response in msgpack.Unpacker(file, read_size=READ_BYTES):
                             if code:
-                                raise ClientError(ErrorCode(code))
+                                raise _error_of(ErrorCode(code))
                             yield response
                             if code is not None:
                                 return

@@ -1,5 +1,6 @@
 """Compares HashKV of the cluster with that of etcd, and records the result in the position."""
 
+import json
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -26,11 +27,11 @@ def compare(node: LocalClient, settings: FeederSettings, members: Sequence[EtcdM
     Raises:
         ActdError: there is no result.
     """
-    differences = 0
+    differences = wanted = 0
     for _ in range(ATTEMPTS_MAX):
-        answer = peers.ask(settings, members, "/members/hashkv", HASH_S_MAX)
-        revision, theirs = answer["header"]["revision"], answer.get("hash", 0)
-        ours = _own_hash(node, revision, max(answer.get("compact_revision", 0), 0))
+        answer = peers.ask(settings, members, "/members/hashkv", HASH_S_MAX, json.dumps({"revision": wanted}))
+        revision, theirs = wanted or answer["header"]["revision"], answer.get("hash", 0)
+        ours = _own_hash(node, revision, compacted := max(answer.get("compact_revision", 0), 0))
         if ours == f"{theirs:x}":
             return Position.of(node.note(equal=(revision, int(time.time()))))
         differences += ours is not None
@@ -38,6 +39,8 @@ def compare(node: LocalClient, settings: FeederSettings, members: Sequence[EtcdM
             return Position.of(
                 node.note(mismatch=f"at revision {revision} etcd has the hash {theirs:x}, and actd {ours}")
             )
+        # After `compact 0`, etcd 3.6 answers revision 0 with the hash of that compaction.
+        wanted = revision * (ours is not None and revision != compacted)
         time.sleep(PAUSE_S)
     raise SourceProblem("etcd has compacted during each comparison of the hashes; try again")
 

@@ -73,7 +73,10 @@ class EtcdFeeds:
         if not fed:
             return None
         is_timely, with_effect = now - self.current_at <= TIMELY_S, [each for each in fed if each.commands]
-        return feed_after(state, {"index": fed[-1].index}, entries=with_effect, is_timely=is_timely)
+        changes: dict[str, object] = {"index": fed[-1].index}
+        if _breaks_fence(state, with_effect):
+            changes["mismatch"] = "NOSPACE has changed behind the fence, after which etcd 3.4 and 3.5 take writes again"
+        return feed_after(state, changes, entries=with_effect, is_timely=is_timely)
 
     def _translated(self, entry: LogEntry) -> SourceEntry:
         command = command_of(*v3_request(entry), self._rules)
@@ -114,9 +117,20 @@ class EtcdFeeds:
         )
 
 
+def _breaks_fence(state: SourceState, entries: list[SourceEntry]) -> bool:
+    alarms, (own_kind, head) = set(state.alarms), as_node(CommandKind.ALARM, b"")
+    for kind, body in (command for entry in entries for command in entry.commands):
+        if kind == own_kind and body[:1] == head and (asked := rpc.AlarmRequest.FromString(body[1:])).action:
+            before = {each for each, _ in alarms}
+            (alarms.add if asked.action == asked.ACTIVATE else alarms.discard)((asked.alarm, asked.memberID))
+            if rpc.CORRUPT in before and before ^ {each for each, _ in alarms} == {rpc.NOSPACE}:
+                return True
+    return False
+
+
 def _passes_fence(entry: LogEntry) -> bool:
     name, request = v3_request(entry)
-    is_alarm = name == "alarm" and rpc.AlarmRequest.FromString(request.alarm).action == rpc.AlarmRequest.DEACTIVATE
+    is_alarm = name == "alarm" and rpc.AlarmRequest.FromString(request.alarm).action != rpc.AlarmRequest.GET
     return is_alarm or name.startswith("auth_")
 
 

@@ -27,7 +27,7 @@ from actors.runtime.process import LOCKED_DIR, ProcessContext
 from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS
 from backup.reading import open_archive
 from protocol.documents.feeder import FeederReport
-from protocol.errors import WIRE_ERRORS, ActdError, ClientError
+from protocol.errors import ActdError
 from protocol.feed import SourceState
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk, mapped
@@ -38,6 +38,9 @@ REFRESH_S: Final = 0.5
 """An idle feeder reads the state and reports so often."""
 LISTING_S: Final = 1.0
 SILENT_S: Final = 10.0
+REOPEN_S: Final = 20.0
+"""An archive remembers a damaged file, but a mirror may just have been writing that."""
+CLOCKS_S_MAX: Final = 60.0
 COMPARISON_S: Final = 60.0
 COMPARISON_SHARE: Final = 50
 """The pause after a comparison is at least so many times its duration, because etcd reads its whole store for it."""
@@ -45,7 +48,7 @@ AFTER_END_S: Final = 7 * 86_400
 AFTER_END_INTERVAL_S: Final = 5.0
 SOURCE_IS_BACK: Final = (
     "the former source's backup has grown since the promotion, so clients can see two stores; stop that cluster, and "
-    f"then delete the folder `{FEEDER_DIR}` in this member's data directory"
+    f"then delete {FEEDER_SETTINGS} in this member's data directory"
 )
 
 
@@ -72,10 +75,10 @@ class Feeder:
                 try:
                     pause_s = task()
                     self.failures.pop(task.__name__, None)
+                except NodeUnreachable:
+                    pass  # the node reports that itself
                 except ActdError as error:
-                    is_passing = isinstance(error, ClientError) and WIRE_ERRORS[error.code].retryable
-                    if not is_passing and not isinstance(error, NodeUnreachable):  # the node reports those itself
-                        self.failures[task.__name__] = str(error)
+                    self.failures[task.__name__] = str(error)
                 except Exception:  # noqa: BLE001 - the supervisor starts the next feeder
                     self._log.exception("feeder_failed")
                     os._exit(1)
@@ -220,9 +223,13 @@ class BackupFeeder(Feeder):
         super().__init__(settings)
         self._feeds = BackupFeeds(open_archive(settings.url, settings.identities))
         self._found: list[str] = []
+        self._opened_at = time.monotonic()
         self.spawn(self._feed)
 
     def _feed(self) -> float:
+        if self._found and time.monotonic() > self._opened_at + REOPEN_S:
+            self._feeds = BackupFeeds(open_archive(self.settings.url, self.settings.identities))
+            self._opened_at = time.monotonic()
         state, feeds, began = self.read_state(), self._feeds, time.monotonic()
         position = Position.of(state)
         if not position.source:
@@ -231,7 +238,9 @@ class BackupFeeder(Feeder):
             self._found = [each for each in self._found if each == SOURCE_IS_BACK]
             with suppress(ActdError):  # the bucket can be lost with its site
                 feeds.look(position)
-                self._found = [SOURCE_IS_BACK] * bool(set(ends_of(feeds.histories)) - set(position.ends))
+                since_ms = 0 if position.ends else position.ended_s * 1000  # the promotion could not read the ends
+                ends = ends_of([each for each in feeds.histories if each.end.unix_ms >= since_ms])
+                self._found = [SOURCE_IS_BACK] * bool(set(ends) - set(position.ends))
             return AFTER_END_INTERVAL_S
         feeds.look(position)
         listing_s = time.monotonic() - began
@@ -239,13 +248,17 @@ class BackupFeeder(Feeder):
         while state.is_following and not (position := Position.of(state)).is_paused:
             feed = feeds.make(state, (time.time() - position.delay_s) * 1000 if position.delay_s else math.inf)
             if feed is None:
+                if feeds.held_ms > (time.time() + CLOCKS_S_MAX) * 1000:
+                    self._found.append("the source's next write has a time in the future; check the clocks of both")
                 self.current_at = self.current_at if self._found else began
                 break
             state = self.state = self.node.feed(feed) or self.node.state()
         return max(LISTING_S - (time.monotonic() - began), listing_s)
 
     def problems(self) -> Iterator[str]:
-        yield from (*super().problems(), *self._found)
+        yield from super().problems()
+        if not (self.current_at and 0 < self.lag_s < SILENT_S):  # a full copy can arrive before the log up to it
+            yield from self._found
         if self.state is not None and self.state.is_following and Position.of(self.state).is_paused:
             yield "a promotion has paused the standby; finish it, or go on with `actd standby URL`"
 
@@ -269,6 +282,8 @@ def run(context: ProcessContext) -> int:
         if feeder.is_needless:
             (LOCKED_DIR / FEEDER_SETTINGS).unlink()
             shutil.rmtree(LOCKED_DIR / FEEDER_DIR, ignore_errors=True)
+            if feeder.state and Position.of(feeder.state).source:  # a unit can start the node by its first command
+                (LOCKED_DIR / FEEDER_DIR).mkdir(mode=0o700, exist_ok=True)
         context.supervisor_link.progress.turned()
         time.sleep(REFRESH_S)
     return 0

@@ -33,7 +33,12 @@ def tls_context(files: TlsFiles, side: "ssl._SSLMethod") -> ssl.SSLContext:
 
 @contextmanager
 def opened(
-    settings: FeederSettings, url: str, path: str, headers: dict[str, str], timeout_s: float = SILENCE_S
+    settings: FeederSettings,
+    url: str,
+    path: str,
+    headers: dict[str, str],
+    timeout_s: float = SILENCE_S,
+    body: str | None = None,
 ) -> Iterator[HTTPResponse]:
     """Return a context with the response to a GET. Any failure, also in the context, becomes a `SourceProblem`."""
     try:
@@ -43,7 +48,6 @@ def opened(
             context = tls_context(settings.peer_tls, ssl.PROTOCOL_TLS_CLIENT)
             connection = HTTPSConnection(address.host, address.port, timeout=SILENCE_S, context=context)
         with closing(connection):
-            body = b"{}" if path.endswith("hashkv") else None
             connection.request("GET", path, body, {"X-Etcd-Cluster-ID": f"{settings.cluster:x}", **headers})
             connection.sock.settimeout(timeout_s)
             with connection.getresponse() as response:
@@ -56,12 +60,18 @@ def opened(
         raise SourceProblem(f"{url}{path}: {error}") from error
 
 
-def ask(settings: FeederSettings, members: Sequence[EtcdMember], path: str, timeout_s: float = SILENCE_S) -> Any:
+def ask(
+    settings: FeederSettings,
+    members: Sequence[EtcdMember],
+    path: str,
+    timeout_s: float = SILENCE_S,
+    body: str | None = None,
+) -> Any:
     """Return the JSON of the first member that answers, or raise `SourceProblem`."""
     failure = SourceProblem("etcd has no member")
     for url in [url for each in members for url in each.peer_urls]:
         try:
-            with opened(settings, url, path, {}, timeout_s) as response:
+            with opened(settings, url, path, {}, timeout_s, body) as response:
                 return json.load(response)
         except SourceProblem as problem:
             failure = problem

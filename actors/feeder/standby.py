@@ -33,7 +33,9 @@ class BackupFeeds:
         self._archive = archive
         self.history = History(Generation(0, 0), [])
         self.histories: list[History] = []
-        """All generations of the source that have data."""
+        """All generations that have data, also of other ids: a restore can give the source a new one."""
+        self.held_ms = 0
+        """The time of the entry for which the last `make` has been too early, if any."""
         self._stored_ms = 0
         self._parts: deque[tuple[LogFile, LogFile, bytes]] = deque()
         self._part: tuple[list[Entry], Point, int] | None = None
@@ -41,7 +43,7 @@ class BackupFeeds:
 
     def look(self, position: Position) -> None:
         """List the archive."""
-        catalog, own = self._archive.catalog(position.cluster), Generation(position.cluster, position.generation)
+        catalog, own = self._archive.catalog(is_for_node=True), Generation(position.cluster, position.generation)
         self.history = catalog.histories.get(own) or History(own, [])
         self.histories = catalog.with_data()
 
@@ -60,9 +62,12 @@ class BackupFeeds:
                 f"is a drill, repeat `actd standby URL` with --generation {position.generation}"
             )
 
-    def make(self, state: SourceState, until_ms: float) -> Feed | None:
-        """Return the next feed of entries that the source has made by the Unix time `until_ms`, if there are any."""
-        position = Position.of(state)
+    def make(self, state: SourceState, until_ms: float, *, is_exact: bool = False) -> Feed | None:
+        """Return the next feed of entries that the source has made by the Unix time `until_ms`, if there are any.
+
+        In the place of a doubtful time it takes that of the file, or with `is_exact` raises `SourceProblem`.
+        """
+        position, self.held_ms = Position.of(state), 0
         if position.revision not in (None, state.revision):
             raise SourceProblem(f"the source had revision {position.revision} instead of {state.revision}; {COPY_ANEW}")
         if not self._open_part(position.index + 1) or self._part is None:
@@ -71,9 +76,11 @@ class BackupFeeds:
         fed: list[SourceEntry] = []
         size = commands = 0
         for entry in entries[position.index + 1 - entries[0].index :]:
-            # The bucket's clock is a second witness, so that a wrong time neither holds the standby nor hurries it.
-            made_ms = stored_ms if has_doubtful_time(entry) else min(time_of(entry) or 0, stored_ms)
-            if made_ms > until_ms or (fed and (size + len(entry.data) > FEED_BYTES or commands >= FEED_COMMANDS)):
+            if is_exact and has_doubtful_time(entry):
+                raise SourceProblem(f"times after revision {state.revision} are doubtful; use --to here or --to end")
+            made_ms = stored_ms if has_doubtful_time(entry) else time_of(entry) or 0
+            self.held_ms = made_ms * (made_ms > until_ms)
+            if self.held_ms or (fed and (size + len(entry.data) > FEED_BYTES or commands >= FEED_COMMANDS)):
                 break
             fed.append(_translated(entry))
             size, commands, unix_ms = size + len(entry.data), commands + len(fed[-1].commands), made_ms or unix_ms

@@ -142,7 +142,8 @@ def _complete(name: str, body: bytes, rules: AppliedRules) -> bytes:
         return user.SerializeToString()
     if name == "auth_user_change_password":
         change = rpc.AuthUserChangePasswordRequest.FromString(body)
-        change.hashedPassword = change.hashedPassword or b64encode(rules.hash_password(change.password)).decode()
+        if change.password and not change.hashedPassword:  # with neither, etcd locks the user out
+            change.hashedPassword = b64encode(rules.hash_password(change.password)).decode()
         change.password = ""
         return change.SerializeToString()
     return body

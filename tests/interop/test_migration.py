@@ -1,5 +1,6 @@
 """`actd migrate` against real etcd: the whole way, mistakes, and a kill of each party at each step."""
 
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from flag_nodes import FlagNode
 from migration_site import PASSWORD, MigrationSite, run_actd, running_etcd, takes_writes
 
 import actd
+from protocol.protobuf.rpc_pb2 import NOSPACE
 from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -38,7 +40,7 @@ def test_etcd_is_followed_replaced_and_restored(tmp_path: Path, version: str) ->
         old, new = site.old, site.new
         first = old.put("shop/held", "1", lease=old.lease_grant(600)).revision
         site.outrun_log()
-        assert "Nothing was changed" in run_actd(*site.start_arguments(), status=1)
+        assert "The plan was not applied" in run_actd(*site.start_arguments(), status=1)
         assert len(old.members()) == 1
         assert "Copied" in site.follow()
         old.put("brief", "1", ttl=3)
@@ -60,6 +62,8 @@ def test_etcd_is_followed_replaced_and_restored(tmp_path: Path, version: str) ->
             revision = shop.put("shop/new", "1").revision
             assert revision == before["revision"] + 1 == next(watch).pair.mod_revision
         assert "actd has taken over" in site.migrate("cancel", "--yes", status=2)
+        client = [each for each in site.start_arguments() if each.startswith(("--cacert=", "--cert=", "--key="))]
+        assert "no feeder" in run_actd("migrate", "cancel", tmp_path, "--endpoints", site.urls(site.etcd)[0], *client)
         before = contents(new)
         assert "Writes pause for about" in site.go_back()
         assert contents(site.old) == before
@@ -188,6 +192,33 @@ def test_switch_is_taken_back_if_etcd_goes_on(tmp_path: Path) -> None:
         assert "a switch is unfinished" in site.migrate("status", status=1)
         site.migrate("cancel", "--yes")
         assert (takes_writes(site.old), takes_writes(site.new), len(site.old.members())) == (True, False, 1)
+
+
+@pytest.mark.long
+def test_other_alarm_that_opens_the_fence_prevents_the_switch(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, INSTALLED) as site:
+        site.follow()
+        await_line(command := site.spawn("migrate", "switch", site.data, "--yes"), "Waiting until")
+        site.old.arm(alarm := actd.Alarm(member_id=1, kind=NOSPACE))
+        site.old.disarm(alarm)
+        assert takes_writes(site.old)
+        site.etcd.stop()
+        assert command.await_end()
+        assert not takes_writes(site.new)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+def test_hash_checks_and_restarts_of_etcd_get_no_harmful_answer(tmp_path: Path, version: str) -> None:
+    with running_etcd(tmp_path, version) as site:
+        site.follow()
+        site.etcd.kill_everything()
+        member = site.etcd.launch("n1", f"--{'experimental-' * (version == INSTALLED)}corrupt-check-time=1s")
+        wait_until(
+            lambda: len(re.findall("(?i)failed hash kv|hash-kv error", member.log)) > 2, START_S, lambda: member.log
+        )
+        assert takes_writes(site.old)
+        await_equal(site)
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters import START_S, wait_until
-from flag_nodes import ACTD
+from flag_nodes import ACTD, http_get
 from migration_site import await_output, run_actd, takes_writes
 
 import actd
@@ -66,6 +66,8 @@ def test_standby_takes_over_from_a_site_that_is_lost_under_load(stack: ExitStack
     sites.await_revision(source.put("brief", "1", ttl=2).revision + 1)
     assert standby.hash_kv().hash == source.hash_kv().hash
     assert not takes_writes(standby)
+    pages = [http_get(("127.0.0.1", sites.second.ports["n1"].client), page) for page in ("/readyz", "/health")]
+    assert [each.split()[1] for each in pages] == [b"200", b"503"]
     revisions: list[int] = []
 
     def write() -> None:

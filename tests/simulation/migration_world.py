@@ -225,6 +225,9 @@ class ModelledEtcd(Etcd):
     def compare(self, node: LocalClient, position: Position) -> None:
         self._commit(LoggedRequest(), "compare")
 
+    def compare_users(self, node: LocalClient) -> None:
+        """The test compares them at its end."""
+
     def revision_and_leases(self) -> tuple[int, set[int]]:
         self._commit(LoggedRequest(), "read")
         return len(self._model.versions) + 1, set(self._model.leases)

@@ -199,7 +199,9 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
     return [
         "Switch from etcd to actd:",
         "etcd gets the alarm CORRUPT, so its writes fail from then on, and no lease expires.",
+        "Under any alarm, etcd 3.4 and 3.5 let every client change users. actd takes only the changes of root.",
         *([f"Run: {each}" for each in stop] or ["You stop every member of etcd. With --stop, the pause is shorter."]),
+        "Until then, Ctrl-C takes the switch back. SIGKILL loses nothing, and with watches saves about 10 s.",
         f"When none of them runs, actd takes writes at {urls}, and at its --inherited-client-urls.",
         *[f"Note that actd has fewer voters ({len(voters)}) than etcd ({theirs})."] * (len(voters) < theirs),
     ]
@@ -246,15 +248,17 @@ def cancel(
         )
     steps = [f"Remove the learner {learner:x} at {nameless.get(learner)} from etcd."] * (learner in nameless)
     steps += ["Disarm the alarm of the switch."] * is_fence_raised
+    if not steps and not isinstance(own, Position):  # after a switch, actd itself can be at these endpoints
+        return typer.echo("This cluster has no feeder and no fence, so nothing was changed.")
     confirm(["Cancel the migration:", *steps, "actd stays a read-only copy, and can never take over."], yes=yes)
     if node and isinstance(own, Position):
         with exclusive(node):
             Switch(node, etcd, _say).cancel()
-    elif learner:
-        if is_fence_raised:
-            etcd.set_fence(learner, is_raised=False)
-        etcd.remove(learner)
-    typer.echo("etcd is as it was. Stop the nodes of actd, and delete their directories.")
+        return typer.echo("etcd is as it was. Stop the nodes of actd, and delete their directories.")
+    if is_fence_raised:
+        etcd.set_fence(learner, is_raised=False)
+    etcd.remove(learner)
+    return typer.echo("etcd is as it was.")
 
 
 @app.command()

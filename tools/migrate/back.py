@@ -1,5 +1,6 @@
 """The way back: actd stops its writes, and etcd's own tool makes data directories of its snapshot."""
 
+import math
 import os
 import secrets
 import shutil
@@ -11,7 +12,6 @@ from typing import Final
 
 import typer
 
-from actd.units import duration_text
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
 from actors.feeder.position import EtcdMember, Position, feed_after
@@ -104,7 +104,7 @@ def _plan(members: tuple[EtcdMember, ...], target: Path, took_s: float) -> list[
         f"Return to etcd on {', '.join(each.name for each in members)}:",
         "actd stops its writes and its linearizable reads.",
         f"{target} gets a data directory for each member, with all revisions, leases and users, and a new cluster id.",
-        f"Writes pause for about {duration_text(took_s + 1)}, and then until you have copied those and started etcd.",
+        f"Writes pause for about {math.ceil(took_s)} s, and then until you have copied those and started etcd.",
         "Restart the clients that log in with a password: etcd lets a request with a simple token of actd wait.",
     ]
 

@@ -82,6 +82,9 @@ class Etcd:
         """Compare the hashes, and then users and roles, which those do not cover. Raise `ActdError` if they differ."""
         if mismatch := compare(node, self.settings, position.others).mismatch:
             raise ActdError(f"there is no switch: {mismatch}")
+        self.compare_users(node)
+
+    def compare_users(self, node: LocalClient) -> None:
         auth = self.client.auth
         theirs: dict[str, object] = {f"user {name}": sorted(auth.user_roles(name)) for name in auth.users()}
         ours: dict[str, object] = {}
@@ -96,7 +99,7 @@ class Etcd:
             ours[f"role {name}"] = {(at.key, at.range_end, at.Type.Name(at.permType).lower()) for at in granted}
         for name in sorted(ours.keys() | theirs.keys()):
             if ours.get(name) != theirs.get(name):
-                raise ActdError(f"the {name} differs between etcd and actd; unless it has just changed, make it anew")
+                raise ActdError(f"the {name} differs between etcd and actd; if that lasts, check it, and make it anew")
 
     def revision_and_leases(self) -> tuple[int, set[int]]:
         return self.client.range(b"\0", keys_only=True).revision, set(self.client.leases())

@@ -156,8 +156,8 @@ class Start:
 
     def attach(self, node: LocalClient) -> None:
         """Give a running member of a following cluster the feeder, in the place of any earlier one."""
-        directory = clear_feeder(node.data_dir)
         with self._joined() as settings:
+            directory = clear_feeder(node.data_dir)  # not before: to remove a promoted one, etcd needs its answers
             position = following_position(node.note(learner=settings.learner, members=settings.members))
             Learner(PosixDisk(directory), settings.cluster, settings.learner, position.index).close()
             settings.write(node.data_dir)

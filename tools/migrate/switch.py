@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 import actd
-from actd.units import duration_text, size_text
+from actd.units import duration_text
 from actors.feeder.client import LocalClient
 from actors.feeder.etcd import COPY_ANEW, is_fenced
 from actors.feeder.learner import ATTACH_AGAIN
@@ -19,6 +19,7 @@ from actors.feeder.position import EtcdMember, Position, feed_after
 from protocol.errors import ActdError
 from protocol.feed import SourceState
 from protocol.protobuf import rpc_pb2 as rpc
+from tools.follower import obstacles
 from tools.migrate.etcd import Etcd
 
 POLL_S: Final = 0.05
@@ -27,7 +28,6 @@ FENCE_S_MAX: Final = 10.0
 """For actd to get the fence."""
 WITNESS_S_MAX: Final = 10.0
 """For the feeder to see that etcd has ended. Its connection to a machine that is off lasts 5 s."""
-QUOTA_SHARE_MAX: Final = 0.95
 UNDO: Final = "`actd migrate switch --undo`"
 SWITCHED: Final = "actd has taken over, so etcd must stay stopped; `actd migrate back` returns to it"
 
@@ -44,14 +44,7 @@ def blockers(node: LocalClient, state: SourceState) -> Iterator[str]:
         yield "actd has not caught up with etcd; wait"
     if any(kind == rpc.CORRUPT and member != position.learner for kind, member in state.alarms):
         yield "etcd has found a corrupt member, so its data is in doubt; repair that"
-    status = rpc.StatusResponse.FromString(node.call("Status"))
-    for error in status.errors:
-        yield f"actd reports `{error.strip()}`; see `actdctl doctor`"
-    if 0 < status.dbSizeQuota * QUOTA_SHARE_MAX < status.dbSize:
-        yield f"the store has {size_text(status.dbSize)}; restart actd's members with a higher --quota-backend-bytes"
-    for member in rpc.MemberListResponse.FromString(node.call("MemberList")).members:
-        if not member.name:
-            yield f"actd's member at {member.peerURLs[0]} is missing; start it with --initial-cluster-state=existing"
+    yield from obstacles(node)
 
 
 class Switch:
@@ -127,15 +120,15 @@ class Switch:
         until, shown, state = self.now() + wait_s, None, self._node.state()
         while names := self._not_stopped(Position.of(state).others, gone):
             if names != shown:
-                self._say(f"Waiting until you have stopped etcd on {', '.join(names)}. Ctrl-C takes the switch back.")
+                self._say(f"Waiting until etcd has stopped on {', '.join(names)}...")
             if self.now() > until:
                 raise ActdError(f"etcd has not stopped within {duration_text(wait_s)}")
             self.pause(POLL_S)
             with suppress(ActdError):
                 state = self._node.state()
             shown = names
-            if not is_fenced(state):
-                raise ActdError("somebody has disarmed etcd's alarm; find out who, and repeat this")
+            if not is_fenced(state) or Position.of(state).mismatch:
+                raise ActdError("somebody has changed etcd's alarms; find out who, and see `actd migrate status`")
 
     def _end(self, gone: Collection[str], *, force: bool) -> bool:
         report, state = self._node.report(), self._node.state()
@@ -166,6 +159,10 @@ class Switch:
     def _lift(self, learner: int) -> None:
         self._etcd.set_fence(learner, is_raised=False)
         self._say("etcd has no fence, and takes writes.")
+        try:
+            self._etcd.compare_users(self._node)
+        except (ActdError, actd.ActdError) as error:
+            self._say(f"Somebody may have changed its users meanwhile: {error}.")
 
     def _try(self, lift: Callable[[], object]) -> None:
         try:

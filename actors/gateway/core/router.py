@@ -302,6 +302,8 @@ class Core:
         is_over_quota = route.grows_store and self.quota.would_exceed(
             sent.unanswered_bytes + len(body) + route.copied_bytes, sent.unanswered + 1
         )
+        if is_over_quota and self.is_following:  # the alarm would stop the feeds
+            raise ClientError(ErrorCode.FOLLOWING)
         if is_over_quota and self.quota.is_raised:
             raise ClientError(ErrorCode.NO_SPACE)
         if route.needs_user and self.access.enabled and not call.identity.revision:

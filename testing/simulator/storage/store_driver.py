@@ -271,7 +271,7 @@ class StoreDriver:
         entry = Entry(self.term, Index(self.store.applied + 1), kind, data)
         self.entries.append(entry)
         store = self.store
-        before, no_refusals = store.revision, not store.auth.enabled and not store.alarms.raised
+        before, no_refusals = store.revision, not store.auth.enabled and not store.alarms.raised and not store.follows
         applied = store.apply(entry)
         if (
             no_refusals

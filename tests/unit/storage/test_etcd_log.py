@@ -178,6 +178,8 @@ def test_old_passwords_are_hashed(translation: LogTranslation) -> None:
     )  # fmt: skip
     _, body = translated(translation, LoggedRequest(auth_user_change_password=user))
     assert rpc.AuthUserChangePasswordRequest.FromString(body).hashedPassword == hashed
+    locking = rpc.AuthUserChangePasswordRequest(name="a").SerializeToString()
+    assert translated(translation, LoggedRequest(auth_user_change_password=locking))[1] == locking
 
 
 def test_short_lease_gets_etcds_minimum(translation: LogTranslation) -> None:

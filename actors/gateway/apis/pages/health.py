@@ -51,10 +51,10 @@ class HealthChecks:
         self._checked: dict[tuple[str, str], bool] = {}
         self._check_counts: dict[tuple[str, str, bool], int] = {}
         self.checks: Final[dict[str, dict[str, Check]]] = {
-            "livez": {"serializable_read": self._check_alive},
+            "livez": {"serializable_read": partial(self.read, serializable=True, passes=ErrorCode.UNHEALTHY)},
             "readyz": {
                 "data_corruption": self._check_data_corruption,
-                "linearizable_read": partial(self.read, serializable=False),
+                "linearizable_read": partial(self.read, serializable=False, passes=ErrorCode.FOLLOWING),
                 "non_learner": self._check_non_learner,
                 "serializable_read": partial(self.read, serializable=True),
             },
@@ -67,12 +67,12 @@ class HealthChecks:
         code, answer = await call_core(self._dispatcher, method, body, None, NODE_CREDENTIALS)
         return code, whole(answer)
 
-    async def read(self, *, serializable: bool) -> None:
-        """Read one key; raise `CheckFailed` if the core does not serve the read."""
+    async def read(self, *, serializable: bool, passes: ErrorCode = ErrorCode.OK) -> None:
+        """Read one key; raise `CheckFailed` if the core refuses that with another code than `passes`."""
         request = rpc.RangeRequest(key=b"health", limit=1, keys_only=True, serializable=serializable)
         code, _ = await self._call_core(RANGE, request.SerializeToString())
         # With authentication the node itself has no permissions. As in etcd, a refused read is enough for a check.
-        if code not in (ErrorCode.OK, ErrorCode.AUTH_OLD_REVISION):
+        if code not in (ErrorCode.OK, ErrorCode.AUTH_OLD_REVISION, passes):
             raise CheckFailed(WIRE_ERRORS[ErrorCode(code)].text)
 
     async def status(self) -> rpc.StatusResponse:
@@ -87,13 +87,6 @@ class HealthChecks:
         return [name for error in (await self.status()).errors for name in _ALARM.findall(error)]
 
     # --- checks -----------------------------------------------------------------------------------
-
-    async def _check_alive(self) -> None:
-        try:
-            await self.read(serializable=True)
-        except CheckFailed as failed:
-            if str(failed) != _NO_STORE:
-                raise
 
     async def _check_data_corruption(self) -> None:
         if "CORRUPT" in await self._alarms():

@@ -1,0 +1,117 @@
+"""A store that gets the feeds of a backup equals its source, and a backup of that store restores each revision."""
+
+import math
+import random
+
+import pytest
+from test_archive import World
+
+from actors.feeder.position import Position, SourceProblem, feed_after
+from actors.feeder.standby import BackupFeeds, ends_of
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import EntryKind, GrantedLease
+from protocol.errors import ErrorCode
+from protocol.feed import Feed, SourceState
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import ClusterId, Incarnation
+from storage.etcd.requests import as_node
+from testing.chaos.random_requests.kv_requests import RequestMaker
+from testing.simulator.storage.store_driver import MEMBER
+
+
+class Standby(World):
+    """It begins as its source has."""
+
+    def __init__(self, source: World) -> None:
+        super().__init__()
+        self.feeds, (cluster, began_ms) = BackupFeeds(source.archive), source.generation
+        ends = ends_of([source.history()])
+        position = Position(
+            source="backup", cluster=cluster, generation=began_ms, index=source.store.applied, ends=ends
+        )
+        self.feed(Feed(number=0, position=position.pack(), action="begin"))
+
+    @property
+    def state(self) -> SourceState:
+        return self.store.source.state(self.store.revision)
+
+    def feed(self, feed: Feed) -> object:
+        self.batch_number += 1
+        batch = encode_batch(Origin(MEMBER, Incarnation(1), self.batch_number), as_node(CommandKind.FEED, feed.pack()))
+        return self.apply(EntryKind.COMMANDS, batch).results[0][0]
+
+    def follow(self, until_ms: float = math.inf, *, is_exact: bool = False) -> None:
+        self.feeds.look(Position.of(self.state))
+        while feed := self.feeds.make(self.state, until_ms, is_exact=is_exact):
+            assert [self.feed(feed), self.feed(feed)] == [ErrorCode.OK, ErrorCode.FEED_OUTDATED]
+
+
+def contents(world: World) -> tuple[object, ...]:
+    store = world.store
+    pairs = list(world.range(b"\0", b"\0", serializable=True).response.kvs)
+    return pairs, store.revision, store.compacted, list(store.leases.all_records()), store.auth.roles
+
+
+def change(world: World, rng: random.Random, requests: RequestMaker) -> None:
+    lease, kind = rng.randint(1, 3), rng.randrange(12)
+    if kind == 0:
+        world.do(rpc.LeaseGrantRequest(ID=lease, TTL=9), rpc.PutRequest(key=b"%d" % lease, lease=lease))
+    elif kind == 1:
+        world.upkeep([GrantedLease(each, record.granted) for each, record in world.store.leases.all_records()])
+    elif kind == 2:
+        world.alarm(rng.choice([rpc.AlarmRequest.ACTIVATE, *[rpc.AlarmRequest.DEACTIVATE] * 3]), rpc.NOSPACE, MEMBER)
+    elif kind == 3:
+        world.do(rpc.AuthRoleAddRequest(name=str(lease)), rpc.CompactionRequest(revision=world.store.revision - 2))
+    else:
+        world.do(requests.put(), requests.txn(), requests.delete())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_standby_equals_its_source_through_crashes_and_stray_writes(seed: int) -> None:
+    rng, requests, standby = random.Random(seed), RequestMaker(seed), Standby(source := World())
+    source.put(b"first")
+    for _ in range(20):
+        for _ in range(rng.randint(1, 6)):
+            change(source, rng, requests)
+        repeated = encode_batch(Origin(MEMBER, Incarnation(1), source.batch_number), [CommandKind.PUT, b"\x0a\x01x"])
+        source.apply(EntryKind.COMMANDS, repeated)
+        source.log()
+        standby.follow()
+        assert standby.put(b"stray").code == ErrorCode.FOLLOWING
+        standby.upkeep([GrantedLease(each, record.granted) for each, record in standby.store.leases.all_records()])
+        standby.restart(crash=rng.random() < 0.5)
+        assert contents(standby) == contents(source)
+    standby.feed(feed_after(standby.state, {}, action="end", skip_to=10_000))
+    assert standby.put(b"own").response.header.revision == 10_001
+
+
+def test_backup_of_a_copy_restores_a_revision_within_a_feed() -> None:
+    standby = Standby(source := World())
+    revisions = [source.put(b"key").response.header.revision for _ in range(4)]
+    source.log()
+    standby.follow()
+    standby.log()
+    assert [standby.restore(revision=each).revision for each in revisions] == revisions
+
+
+@pytest.mark.parametrize("bucket_error_ms", [-30_000, 30_000])
+def test_promotion_to_a_time_is_exact_or_refused(bucket_error_ms: int) -> None:
+    standby = Standby(source := World())
+    source.bucket.unix_ms = lambda: source.unix_ms + bucket_error_ms
+    source.seconds(3)
+    wanted, until_ms = contents(source), source.unix_ms
+    source.seconds(3)
+    standby.follow(until_ms, is_exact=True)
+    assert contents(standby) == wanted
+    source.is_doubtful = True
+    source.seconds(1)
+    with pytest.raises(SourceProblem, match="doubtful"):
+        standby.follow(source.unix_ms, is_exact=True)
+
+
+def test_source_that_goes_on_under_another_id_is_reported() -> None:
+    standby = Standby(source := World())
+    source.generation = source.generation._replace(cluster=ClusterId(7), began_ms=source.generation.began_ms + 1)
+    source.copy()
+    standby.follow()
+    assert "new generation" in next(standby.feeds.problems(standby.state))
