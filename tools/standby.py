@@ -85,9 +85,9 @@ def _source(settings: FeederSettings, generation: int | None, delay_s: int) -> t
     source = Source(settings.url, f"{ENTRY_PREFIX}{index}", list(settings.identities), began_ms)
     source.check_keys()
     ends = ends_of(catalog.with_data())
-    return source, Position(
-        source="backup", cluster=cluster, generation=began_ms, index=index, ends=ends, delay_s=delay_s
-    )
+    position = Position(source="backup", cluster=cluster, generation=began_ms, index=index, ends=ends, delay_s=delay_s)
+    (feeds := BackupFeeds(open_archive(settings.url, settings.identities))).look(position)
+    return source, position.model_copy(update={"crc": feeds.crc_at(index)})
 
 
 def _copy(source: Source, position: Position, node: NewNode, settings: FeederSettings) -> None:

@@ -54,6 +54,8 @@ class Position(Document):
     """The generations of the backup with their last entries, when the standby was made or promoted."""
     delay_s: int = 0
     is_paused: bool = False
+    crc: int | None = None
+    """Of the entry at `index`, with its term and its time."""
     unix_ms: int = 0
     """The last time in the source's log up to `index`."""
     revision: int | None = None

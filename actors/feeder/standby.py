@@ -3,6 +3,7 @@
 It follows one generation, and stops at a gap: nothing shows that what comes after one continues what came before.
 """
 
+import zlib
 from collections import deque
 from collections.abc import Iterator
 from typing import Final
@@ -37,15 +38,33 @@ class BackupFeeds:
         self.held_ms = 0
         """The time of the entry for which the last `make` has been too early, if any."""
         self._stored_ms = 0
+        self._known = ("", 0, 0)
+        """The name of a log file, and index and `Position.crc` of one of its entries."""
         self._parts: deque[tuple[LogFile, LogFile, bytes]] = deque()
-        self._part: tuple[list[Entry], Point, int] | None = None
-        """The entries of the open part, its end, and when its file was stored."""
+        self._part: tuple[list[Entry], Point, int, str] | None = None
+        """The entries of the open part, its end, when its file was stored, and that file's name."""
 
     def look(self, position: Position) -> None:
         """List the archive."""
         catalog, own = self._archive.catalog(is_for_node=True), Generation(position.cluster, position.generation)
         self.history = catalog.histories.get(own) or History(own, [])
         self.histories = catalog.with_data()
+        if self._part is not None and self._part[3] not in self.history.stored_ms:  # merged, or rolled back
+            self._part, self._parts = None, deque()
+
+    def crc_at(self, index: int) -> int | None:
+        """Return the `Position.crc` of an entry in the archive; None if no log file has it."""
+        log = next((each for each in reversed(self.history.logs) if each.first <= index <= each.last.index), None)
+        if log is None:
+            return None
+        for part, data in () if self._known[:2] == (log.name, index) else self._archive.parts(log):
+            if part.first <= index <= part.last.index:
+                self._known = log.name, index, _crc_of(self._archive.entries(log, part, data)[index - part.first])
+        return self._known[2]
+
+    def _has_parted(self, position: Position) -> bool:
+        """A source that is rolled back together with its bucket keeps its generation."""
+        return position.crc is not None and self.crc_at(position.index) not in (None, position.crc)
 
     def problems(self, state: SourceState) -> Iterator[str]:
         """Yield why the standby will not get all that the source has, as of the last `look`."""
@@ -53,6 +72,8 @@ class BackupFeeds:
         own = Point(position.index, 0, state.revision, position.unix_ms)
         if history.end.index < position.index:
             yield f"the backup no longer has entry {position.index} of generation {position.generation}; check its URL"
+        elif self._has_parted(position):
+            yield f"the backup has another past than this standby, as after a rollback; to follow it, {COPY_ANEW}"
         elif not history.leads_to(own, Target()):
             reach, end = point_text(history.reach(own)), point_text(history.end)
             yield f"the backup has a gap or a damaged file after {reach}, and ends with {end}; {COPY_ANEW}"
@@ -70,9 +91,9 @@ class BackupFeeds:
         position, self.held_ms = Position.of(state), 0
         if position.revision not in (None, state.revision):
             raise SourceProblem(f"the source had revision {position.revision} instead of {state.revision}; {COPY_ANEW}")
-        if not self._open_part(position.index + 1) or self._part is None:
+        if self._has_parted(position) or not self._open_part(position.index + 1) or self._part is None:
             return None
-        (entries, end, stored_ms), unix_ms = self._part, position.unix_ms
+        (entries, end, stored_ms, name), unix_ms = self._part, position.unix_ms
         fed: list[SourceEntry] = []
         size = commands = 0
         for entry in entries[position.index + 1 - entries[0].index :]:
@@ -87,7 +108,8 @@ class BackupFeeds:
         if not fed:
             return None
         revision = end.revision if fed[-1].index == end.index else None
-        return feed_after(state, {"index": fed[-1].index, "unix_ms": unix_ms, "revision": revision}, entries=fed)
+        _, index, crc = self._known = name, fed[-1].index, _crc_of(entries[fed[-1].index - entries[0].index])
+        return feed_after(state, {"index": index, "crc": crc, "unix_ms": unix_ms, "revision": revision}, entries=fed)
 
     def _open_part(self, index: int) -> bool:
         if self._part is not None and self._part[0][0].index <= index <= self._part[1].index:
@@ -100,13 +122,17 @@ class BackupFeeds:
         if not self._parts:
             return False
         log, part, data = self._parts.popleft()
-        self._part = self._archive.entries(log, part, data), part.last, self._stored_ms
+        self._part = self._archive.entries(log, part, data), part.last, self._stored_ms, log.name
         return True
 
 
 def ends_of(histories: list[History]) -> tuple[tuple[int, int], ...]:
     """Return the value for `Position.ends`."""
     return tuple((each.generation.began_ms, each.end.index) for each in histories)
+
+
+def _crc_of(entry: Entry) -> int:
+    return zlib.crc32(entry.data, entry.term)
 
 
 def _translated(entry: Entry) -> SourceEntry:

@@ -115,3 +115,15 @@ def test_source_that_goes_on_under_another_id_is_reported() -> None:
     source.copy()
     standby.follow()
     assert "new generation" in next(standby.feeds.problems(standby.state))
+
+
+def test_backup_that_was_rolled_back_with_its_source_is_not_followed() -> None:
+    standby, other = Standby(source := World()), World()
+    for world, keys in ((source, [b"first"]), (other, [b"second", b"later"])):
+        for key in keys:
+            world.put(key)
+            world.log()
+        standby.feeds = BackupFeeds(world.archive)
+        standby.follow()
+    assert contents(standby) == contents(source)
+    assert "another past" in next(standby.feeds.problems(standby.state))
