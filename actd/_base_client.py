@@ -105,9 +105,9 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         Args:
             endpoints: client endpoints of the cluster, as a list or separated by commas. `http://host:port` and
                 `https://host:port` speak gRPC, with actd or etcd. `tcp://host:port` speaks ZeroMQ, and so does
-                `host:port` unless `ca` or `cert` is given. The first one that answers names the others. Without
-                them, the client uses `ACTD_ENDPOINTS`, `ETCDCTL_ENDPOINTS`, or the cluster of `cluster.toml` on this
-                machine.
+                `host:port` unless its port is 2379, or `ca` or `cert` is given. The first one that answers names the
+                others. Without them, the client uses `ACTD_ENDPOINTS`, `ETCDCTL_ENDPOINTS`, or the cluster of
+                `cluster.toml` on this machine.
             timeout_s: default time limit of a call in seconds.
             cluster: the expected cluster id, or 0 for any.
             name: the name of this client in the server's log; only ZeroMQ sends it.
@@ -136,7 +136,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         tls.check()
         connector = Connector(is_zmq(first[0]), curve, tls)
         is_usable = endpoint_filter(curve, first, discover=discover)
-        login = functools.partial(Login, user or "", password or "", has_certificate=bool(cert))
+        login = functools.partial(Login, user or "", password or "", certificate=os.fspath(cert or ""))
         self._options: dict[str, Any] = {"cluster": cluster, "name": name, "user": user or "", "password": password}
         self._options |= {"timeout_s": timeout_s, "curve": curve, **vars(tls)}
         self._set_up(lambda: Session(first, cluster, name, is_usable, login()), connector, timeout_s)

@@ -8,6 +8,7 @@ import socket
 import ssl
 from typing import Final
 
+from actd._failover import WrongScheme
 from actd._tls import TlsFiles, http_get
 from actd.endpoints import is_zmq
 
@@ -46,11 +47,15 @@ def diagnose(endpoint: str, tls: TlsFiles, *, has_curve: bool) -> str | None:
         greeting = _answer(tls, f"tcp://{address}", _GREETING, _MECHANISM.stop)
         if greeting.startswith(b"\xff"):
             if not is_zmq(endpoint):
-                return f"this is a port for ZeroMQ; write tcp://{address}, or use the client port (2379 by default)"
+                return WrongScheme(
+                    f"this is a port for ZeroMQ; write tcp://{address}, or use the client port (2379 by default)"
+                )
             return _diagnose_curve(greeting[_MECHANISM].startswith(b"CURVE"), has_curve=has_curve)
         if is_zmq(endpoint):
             scheme = "https" if _speaks_tls(address) else "http"
-            return f"this is no port for ZeroMQ; if it is the client port, write {scheme}://{address}"
+            text = f"this is no port for ZeroMQ; if it is the client port, write {scheme}://{address}"
+            is_sure = scheme == "https" or _answer(tls, endpoint, http_get(endpoint, "/version"), 4) == b"HTTP"
+            return WrongScheme(text) if is_sure else text  # a proxy can lack its server
         return _diagnose_http(endpoint, address, tls)
     except (OSError, ValueError) as error:
         return explain(error, tls)
@@ -91,7 +96,9 @@ def _diagnose_http(endpoint: str, address: str, tls: TlsFiles) -> str | None:
     if status.endswith(b" 200"):
         return None
     if _speaks_tls(address) != has_tls:
-        return f"the server {'does not use' if has_tls else 'requires'} TLS; write http{'' if has_tls else 's'}://{address}"
+        if has_tls:
+            return f"the server does not use TLS; write http://{address}"
+        return WrongScheme(f"the server requires TLS; write https://{address}")
     if has_tls and not status:
         if tls.cert:
             return f"the server refuses the certificate {tls.cert}: it is of another CA, expired or revoked"

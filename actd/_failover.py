@@ -43,6 +43,12 @@ DRAIN_TIMEOUT_S: Final = 1.0
 """Time for answers to open calls from an endpoint that accepts no more calls."""
 
 
+class WrongScheme(str):
+    """The diagnosis of an endpoint that has answered in another protocol."""
+
+    __slots__ = ()
+
+
 def endpoint_filter(
     curve: CurveKeys | None, endpoints: Sequence[str], *, discover: bool = True
 ) -> Callable[[str], bool]:
@@ -118,6 +124,11 @@ class Endpoints:
     def pause_s(self) -> float:
         """The pause after a connection has failed. It grows with each round in which all have failed."""
         return min(RECONNECT_PAUSE_S * (1 + self._failures // len(self.known)), RECONNECT_PAUSE_S_MAX)
+
+    @property
+    def are_misspelled(self) -> bool:
+        """Whether waiting cannot help. Once a cluster has answered, it may be changing its ports."""
+        return not self.cluster and all(isinstance(self.diagnoses.get(each), WrongScheme) for each in self.known)
 
     def describe(self) -> str:
         """Return the endpoints that were tried, each with its last reason, for an error text."""

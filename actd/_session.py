@@ -33,6 +33,7 @@ from actd._failover import (
     STREAM_SILENCE_S,
     Endpoints,
 )
+from actd._methods import describe
 from actd.calls import WATCH_METHOD, Call
 from actd.endpoints import is_zmq
 from actd.errors import (
@@ -101,7 +102,8 @@ TIMEOUT_S_MAX: Final = 7 * 86400.0
 class Login:
     """The credentials and the token of one client. Without a user it needs neither."""
 
-    def __init__(self, user: str = "", password: str = "", *, has_certificate: bool = False) -> None:
+    def __init__(self, user: str = "", password: str = "", *, certificate: str = "") -> None:
+        self.title = f"user {user}" if user else f"the user of {certificate}" if certificate else "this client"
         self.user = user
         self.token = ""
         self.is_logging_in = False
@@ -111,7 +113,7 @@ class Login:
         self.retry_at = 0.0
         """The next password is not sent earlier."""
         self._password = password
-        self._stand_in = "none" if has_certificate else ""
+        self._stand_in = "none" if certificate else ""
         """The token while authentication is off. Once it is on, a call without any token would have the rights of the
         certificate; one with an invalid token is refused, and the client logs in."""
         self._was_auth_disabled = False
@@ -635,6 +637,9 @@ class Session:
     def tick(self, now: float) -> None:
         """End calls that timed out, check the connection, and requeue delayed calls."""
         self.calls.tick(now, self.endpoints.describe)
+        if self.hello is None and self.endpoints.are_misspelled:
+            self.calls.fail_all(lambda unknown: Unavailable(self.endpoints.describe(), outcome_unknown=unknown))
+            self.endpoints.diagnoses = {each: str(text) for each, text in self.endpoints.diagnoses.items()}  # ask anew
         if not self.needs_endpoint:
             return
         if self.state is ConnectionState.HELLO_SENT:
@@ -901,4 +906,7 @@ class Session:
             return
         if self.endpoints.should_leave_after(code, now):
             self._drain(now)
-        self.calls.retry_or_end(open_call, error_of(code, body.decode(errors="replace")), now)
+        text = body.decode(errors="replace")
+        if code == ErrorCode.PERMISSION_DENIED:
+            text += f" for {self.login.title}: {describe(open_call.call.method, open_call.call.body)}"
+        self.calls.retry_or_end(open_call, error_of(code, text), now)

@@ -58,11 +58,11 @@ class Connector:
             return
         if self.curve is not None:
             raise ValueError("curve is for ZeroMQ endpoints (tcp://); gRPC uses ca, cert and key")
-        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise each failed handshake prints a line
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # for a refused certificate it prints "Corruption detected"
         try:
             importlib.import_module("actd._grpc")  # now, because the first call has a time limit
         except ModuleNotFoundError:
-            raise ImportError("http:// and https:// endpoints need grpcio: pip install 'actd[grpc]'") from None
+            raise ImportError("http:// and https:// endpoints need grpcio: pip install grpcio") from None
 
     def transport(self) -> Transport:
         """Return a transport that is not connected yet."""

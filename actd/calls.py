@@ -363,7 +363,7 @@ def put(
     value: Key = b"",
     *,
     lease: LeaseLike = 0,
-    ttl: int | None = None,
+    ttl_s: int | None = None,
     prev_kv: bool = False,
     ignore_value: bool = False,
     ignore_lease: bool = False,
@@ -375,22 +375,22 @@ def put(
         key: text or bytes.
         value: text or bytes.
         lease: a lease or its id. The key is deleted when the lease ends.
-        ttl: delete the key after this many seconds. It gets a lease of its own, which costs one more request.
+        ttl_s: delete the key after this many seconds. It gets a lease of its own, which costs one more request.
         prev_kv: return the previous pair.
         ignore_value: keep the value of the existing key.
         ignore_lease: keep the lease of the existing key.
         timeout_s: time limit in seconds.
     """
     body = put_body(key, value, lease, prev_kv=prev_kv, ignore_value=ignore_value, ignore_lease=ignore_lease)
-    if ttl is None:
+    if ttl_s is None:
         return Call(1, body, read_put, False, timeout_s)
     if lease or ignore_lease:
-        raise ValueError("ttl gives the key a new lease, so it cannot be combined with lease or ignore_lease")
+        raise ValueError("ttl_s gives the key a new lease, so it cannot be combined with lease or ignore_lease")
 
     def put_with_lease(granted: bytes) -> Call[PutResult]:
         return Call(1, body + protobuf.integer(3, _read_lease(granted).lease), read_put, False)
 
-    return Call(9, lease_grant(as_ttl(ttl, "ttl")).body, read_put, True, timeout_s, put_with_lease)
+    return Call(9, lease_grant(as_ttl(ttl_s, "ttl_s")).body, read_put, True, timeout_s, put_with_lease)
 
 
 def get(

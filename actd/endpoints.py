@@ -38,19 +38,22 @@ def initial_endpoints(endpoints: str | Sequence[str] | None, *, has_tls: bool = 
     """Return the given endpoints; for None, those of `ACTD_ENDPOINTS`, of `ETCDCTL_ENDPOINTS`, or of this machine.
 
     A string can contain several endpoints, separated by commas. With `has_tls`, `host:port` means `https://host:port`.
+    Otherwise it means ZeroMQ, unless one has the port 2379.
 
     Raises:
         ValueError: there is no endpoint, one is invalid, or they are of both transports.
     """
     scheme = "https" if has_tls else "tcp"
+    of_grpc = "https" if has_tls or etcdctl_variable("CACERT") or etcdctl_variable("CERT") else "http"
     if endpoints is None:
         endpoints = os.environ.get(ENDPOINTS_VARIABLE)
     if endpoints is None and (endpoints := etcdctl_variable("ENDPOINTS")):
-        scheme = "https" if has_tls or etcdctl_variable("CACERT") or etcdctl_variable("CERT") else "http"
+        scheme = of_grpc
     if endpoints is None:
         endpoints = "127.0.0.1:2379" if has_tls else LOCAL_ENDPOINTS
-    if isinstance(endpoints, str):
-        endpoints = [entry for entry in endpoints.split(",") if entry.strip()]
+    endpoints = list(filter(str.strip, endpoints.split(",")) if isinstance(endpoints, str) else endpoints)
+    if any(re.fullmatch(r"[^/]*:2379\s*", str(each)) for each in endpoints):
+        scheme = of_grpc
     found = tuple(dict.fromkeys(parse_endpoint(endpoint, scheme) for endpoint in endpoints))
     if not found:
         raise ValueError("a client needs at least one endpoint")

@@ -1,4 +1,4 @@
-"""Typed settings from the keys of a prefix, with pydantic-settings (`pip install 'actd[settings]'`).
+"""Typed settings from the keys of a prefix, with pydantic-settings (the extra `settings`).
 
 The key `shop/database/pool_size` is the field `database.pool_size` for the prefix `shop/`. Values are written as in
 environment variables: plain text, or JSON for lists, dictionaries and models. Keys without a field are ignored.
@@ -23,7 +23,7 @@ from actd.results import KeyValue
 try:
     from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 except ModuleNotFoundError as missing:
-    raise ImportError("actd.settings needs pydantic-settings: pip install 'actd[settings]'") from missing
+    raise ImportError("actd.settings needs pydantic-settings: pip install pydantic-settings") from missing
 
 __all__ = ["ActdSettingsSource", "AsyncLiveSettings", "InvalidSettings", "LiveSettings"]
 

@@ -14,14 +14,16 @@ from actd.calls import WATCH_METHOD, Key, as_bytes, as_choice, as_int, describe_
 from actd.errors import ActdError, RequestRefused, WatchCompacted, code_of_text, error_of
 from actd.moments import Moment
 from actd.results import KeyValue, WatchEvent
+from protocol.errors import ErrorCode
 from protocol.varint import varint
 
 FILTERS: Final = {"put": 0, "delete": 1}
 Filter = Literal["put", "delete"]
 
 
-def _refusal(reason: str) -> ActdError:
+def _refusal(reason: str, subject: str) -> ActdError:
     code = code_of_text(reason)
+    reason += f" for a watch of {subject}" * (code == ErrorCode.PERMISSION_DENIED)
     return error_of(code, reason.rpartition(" desc = ")[2]) if code else RequestRefused(reason)
 
 
@@ -70,7 +72,7 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         if fields.get("canceled"):
             compacted = fields.get("compact_revision", 0)
             reason = fields.get("cancel_reason") or "the watch was canceled"
-            self.error = WatchCompacted(compacted) if compacted else _refusal(reason)
+            self.error = WatchCompacted(compacted) if compacted else _refusal(reason, self.subject)
             return
         if fields.get("created"):
             self.started = True

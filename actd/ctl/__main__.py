@@ -13,9 +13,8 @@ def run() -> None:
         if getattr(sys, name) is None:  # closed by the caller, as with >&-
             setattr(sys, name, Path(os.devnull).open(mode))  # noqa: SIM115
     if not all(map(find_spec, ("typer", "rich"))):
-        sys.stderr.write("actdctl: typer or rich is missing: pip install 'actd[cli]'\n")
+        sys.stderr.write("actdctl: typer or rich is missing: pip install typer rich grpcio\n")
         sys.exit(Exit.USAGE)
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # for a refused certificate it prints "Corruption detected"
     from actd.ctl.main import main
 
     main(sys.argv[1:])

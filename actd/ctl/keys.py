@@ -91,7 +91,7 @@ def put(
         note("type the value, and end it with Ctrl-D")
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
     with connection.client() as client:
-        done = client.put(os.fsencode(key), data, ttl=ttl or None)
+        done = client.put(os.fsencode(key), data, ttl_s=ttl or None)
     print_json({"revision": done.revision}) if as_json else print_line(f"stored at revision {done.revision}")
 
 

@@ -1,7 +1,7 @@
 """Barriers and queues.
 
 Invariants: clients pass a double barrier only when all of the round have entered, and leave it only when all have left
-or lost their leases. Each element of a queue goes to at most one consumer.
+or lost their leases. Each element of a queue has at most one claim at a time, and is removed once.
 """
 
 import uuid
@@ -16,8 +16,8 @@ from actd.errors import ActdError
 from actd.leases import BaseLease
 from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, repeatable_txn
 from actd.recipes.locks import DEFAULT_TTL_S, LockQueue
-from actd.results import KeyValue, RangeResult
-from actd.txn import Delete, Get, Put, TxnParts, create_revision, mod_revision
+from actd.results import KeyValue, RangeResult, TxnResult
+from actd.txn import Condition, Delete, Get, Operation, Put, TxnParts, create_revision, mod_revision
 
 
 class _Barrier(Recipe[AnyClient]):
@@ -153,14 +153,29 @@ class Taken(NamedTuple):
     """The revision at which it was added."""
 
 
+class Claim(NamedTuple):
+    """An element that stays in its queue while a consumer works on it."""
+
+    value: bytes
+    priority: int
+    enqueued_at: int
+    key: bytes
+    token: int
+    """The fencing token: each later claim has a larger one."""
+
+
 class _Queue(Recipe[AnyClient]):
-    """The key of an element is `name/priority/unique`, with the priority in four hexadecimal digits."""
+    """The key of an element is `name/priority/unique`, with the priority in four hexadecimal digits.
+
+    That of its claim is `name/~/priority/unique`, and has the consumer's lease.
+    """
 
     _has_priorities = True
 
     def __init__(self, client: AnyClient, name: Key) -> None:
         super().__init__(client, name)
         self._prefix = self._name + b"/"
+        self._claims = self._prefix + b"~/"
 
     @shared
     async def enqueue(self, value: Key, priority: int = 0, *, lease: LeaseLike = 0) -> int:
@@ -182,7 +197,7 @@ class _Queue(Recipe[AnyClient]):
 
     @shared
     async def dequeue(self, *, timeout_s: float | None = None) -> Taken:
-        """Wait for an element and take it.
+        """Wait for an element and take it. It is lost if the caller fails; with `claim` it is not.
 
         Raises:
             CallTimedOut: the queue stayed empty for `timeout_s`.
@@ -190,7 +205,7 @@ class _Queue(Recipe[AnyClient]):
         """
         waiter = Waiter(self._driver, timeout_s)
         while not isinstance(taken := await self._take(), Taken):
-            await waiter.event(self._prefix, prefix_end(self._prefix), taken + 1, "delete")
+            await waiter.event(self._prefix, prefix_end(self._prefix), taken + 1)
         return taken
 
     @shared
@@ -199,23 +214,84 @@ class _Queue(Recipe[AnyClient]):
         taken = await self._take()
         return taken if isinstance(taken, Taken) else None
 
+    @shared
+    async def claim(self, lease: LeaseLike, *, timeout_s: float | None = None) -> Claim:
+        """Wait for an element, and hide it from other consumers until `acknowledge`, `release` or the end of `lease`.
+
+        Raises:
+            CallTimedOut: no element was free for `timeout_s`.
+            LeaseLost | LeaseNotFound: the lease has ended.
+            ActdError: after any other, end the lease, because it may have a claim.
+        """
+        if not calls.lease_id(lease):
+            raise ValueError("a claim needs a lease, such as that of `with client.lease(10) as lease`")
+        waiter = Waiter(self._driver, timeout_s, lease if isinstance(lease, BaseLease) else None)
+        own = uuid.uuid4().hex.encode()  # by this, a repeated request recognizes its claim
+        while True:
+            if isinstance(pair := await self._first_free(), int):
+                await waiter.event(self._prefix, prefix_end(self._prefix), pair + 1)
+                continue
+            key = self._claim_of(pair.key)
+            claiming = (Put(key, own, lease=lease), Get(key))
+            done = await repeatable_txn(self._driver, *self._is_free(pair), then=claiming, otherwise=(Get(key),))
+            found = done.results[-1]
+            assert isinstance(found, RangeResult), "the last operation of both branches reads"
+            if found and found.pairs[0].value == own:
+                return Claim(*self._taken(pair), pair.key, found.pairs[0].create_revision)
+
+    @shared
+    async def acknowledge(self, claim: Claim, *results: Operation) -> TxnResult:
+        """Do the operations `results` and remove the element, in one transaction. So they happen once.
+
+        Raises:
+            NotHeld: the claim has ended, and nothing was done.
+            ActdError: with `outcome_unknown`, both may have been done. It is safe to repeat the call.
+        """
+        key, parts = self._claim_of(claim.key), TxnParts()
+        parts.add((create_revision(key) == claim.token,), (*results, Delete(claim.key), Delete(key)), ())
+        if not (done := await self._driver.call(parts.call())):
+            raise NotHeld("the claim has ended: by its lease, a release or an earlier acknowledgement")
+        return done
+
+    @shared
+    async def release(self, claim: Claim) -> None:
+        """Give the element back, at its place. It does nothing if the claim has ended."""
+        key = self._claim_of(claim.key)
+        await repeatable_txn(self._driver, create_revision(key) == claim.token, then=(Delete(key),))
+
     async def _take(self) -> Taken | int:
-        """Take the first element. If there is none, return the revision of the empty queue."""
-        while found := await self._driver.call(calls.get_prefix(self._prefix, limit=1)):
-            pair = await self._oldest_of(found.pairs[0])
+        """Take the first element. If there is none, return as `_first_free`."""
+        while not isinstance(pair := await self._first_free(), int):
             parts = TxnParts()
-            parts.add((mod_revision(pair.key) == pair.mod_revision,), (Delete(pair.key),), ())
+            parts.add(self._is_free(pair), (Delete(pair.key),), ())
             # Sent only once: a second copy could not tell that the first one took the element.
             if await self._driver.call(parts.call()):
-                priority = int(pair.key[len(self._prefix) : len(self._prefix) + 4], 16)
-                return Taken(pair.value, priority, pair.create_revision)
-        return found.revision
+                return self._taken(pair)
+        return pair
 
-    async def _oldest_of(self, pair: KeyValue) -> KeyValue:
-        """Return the oldest element with the priority of `pair`."""
-        rank = pair.key[: len(self._prefix) + 5]
-        found = await self._driver.call(calls.get_prefix(rank, limit=1, order="ascend", sort_by="create"))
-        return found.pairs[0] if found.pairs else pair
+    async def _first_free(self) -> KeyValue | int:
+        """Return the first element without a claim, or else a revision after which one can appear."""
+        while True:
+            claims = await self._driver.call(calls.get_prefix(self._claims, keys_only=True))
+            claimed, limit = {each.key for each in claims}, len(claims) + 1
+            found = await self._driver.call(calls.range_(self._prefix, self._claims, limit=limit, keys_only=True))
+            ranks = [each.key[: len(self._prefix) + 5] for each in found if self._claim_of(each.key) not in claimed]
+            if not ranks:
+                return claims.revision
+            for pair in await self._driver.call(
+                calls.get_prefix(ranks[0], limit=limit, order="ascend", sort_by="create")
+            ):
+                if self._claim_of(pair.key) not in claimed:
+                    return pair
+
+    def _claim_of(self, key: bytes) -> bytes:
+        return self._claims + key.removeprefix(self._prefix)
+
+    def _is_free(self, pair: KeyValue) -> tuple[Condition, ...]:
+        return mod_revision(pair.key) == pair.mod_revision, create_revision(self._claim_of(pair.key)) == 0
+
+    def _taken(self, pair: KeyValue) -> Taken:
+        return Taken(pair.value, int(pair.key.removeprefix(self._prefix)[:4], 16), pair.create_revision)
 
 
 class PriorityQueue(_Queue[Client], Blocking):

@@ -175,7 +175,7 @@ def test_shell_completes_commands_and_flags(monkeypatch: pytest.MonkeyPatch) -> 
 def test_missing_extra_is_named() -> None:
     program = "import sys; sys.modules['typer'] = None; from actd.ctl.__main__ import run; run()"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (2, "actdctl: typer or rich is missing: pip install 'actd[cli]'\n")
+    assert (done.returncode, done.stderr) == (2, "actdctl: typer or rich is missing: pip install typer rich grpcio\n")
 
 
 # --- export and import -------------------------------------------------------------------------------

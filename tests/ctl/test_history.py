@@ -73,7 +73,7 @@ def test_first_write_of_a_new_cluster_has_the_same_time_on_all_members(cluster: 
 def test_history_shows_changes_of_a_key_or_prefix_newest_first(client: Client) -> None:
     began = moment()
     first = client.put("a", b"\x1b" + b"x" * 200).revision
-    client.put("ab", "1", ttl=1)
+    client.put("ab", "1", ttl_s=1)
     between = moment()
     client.put("a", "2")
     wait_until(lambda: client.get("ab") is None, 60)

@@ -2,17 +2,20 @@
 
 import asyncio
 import random
+import re
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import islice
+from typing import Any
 
 import pytest
 from client_servers import GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
-from clusters import wait_until
+from clusters import ROOT, wait_until
 
 from actd import AsyncClient, CallTimedOut, Client, LeaseLost, Put
 from actd.recipes import (
@@ -307,6 +310,52 @@ def test_queue_gives_each_element_to_one_consumer_in_order(node: Servers, client
     assert all(mine == sorted(mine) for mine in taken)
     assert sorted(int(value) for mine in taken for _, value in mine) == list(range(count))
     assert queue.try_dequeue() is None
+
+
+def test_claimed_element_returns_to_its_place_and_is_acknowledged_once(client: Client) -> None:
+    queue, dying, living = PriorityQueue(client, "claimed"), client.lease_grant(TTL_S), client.lease_grant(TTL_S)
+    for value, priority in (("c", 2), ("a", 1), ("b", 1)):
+        queue.enqueue(value, priority)
+    queue.release(queue.claim(dying))
+    first, second = queue.claim(dying), queue.claim(living)
+    assert [first.value, second.value, queue.dequeue().value, queue.try_dequeue()] == [b"a", b"b", b"c", None]
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(queue.claim, living, timeout_s=TIMEOUT_S)
+        client.lease_revoke(dying)
+    again = waiting.result()
+    assert (again.value, again.token > first.token) == (b"a", True)
+    queue.release(first)
+    queue.acknowledge(second)
+    for ended in (first, second):
+        with pytest.raises(NotHeld):
+            queue.acknowledge(ended, Put("claimed result", "late"))
+    queue.acknowledge(again, Put("claimed result", "done"))
+    assert [(each.value, each.version) for each in client.get_prefix("claimed")] == [(b"done", 1)]
+
+
+def test_each_result_is_written_once_although_consumers_die(node: Servers, client: Client) -> None:
+    def consume(own: Client, seed: int) -> None:
+        queue, rng = Queue(own, "dying"), random.Random(seed)
+        while own.get_prefix("dying/", limit=1):
+            with suppress(CallTimedOut, NotHeld), own.lease(TTL_S) as lease:
+                claim = queue.claim(lease, timeout_s=0.1)
+                if rng.random() < 0.4:
+                    own.lease_revoke(lease)
+                queue.acknowledge(claim, Put(b"results/" + claim.value))
+
+    for number in range(20):
+        Queue(client, "dying").enqueue(str(number))
+    run_in_threads(node, 4, consume)
+    assert [each.version for each in client.get_prefix("results/")] == [1] * 20
+
+
+def test_examples_of_the_page_run(node: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACTD_ENDPOINTS", node.endpoint)
+    examples = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/recipes.md").read_text(), re.MULTILINE | re.DOTALL)
+    names: dict[str, Any] = {}
+    exec("\n".join(examples), names)  # noqa: S102 - it is ours
+    with names["client"] as client:
+        assert all(client.delete(key).deleted for key in ("last-job", "invoices/17", "plan", "visits"))
 
 
 def test_priority_queue_orders_by_priority_and_age(client: Client) -> None:

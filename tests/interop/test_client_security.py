@@ -62,9 +62,9 @@ def secured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 def test_user_has_its_own_rights_and_not_those_of_the_certificate(secured: Secured) -> None:
     with secured.client(user="app", password="secret") as app:
         app.put("app/k")
-        with pytest.raises(PermissionDenied):
+        with pytest.raises(PermissionDenied, match="for user app: Put 'other'"):
             app.put("other")
-        with app.watch("other") as watch, pytest.raises(PermissionDenied):
+        with app.watch("other") as watch, pytest.raises(PermissionDenied, match="other"):
             next(watch)
         assert app.metrics().value("etcd_server_has_leader") == 1
         ((member, own),) = app.by_member().items()

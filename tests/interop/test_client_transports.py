@@ -64,7 +64,7 @@ def test_keys_transactions_and_leases(client: Client) -> None:
 @pytest.mark.long
 def test_key_with_ttl_expires(client: Client) -> None:
     with client.watch("ttl") as watch:
-        client.put("ttl", "v", ttl=1)
+        client.put("ttl", "v", ttl_s=1)
         assert [watch.next(TIMEOUT_S).kind for _ in range(2)] == ["put", "delete"]
 
 
@@ -155,7 +155,7 @@ def test_rpc_of_actd_works_or_is_unsupported(servers: Servers, client: Client) -
 def test_asyncio_clients_on_several_loops(servers: Servers) -> None:
     async def use(name: str) -> None:
         async with AsyncClient(servers.endpoint, timeout_s=TIMEOUT_S) as client, client.cache(name) as cache:
-            puts = await asyncio.gather(*(client.put(f"{name}{number}", ttl=60) for number in range(20)))
+            puts = await asyncio.gather(*(client.put(f"{name}{number}", ttl_s=60) for number in range(20)))
             assert await cache.wait_for(max(put.revision for put in puts), TIMEOUT_S)
             assert len({pair.lease for pair in cache.values()}) == 20
             assert len([pair async for pair in await client.range_stream(name)]) == 20
@@ -204,7 +204,8 @@ def test_write_to_the_only_endpoint_outlasts_a_pause(servers: Servers, client: C
 def test_client_of_the_wrong_transport_is_told_so(servers: Servers) -> None:
     cluster = servers.cluster
     address = cluster.client_address("n1")
-    assert f"write http://{address}" in reason(f"tcp://{address}", "no port for ZeroMQ")
+    with Client(address, timeout_s=86_400) as bare, pytest.raises(actd.Unavailable, match=f"write http://{address}"):
+        bare.put("never")
     assert f"write http://{address}" in reason(f"https://{address}", "does not use TLS")
     if servers.kind == ZMQ:
         assert f"write {cluster.zmq('n1')}" in reason(cluster.zmq("n1").replace("tcp", "http"), "a port for ZeroMQ")
@@ -212,10 +213,10 @@ def test_client_of_the_wrong_transport_is_told_so(servers: Servers) -> None:
 
 def reason(endpoints: str, expected: str, **options: object) -> str:
     """Return the text of a timeout once it contains `expected`, which a thread finds out meanwhile."""
-    errors: list[CallTimedOut] = []
+    errors: list[actd.Unavailable] = []
 
     def is_explained() -> bool:
-        with pytest.raises(CallTimedOut) as caught:
+        with pytest.raises(actd.Unavailable) as caught:
             client.put("never")
         errors.append(caught.value)
         return expected in str(caught.value)

@@ -139,7 +139,7 @@ def test_clients_notice_only_a_pause(tmp_path: Path, version: str) -> None:
         with old.lease(20) as lease:
             old.put("held", "", lease=lease)
             site.follow()
-            old.put("brief", "", ttl=5)
+            old.put("brief", "", ttl_s=5)
             compacted, leader = old.hash_kv().compact_revision, old.status().leader
             urls = {each.id: each.client_urls[0] for each in old.members() if each.name}
             with old.at(urls.pop(leader)) as leading:

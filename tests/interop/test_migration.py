@@ -43,7 +43,7 @@ def test_etcd_is_followed_replaced_and_restored(tmp_path: Path, version: str) ->
         assert "The plan was not applied" in run_actd(*site.start_arguments(), status=1)
         assert len(old.members()) == 1
         assert "Copied" in site.follow()
-        old.put("brief", "1", ttl=3)
+        old.put("brief", "1", ttl_s=3)
         old.compact(first)
         old.auth.user_add("late", PASSWORD)
         shop = site.client(site.etcd, user="shop", password=PASSWORD)
@@ -81,7 +81,7 @@ def test_outage_beyond_the_log_of_etcd_skips_no_revision(tmp_path: Path, version
         await_equal(site)
         site.actd.kill_everything()
         old.lease_revoke(ending)
-        old.put("begins", "1", ttl=500)
+        old.put("begins", "1", ttl_s=500)
         old.auth.user_add("late", PASSWORD)
         site.outrun_log()
         deleted = old.delete_prefix("filler/1").revision

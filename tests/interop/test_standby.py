@@ -63,7 +63,7 @@ def test_standby_takes_over_from_a_site_that_is_lost_under_load(stack: ExitStack
     source, standby = sites.source, sites.standby
     sites.follow()
     source.put("held", "1", lease=(lease := source.lease_grant(600)))
-    sites.await_revision(source.put("brief", "1", ttl=2).revision + 1)
+    sites.await_revision(source.put("brief", "1", ttl_s=2).revision + 1)
     assert standby.hash_kv().hash == source.hash_kv().hash
     assert not takes_writes(standby)
     pages = [http_get(("127.0.0.1", sites.second.ports["n1"].client), page) for page in ("/readyz", "/health")]

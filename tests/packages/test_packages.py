@@ -235,9 +235,9 @@ def test_client_has_its_own_readme_whose_code_runs(
 
 
 def test_missing_extra_is_named(client: Environment) -> None:
-    with pytest.raises(AssertionError, match=re.escape("pip install 'actd[settings]'")):
+    with pytest.raises(AssertionError, match=re.escape("pip install pydantic-settings")):
         client.python("import actd.settings")
-    with pytest.raises(AssertionError, match=r"^actdctl: .* pip install 'actd\[cli\]'\n"):
+    with pytest.raises(AssertionError, match=r"^actdctl: .* pip install typer rich grpcio\n"):
         client.run(client.directory / "bin" / "actdctl", "get", "a")
 
 

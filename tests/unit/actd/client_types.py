@@ -58,7 +58,7 @@ def make_mistakes(client: Client) -> None:
     """Wrong types and misspelled options are found, also in ranges, transactions and pipelines."""
     client.put("a", None)  # type: ignore[arg-type]
     client.put("a", 1)  # type: ignore[arg-type]
-    client.put("a", ttl=0.5)  # type: ignore[arg-type]
+    client.put("a", ttl_s=0.5)  # type: ignore[arg-type]
     client.lease(0.5)  # type: ignore[arg-type]
     client.range("a", "b", limt=1)  # type: ignore[call-arg]
     client.get_prefix("a", order="up")  # type: ignore[arg-type]

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator
 import pytest
 from zmq_node import TIMEOUT_S, SingleNode
 
-from actd import AsyncClient, Client, CurveKeys, Get, Put, value, version
+from actd import AsyncClient, Client, CurveKeys, Delete, Get, Put, value, version
+from actd._methods import describe
 from actd.recipes import AsyncElection, Barrier, Election, Lock, Queue, transact
 
 
@@ -28,8 +29,8 @@ def client() -> Iterator[Client]:
         (lambda client: client.delete_prefix(None), TypeError, "prefix must be str or bytes"),
         (lambda client: client.lease(0.5), TypeError, "ttl_s must be an int, not float"),
         (lambda client: client.lease(0), ValueError, "ttl_s must be at least 1 second"),
-        (lambda client: client.put("a", ttl=-1), ValueError, "ttl must be at least 1 second"),
-        (lambda client: client.put("a", ttl=5, lease=7), ValueError, "cannot be combined with lease"),
+        (lambda client: client.put("a", ttl_s=-1), ValueError, "ttl_s must be at least 1 second"),
+        (lambda client: client.put("a", ttl_s=5, lease=7), ValueError, "cannot be combined with lease"),
         (lambda client: client.put("a", lease="7"), TypeError, "lease must be an int"),
         (lambda client: client.put("a", lease=None), TypeError, "lease must be an int"),
         (lambda client: client.put("a", lease=client.lease(5)), ValueError, "lease is not granted yet"),
@@ -61,7 +62,7 @@ def test_wrong_argument_is_named(mistake: Callable[[Client], object], kind: type
 def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "actd._grpc", raising=False)
     monkeypatch.setitem(sys.modules, "grpc", None)
-    with pytest.raises(ImportError, match=r"pip install 'actd\[grpc\]'"):
+    with pytest.raises(ImportError, match=r"pip install grpcio"):
         Client("http://127.0.0.1:2379")
 
 
@@ -69,7 +70,7 @@ def test_put_takes_a_lease_or_a_ttl(client: Client) -> None:
     with client.lease(60) as lease, client.pipeline() as pipeline:
         client.put("leased", lease=lease)
         assert client.get("leased").lease == lease.id
-        put = pipeline.put("with ttl", "v", ttl=77, timeout_s=float("inf"))
+        put = pipeline.put("with ttl", "v", ttl_s=77, timeout_s=float("inf"))
     pair = client.get("with ttl")
     assert (pair.value, pair.mod_revision) == (b"v", put.result().revision)
     assert client.lease_keep_alive(pair.lease).ttl_s == 77
@@ -133,3 +134,13 @@ def test_stop_iteration_of_a_transaction_reaches_its_caller(client: Client) -> N
     with pytest.raises(StopIteration):
         transact(client, lambda memory: (memory.put("stopped", "v"), next(iter(()))))
     assert client.get("stopped") is None
+
+
+def test_bare_address_at_etcds_port_speaks_grpc() -> None:
+    assert Client("a:2379,b:22379").endpoints == ("http://a:2379", "http://b:22379")
+    assert Client("a:2381").endpoints == ("tcp://a:2381",)
+
+
+def test_denied_txn_is_described_by_its_keys_without_values() -> None:
+    call = Client("a:2381").txn().if_(version("a") == 0).then(Put("b", "secret"), Get("a")).else_(Delete("c")).call()
+    assert describe(call.method, call.body) == "Txn 'a' 'b' 'c'"
