@@ -34,6 +34,8 @@ PACKAGES = INSTALLED_BY_CI | {
     "node": "nodejs",
     "npm": "npm",
     "podman": "podman",
+    "prometheus": "prometheus",
+    "promtool": "prometheus",
     "runc": "runc",
     "systemd-analyze": "systemd",
 }

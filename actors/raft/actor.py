@@ -35,7 +35,7 @@ from actors.raft.timelines import Timelines
 from actors.raft.trace import RaftTrace
 from actors.runtime.actor import Source, earlier
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Effect, Halt, Send, SendOperator, SendPeer
+from actors.runtime.effects import Effect, Halt, Log, Send, SendOperator, SendPeer
 from actors.runtime.scheduler import Timer
 from config.cluster import RaftConfig
 from protocol import codec
@@ -356,7 +356,8 @@ class RaftActor(ActorEffects):
 
     def log(self, event: str, fields: dict[str, object]) -> None:
         """Queue a log line, and keep it for clients that watch Raft."""
-        super().log(event, fields)
+        is_futile = event == "election_started" and self.probes.outages.quorum_lost_at is not None
+        self.emit(Log("debug" if is_futile else "info", event, fields))
         if self.core is not None:
             self._trace.add_event(event, fields, self.core.now)
 

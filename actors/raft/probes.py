@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from actors.raft.outages import Outages
 from protocol.commands import EMPTY_BATCH
 from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
@@ -63,6 +64,7 @@ class PeerProbes:
         self.unix_ms: Callable[[], int] = lambda: 0
         self._links: dict[MemberId, _Link] = {}
         self.timer = actor.timer("probes", self._on_timer)
+        self.outages = Outages()
         self._is_started = False
         self._own_origin_ms = 0
         """This machine's wall clock less its monotonic one."""
@@ -160,6 +162,9 @@ class PeerProbes:
     def _on_timer(self, core: Raft, now: Millis) -> None:
         self._ping(core, now)
         self._after_round(core, now)
+        heard_at = {member: link.heard_at for member, link in self._links.items()}
+        for line in self.outages.after_round(heard_at, core.configuration, core.leader, now):
+            self._actor.emit(line)
 
     def _ping(self, core: Raft, now: Millis) -> None:
         """Ping the other members, and update their gauges."""

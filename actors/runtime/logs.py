@@ -78,6 +78,10 @@ class Tee:
             file.flush()
 
 
+def _without_empty(_logger: object, _level: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    return {name: value for name, value in event.items() if name == "event" or value not in ("", None, [], ())}
+
+
 def _as_zap(_logger: object, level: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Return the event with the keys of etcd's logger (zap), in its order."""
     event.pop("level", None)
@@ -105,6 +109,7 @@ def configure_logs(style: str, level: str, outputs: Sequence[TextIO] = ()) -> No
         )
     processors: list[structlog.typing.Processor] = [
         structlog.contextvars.merge_contextvars,
+        _without_empty,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]

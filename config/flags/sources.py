@@ -225,7 +225,12 @@ def read_settings(
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
     if not path:
         return _from_command_line(command_line, environment)
-    return _from_file(path, read_text)
+    settings = _from_file(path, read_text)
+    if (command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}) - {
+        "config-file"
+    }:
+        settings.warn("the configuration file is used instead of all other flags and variables", path=path)
+    return settings
 
 
 def _from_command_line(command_line: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
@@ -249,7 +254,6 @@ def _from_file(path: str, read_text: Callable[[str], str]) -> Settings:
         raise ConfigError(f"{path}: cannot be read: {getattr(error, 'strerror', None) or error}") from error
     content = read_config_file(path, text, FLAGS)
     settings = Settings()
-    settings.warn("the configuration file is used instead of all other flags and variables", path=path)
     for key in content.unknown:
         settings.warn("unrecognized key of the configuration file", path=path, key=key)
     for name, value in content.values.items():

@@ -682,7 +682,6 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
     name, urls = settings.text("name"), advertised_peer_urls(settings)
     if has_data and "initial-cluster" in settings.given:
         # The stored identity is used. `founding_of` only needs an initial cluster that contains this node.
-        settings.warn("the data directory has a member's data, so the initial flags have no effect")
         settings.given["initial-cluster"] = ",".join(f"{name}={url}" for url in urls)
     table: dict[str, Any] = {
         "token": settings.text("initial-cluster-token"),

@@ -139,7 +139,6 @@ def test_sigkill_of_the_process_ends_all_actors_and_frees_ports_and_lock(three: 
     )
     node.await_ready()
     assert members_of(three.endpoint(1)) == before
-    assert any("initial flags have no effect" in line["msg"] for line in node.lines)
 
 
 def _alive(process: psutil.Process) -> bool:

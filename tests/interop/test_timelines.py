@@ -141,6 +141,7 @@ def test_majority_that_has_gone_on_beside_a_recovery_stays_until_a_person_choose
     recover(alone)
     etcdctl(alone.endpoint, "put", "side", "recovered")
     alone.kill()
+    majority[1].arguments.append("--log-level=debug")
     start(*majority)
     for number in range(5):
         etcdctl(majority[0].endpoint, "put", "side", f"old {number}")

@@ -131,7 +131,8 @@ def test_configuration_file_replaces_flags_and_variables() -> None:
     assert [address.port for address in made.node.client_listeners] == [1, 2]
     by_variable = planned(environment={"ETCD_CONFIG_FILE": "f"}, files={"f": YAML})
     assert by_variable == made
-    warnings = warned("--config-file=f", files={"f": YAML})
+    assert "instead of" not in warned("--config-file=f", files={"f": YAML})
+    warnings = warned("--name=flag", "--config-file=f", files={"f": YAML})
     for expected in ("instead of all other flags", "'key': 'colour'", "'key': 'peer-transport-security.size'"):
         assert expected in warnings
     assert "socket-reuse-address" in warnings

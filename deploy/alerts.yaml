@@ -1,0 +1,89 @@
+# Rules for Prometheus. For each alert, `actdctl doctor` or the member's log has the cause and the remedy.
+groups:
+  - name: actd
+    rules:
+      - alert: ActdMemberDown
+        expr: up{job=~".*(actd|etcd).*"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} does not answer."}
+      - alert: ActdNoLeader
+        expr: etcd_server_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has no leader, so it serves no write."}
+      - alert: ActdAlarm
+        expr: etcd_debugging_server_alarms > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has an alarm, so writes are refused."}
+      - alert: ActdBackupBehind
+        expr: actd_backup_lag_seconds > 60 unless actd_backup_lag_seconds < 60 + actd_backup_interval_seconds
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has writes that its backup lacks."}
+      - alert: ActdBackupFailing
+        expr: actd_backup_failing > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} fails at a task of its backup."}
+      - alert: ActdBackupDamaged
+        expr: actd_backup_verification_failed > 0 or time() - actd_backup_vanished_timestamp_seconds < 3600
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has found files of its backup damaged or gone."}
+      - alert: ActdRepairWaits
+        expr: actd_repair_held_info > 0 or actd_repair_waiting_info > 0 or actd_store_damaged_info > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} knows of a repair that does not finish."}
+      - alert: ActdDiskWasLost
+        expr: actd_repair_lost_disk_info > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} knows of a voter that has lost its disk."}
+      - alert: ActdDataInDoubt
+        expr: actd_store_dispute_info > 0 or actd_log_diverged_info > 0 or actd_log_deleted_info > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has found data that differs or is deleted."}
+      - alert: ActdTwoTimelines
+        expr: actd_timeline_other_info > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} hears another cluster with its id."}
+      - alert: ActdScrubOverdue
+        expr: time() - (actd_store_scrub_timestamp_seconds > 0 or process_start_time_seconds) > 3600 + 3 * (actd_store_scrub_interval_seconds > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} does not finish reading its store for damage."}
+      - alert: ActdCertificateExpires
+        expr: actd_tls_certificate_expiry_timestamp_seconds{renews!="true"} - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has a certificate or CA that expires within two weeks."}
+      - alert: ActdRenewalOverdue
+        expr: actd_tls_certificate_renewal_overdue > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} does not renew its certificates."}
+      - alert: ActdRequestsRefused
+        expr: sum without (client) (rate(actd_requests_refused_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} is overloaded, and refuses requests."}
+      - alert: ActdSourceNotFollowed
+        expr: actd_feeder_problems > 0 or actd_feeder_lag_seconds > 60
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has a problem with the etcd or the backup that it follows."}
+      - alert: ActdNoFeeder
+        expr: actd_following == 1 unless on (job) actd_feeder_lag_seconds
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} is a read-only copy that follows nothing."}
+      - alert: ActdInternalErrors
+        expr: increase(actd_internal_errors_total[1h]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has met a bug, and its log has the traceback."}
