@@ -75,5 +75,6 @@ class SourceState(_Packed):
     number: Count = 0
     position: bytes = b""
     revision: int = 0
+    compacted: int = 0
     alarms: list[tuple[int, int]] = []
     """Those of the source, as kind and member."""

@@ -38,8 +38,9 @@ class SourceStore:
         changes[SOURCE_PREFIX] = self._state.pack()
         return True
 
-    def state(self, revision: int) -> SourceState:
-        return self._state.model_copy(update={"revision": revision, "alarms": list(self.alarms.raised)})
+    def state(self, revision: int, compacted: int) -> SourceState:
+        current = {"revision": revision, "compacted": max(compacted, 0), "alarms": list(self.alarms.raised)}
+        return self._state.model_copy(update=current)
 
 
 def begin_following(engine: Engine, position: bytes) -> None:

@@ -59,7 +59,9 @@ class _WithDefault(Command):
     """`actd standby URL` is short for `actd standby start URL`."""
 
     def __call__(self, arguments: list[str] | None = None, **options: Any) -> Any:
-        return super().__call__(["start", *arguments] if arguments and "/" in arguments[0] else arguments, **options)
+        if arguments and arguments[0] not in ("start", "status", "promote", "--help"):
+            arguments = ["start", *arguments]
+        return super().__call__(arguments, **options)
 
 
 app = _WithDefault("standby", __doc__)
@@ -230,11 +232,14 @@ class Promotion:
             if ends_of(self._feeds.histories) != self._ends and not force:
                 raise ActdError("the source still writes to its backup; stop it first, or add --force for a drill")
 
-    def apply(self, *, force: bool) -> SourceState:
+    def apply(self, planned: Position, *, force: bool) -> SourceState:
         node, feeds = self._node, self._feeds
         self._check_quiet(state := node.state(), force=force)
         while state.is_following:
             position, histories = Position.of(state), feeds.histories if feeds else []
+            has_moved = planned.is_paused and self._to == HERE and position.index != planned.index
+            if has_moved or position.unix_ms > self._until_ms:
+                raise ActdError(f"the standby has gone on to {_text(state)}; `actd restore` gives an earlier moment")
             feed = feeds.make(state, self._until_ms, is_exact=self._to != END) if feeds and self._to != HERE else None
             if feed is None:
                 is_short = feeds and not feeds.held_ms and position.index < feeds.history.end.index
@@ -275,7 +280,7 @@ def promote(
                 "An idle source cannot be told from a lost one. Make sure that it stays down, or both take writes.",
             ]
             confirm(plan, yes=yes)
-            state = promotion.apply(force=force)
+            state = promotion.apply(Position.of(state), force=force)
     typer.echo(f"The cluster takes writes, and has revision {state.revision}.")
 
 

@@ -42,7 +42,7 @@ class LocalClient:
                 if is_owner(connection, self.data_dir):
                     connection.sendall(msgpack.packb((method, request)))
                     with connection.makefile("rb", buffering=0) as file:
-                        for code, response in msgpack.Unpacker(file, read_size=READ_BYTES):
+                        for code, response in msgpack.Unpacker(file, read_size=READ_BYTES, max_buffer_size=0):
                             if code:
                                 raise _error_of(ErrorCode(code))
                             yield response

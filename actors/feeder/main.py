@@ -16,7 +16,7 @@ import structlog
 
 from actors.feeder import peers
 from actors.feeder.client import LocalClient, NodeUnreachable
-from actors.feeder.comparison import compare
+from actors.feeder.comparison import CompactionHashes, compare, is_small
 from actors.feeder.etcd import COPY_ANEW, EtcdFeeds, is_fenced
 from actors.feeder.learner import ATTACH_AGAIN, Learner
 from actors.feeder.position import Position, SourceProblem, feed_after
@@ -43,7 +43,7 @@ REOPEN_S: Final = 20.0
 CLOCKS_S_MAX: Final = 60.0
 COMPARISON_S: Final = 60.0
 COMPARISON_SHARE: Final = 50
-"""The pause after a comparison is at least so many times its duration, because etcd reads its whole store for it."""
+"""The pause after a comparison is at least so many times its duration, because it reads the whole store."""
 AFTER_END_S: Final = 7 * 86_400
 AFTER_END_INTERVAL_S: Final = 5.0
 SOURCE_IS_BACK: Final = (
@@ -133,6 +133,8 @@ class EtcdFeeder(Feeder):
         learner = Learner(PosixDisk(directory), settings.cluster, settings.learner)
         self._transport = EtcdTransport(settings, learner, directory)
         self._feeds = EtcdFeeds(learner, rules, lambda name: BoltFile(mapped(directory / name)))
+        self._compactions = CompactionHashes(self.node, settings)
+        self._hashing_s = 0.0
         self._transport.start(listener)
         for task in (self._feed, self._compare, self._watch):
             self.spawn(task)
@@ -151,8 +153,9 @@ class EtcdFeeder(Feeder):
         with transport.lock:
             first, entries = self._feeds.take(state)
         self.current_at = self._feeds.current_at
-        if transport.members != position.members:
-            feed = feed_after(state, {"members": transport.members})
+        version = transport.version.get("etcdcluster", "").rpartition(".")[0] or position.version
+        if (transport.members, version) != (position.members, position.version):
+            feed = feed_after(state, {"members": transport.members, "version": version})
         elif not (made := self._feeds.make(state, first, entries, time.monotonic())):
             return TURN_S
         else:
@@ -165,12 +168,21 @@ class EtcdFeeder(Feeder):
         if state is None or not state.is_following or is_fenced(state) or began - self.current_at > REFRESH_S * 2:
             return REFRESH_S
         position, leader = Position.of(state), self._transport.learner.leader
+        members = sorted(position.others, key=lambda each: each.id == leader)
+        if position.mismatch:
+            return COMPARISON_S
         try:
-            if not position.mismatch:
-                compare(self.node, self.settings, sorted(position.others, key=lambda each: each.id == leader))
+            if is_small(self.node):
+                compare(self.node, self.settings, members)
+            else:
+                self._compactions.advance(members)
+                self._hashing_s = max(self._hashing_s, time.monotonic() - began)
+                if self._compactions.is_waiting or not state.compacted:
+                    return LISTING_S
         except ActdError as error:  # `status` shows the age of the last result, and `switch` compares by itself
             self._log.warning("hashes_not_compared", reason=str(error))
-        return max(COMPARISON_S, COMPARISON_SHARE * (time.monotonic() - began))
+        took_s, self._hashing_s = max(self._hashing_s, time.monotonic() - began), 0
+        return max(COMPARISON_S, COMPARISON_SHARE * took_s)
 
     def _watch(self) -> float:
         state = self.state

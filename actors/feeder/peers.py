@@ -92,6 +92,19 @@ def members_of(settings: FeederSettings, asked: Sequence[EtcdMember]) -> tuple[E
     )
 
 
+def has_removed(settings: FeederSettings, member: int, version: str) -> bool:
+    """Return whether etcd remembers the removal of an id that is no member. After a restore it does not."""
+    headers = {"X-Server-Version": version, "X-Min-Cluster-Version": "3.0.0"}
+    for url in [url for each in settings.members for url in each.peer_urls]:
+        try:
+            with opened(settings, url, f"/raft/stream/message/{member:x}", headers):
+                pass
+        except SourceProblem as problem:
+            if str(problem.__cause__).startswith(f"{HTTPStatus.GONE} "):
+                return True
+    return False
+
+
 def is_open(url: str) -> bool | None:
     """Return whether something listens at a URL; None if its machine does not say."""
     try:

@@ -42,6 +42,8 @@ class Position(Document):
 
     learner: int = 0
     members: tuple[EtcdMember, ...] = ()
+    version: str = ""
+    """That of etcd's cluster, such as 3.5."""
     is_partial: bool = False
     """The cluster has revisions after `index`, of a snapshot that it does not have completely."""
     equal: tuple[int, int] | None = None

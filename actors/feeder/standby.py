@@ -11,7 +11,7 @@ from typing import Final
 from actors.feeder.position import FEED_BYTES, FEED_COMMANDS, Position, SourceProblem, feed_after
 from actors.raft.peers import check_logged_command
 from backup.archive import Archive
-from backup.catalog import History, Target, point_text
+from backup.catalog import ArchiveError, History, Target, point_text
 from backup.names import Generation, LogFile, Point
 from protocol.caller import decode_with_identity
 from protocol.commands import CommandKind, decode_batch
@@ -77,6 +77,10 @@ class BackupFeeds:
         elif not history.leads_to(own, Target()):
             reach, end = point_text(history.reach(own)), point_text(history.end)
             yield f"the backup has a gap or a damaged file after {reach}, and ends with {end}; {COPY_ANEW}"
+        try:
+            history.check_seen()
+        except ArchiveError:
+            yield "not all members of the source are known to write to this backup; see `actd backup list`"
         for began_ms in dict(ends_of(self.histories)).keys() - dict(position.ends):
             yield (
                 f"the backup has the new generation {began_ms}, in which its cluster may go on; {COPY_ANEW}. If that "
@@ -86,7 +90,7 @@ class BackupFeeds:
     def make(self, state: SourceState, until_ms: float, *, is_exact: bool = False) -> Feed | None:
         """Return the next feed of entries that the source has made by the Unix time `until_ms`, if there are any.
 
-        In the place of a doubtful time it takes that of the file, or with `is_exact` raises `SourceProblem`.
+        For a doubtful time that no due one follows it takes the file's, or with `is_exact` raises `SourceProblem`.
         """
         position, self.held_ms = Position.of(state), 0
         if position.revision not in (None, state.revision):
@@ -96,10 +100,14 @@ class BackupFeeds:
         (entries, end, stored_ms, name), unix_ms = self._part, position.unix_ms
         fed: list[SourceEntry] = []
         size = commands = 0
+        due = max(
+            [0, *(each.index for each in self.history.points if not each.is_doubtful and each.unix_ms <= until_ms)]
+        )
         for entry in entries[position.index + 1 - entries[0].index :]:
-            if is_exact and has_doubtful_time(entry):
+            is_unknown = has_doubtful_time(entry) and entry.index > due
+            if is_exact and is_unknown:
                 raise SourceProblem(f"times after revision {state.revision} are doubtful; use --to here or --to end")
-            made_ms = stored_ms if has_doubtful_time(entry) else time_of(entry) or 0
+            made_ms = stored_ms * is_unknown if has_doubtful_time(entry) else time_of(entry) or 0
             self.held_ms = made_ms * (made_ms > until_ms)
             if self.held_ms or (fed and (size + len(entry.data) > FEED_BYTES or commands >= FEED_COMMANDS)):
                 break

@@ -4,6 +4,7 @@ A node that was killed can be restarted immediately: the start waits until the p
 and the lock of the data directory.
 """
 
+import errno
 import fcntl
 import os
 import socket
@@ -33,15 +34,19 @@ def check_ports(nodes: list[NodeConfig]) -> None:
         for key, addresses in node.listeners().items():
             for address in addresses:
                 _check_port(node.name, key, address)
+        for address in node.inherited_listeners:
+            _check_port(node.name, "inherited", address, may_be_used=True)
 
 
-def _check_port(name: str, key: str, address: Address) -> None:
+def _check_port(name: str, key: str, address: Address, *, may_be_used: bool = False) -> None:
     if address.is_unix:
         return
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
         bind_tcp(family, (address.host, address.port)).close()
     except OSError as error:
+        if may_be_used and error.errno == errno.EADDRINUSE:
+            return
         raise ConfigError(
             f"{name}: {key} address {address.host_port}: {error.strerror}; stop what listens there or use another port"
         ) from error

@@ -225,7 +225,7 @@ class CommandHandlers:
             stamps.is_muted, self._room, self._source_index = False, room, None
             self.follows = self.source.is_following
             self._update_refused_commands()
-        return _OK, self.source.state(self.revision).pack()
+        return _OK, self.source.state(self.revision, self.compacted).pack()
 
     def _apply_source_entry(self, entry: SourceEntry, origin: Origin) -> None:
         unwritten, self._source_index = self._writer.unwritten, Index(entry.index)

@@ -163,7 +163,7 @@ def begin_read(
         if kind == ReadKind.STATUS:
             return 0, status_body(store, header, status)
         if kind == ReadKind.SOURCE:
-            return 0, store.source.state(store.revision).pack()
+            return 0, store.source.state(store.revision, store.compacted).pack()
         if kind == ReadKind.ALARMS:
             alarms = store.alarms.listed(AlarmRequest.FromString(body).alarm)
             return 0, header + AlarmResponse(alarms=alarms).SerializeToString()

@@ -12,7 +12,11 @@ from flag_nodes import FlagNode
 from migration_site import PASSWORD, MigrationSite, run_actd, running_etcd, takes_writes
 
 import actd
-from protocol.protobuf.rpc_pb2 import NOSPACE
+from actors.feeder.client import LocalClient
+from actors.feeder.position import feed_after
+from protocol.commands import CommandKind
+from protocol.feed import SourceEntry
+from protocol.protobuf.rpc_pb2 import NOSPACE, PutRequest
 from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -117,6 +121,35 @@ def test_promoted_or_lost_feeder_is_replaced_and_cancel_needs_no_node(tmp_path: 
         assert (old.members(), old.alarms()) == (members, ())
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+@pytest.mark.parametrize(("megabytes", "differs"), [(0, True), (35, True), (35, False)])
+def test_difference_prevents_the_switch_and_no_large_store_is_hashed(
+    tmp_path: Path, version: str, megabytes: int, differs: bool
+) -> None:
+    with running_etcd(tmp_path, version) as site:
+        old, node = site.old, LocalClient(site.data)
+        for number in range(megabytes):
+            old.put(f"large/{number}", bytes(1 << 20))
+        site.follow()
+
+        def has_compared() -> bool:
+            old.put("brief", "")
+            old.compact(old.delete("brief").revision, physical=True)
+            return "Last equal hash: revision" in site.migrate("status")
+
+        if version != INSTALLED:
+            wait_until(has_compared, 2 * START_S, "a hash was compared")
+        if differs:  # actd's put takes the revision of a txn that then fails there
+            await_equal(site)
+            wrong = SourceEntry(index=1, commands=[(CommandKind.PUT, PutRequest(key=b"z").SerializeToString())])
+            wait_until(lambda: node.feed(feed_after(node.state(), {}, entries=[wrong])), START_S)
+            old.txn().if_(actd.version("z") == 0).then(actd.Put("z", "right")).commit()
+        output = site.migrate("switch", "--wait=1s", "--yes", status=2)
+        assert ("there is no switch: at revision" if differs else "has not stopped") in output
+        assert bool(old.metrics().value("etcd_mvcc_hash_rev_duration_seconds_count")) != bool(megabytes)
+
+
 def kill_party(site: MigrationSite, party: str, command: FlagNode) -> None:
     """Kill one party, and start it again unless it is the command."""
     if party == "command":
@@ -131,7 +164,7 @@ def kill_party(site: MigrationSite, party: str, command: FlagNode) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("party", ["command", "feeder", "etcd", "actd"])
-@pytest.mark.parametrize("step", ["Comparing hashes", "Switch from etcd", "Waiting until", "etcd has stopped"])
+@pytest.mark.parametrize("step", ["Comparing keys", "Switch from etcd", "Waiting until", "etcd has stopped"])
 def test_repeated_switch_finishes_after_a_kill(tmp_path: Path, step: str, party: str) -> None:
     with running_etcd(tmp_path, "3.7", 3) as site:
         for flags in site.actd.flags.values():
@@ -185,6 +218,7 @@ def test_switch_is_taken_back_if_etcd_goes_on(tmp_path: Path) -> None:
         site.follow()
         assert "has not stopped" in site.migrate("switch", "--stop=true", "--wait=1s", "--yes", status=2)
         assert takes_writes(site.old)
+        assert "was killed" in site.migrate("switch", "--stop=sleep 999; true", "--wait=1s", "--yes", status=2)
         for end in (FlagNode.stop, FlagNode.close):
             await_line(command := site.spawn("migrate", "switch", site.data, "--yes"), "Waiting until")
             end(command)
@@ -219,6 +253,16 @@ def test_hash_checks_and_restarts_of_etcd_get_no_harmful_answer(tmp_path: Path, 
         )
         assert takes_writes(site.old)
         await_equal(site)
+
+
+@pytest.mark.long
+def test_etcd_that_has_the_same_id_and_another_past_is_not_followed(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, INSTALLED) as site:
+        site.follow()
+        site.etcd.kill_everything()
+        shutil.rmtree(site.etcd.data)
+        site.start_etcd()
+        assert "it was restored" in run_actd(*site.start_arguments("n1", "--yes"), status=2)
 
 
 @pytest.mark.long

@@ -24,6 +24,7 @@ from actd import calls
 from testing.launcher.cluster import EtcdCluster
 from testing.launcher.machine import free_ports
 from testing.launcher.process import wait_for
+from tools.bench.clients.grpc_load import BenchFailed
 from tools.command import Command
 
 CORES: Final = sorted(os.sched_getaffinity(0))
@@ -61,6 +62,8 @@ class Writer:
     def report(self, title: str, since: float, more_s: float = 0) -> None:
         time.sleep(more_s)
         puts, took_s = [each for each in self.puts if each[1] >= since], time.monotonic() - since
+        if len(puts) < 2:
+            raise BenchFailed(f"{title}: no put has succeeded")
         times = sorted(1000 * (ended - began) for began, ended, _ in puts)
         gap_s = max(later[1] - earlier[1] for earlier, later in pairwise(puts))
         typer.echo(
@@ -105,7 +108,7 @@ def main(
     rate: Annotated[int, typer.Option(min=10, help="puts a second")] = 500,
     seconds: Annotated[int, typer.Option(min=2, help="of each measurement")] = 60,
 ) -> None:
-    """Print one line for each phase. The switch fails unless the hashes are equal."""
+    """Print one line for each phase. The switch fails unless the stores are equal."""
     os.sched_setaffinity(0, CORES[:1])
     directory = Path(tempfile.mkdtemp(prefix="actd-bench-"))
     (bucket := directory / "bucket").mkdir()

@@ -12,11 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Final
 
+import psutil
 import typer
 
 from actd.endpoints import etcdctl_variable
 from actd.units import duration_text
 from actors.feeder.client import LocalClient
+from actors.feeder.comparison import is_small
 from actors.feeder.etcd import is_fenced
 from actors.feeder.position import Position
 from actors.feeder.settings import FeederSettings, TlsFiles, read_settings
@@ -41,6 +43,7 @@ ClientFile = Annotated[Path | None, typer.Option(exists=True, help="for etcd, as
 User = Annotated[str, typer.Option(help="NAME:PASSWORD with the role root, or in ETCDCTL_USER; it is not stored")]
 Endpoints = Annotated[str, typer.Option(help="etcd's client URLs; by default those of `start`")]
 PeerFile = Annotated[Path | None, typer.Option(exists=True, help="as for a member of etcd on this machine")]
+Gone = Annotated[list[str] | None, typer.Option(help="a member of etcd whose machine is off, and stays so")]
 LearnerUrl = Annotated[str, typer.Option(help=f"where etcd reaches the feeder; by default port {LEARNER_PORT}")]
 
 app = Command("migrate", __doc__)
@@ -59,6 +62,15 @@ def _etcd(known: FeederSettings | None, endpoints: str, user: str, *files: Path 
     tls = _files(*(given or default for given, default in zip(files, defaults, strict=True)))
     fields |= {"endpoints": tuple(split(endpoints)) or known.endpoints, "client_tls": tls}
     return Etcd(known.model_copy(update=fields), user)
+
+
+def _known(node: LocalClient, position: Position) -> FeederSettings | None:
+    """The members that `start` was given can have been replaced."""
+    if (known := read_settings(node.data_dir)) is None:
+        return None
+    scheme = "https:" if known.client_tls.ca or any("https:" in each for each in known.endpoints) else "http:"
+    urls = [url for each in position.others for url in each.client_urls if url.startswith(scheme)]
+    return known.model_copy(update={"endpoints": (*known.endpoints, *urls)})
 
 
 def _clean_up_on_signals() -> None:
@@ -140,6 +152,7 @@ def status(data_dir: DataDir = None) -> None:
         typer.echo(f"Revision {state.revision}, etcd's entry {position.index}, lag {lag}.")
         revision, unix_s = position.equal or (0, 0)
         equal = f"revision {revision}, {duration_text(max(time.time() - unix_s, 0))} ago" if revision else "none yet"
+        equal += "" if is_small(node) else " (a large store has only those of compactions; the switch compares pairs)"
         typer.echo(f"Last equal hash: {equal}.")
         found, command = list(blockers(node, state)), f"actd migrate switch{place}"
         if is_fenced(state):
@@ -155,7 +168,7 @@ def status(data_dir: DataDir = None) -> None:
 def switch(
     data_dir: DataDir = None,
     stop: Annotated[list[str] | None, typer.Option(help="shell command that stops etcd; all run at once")] = None,
-    gone: Annotated[list[str] | None, typer.Option(help="a member of etcd whose machine is off, and stays so")] = None,
+    gone: Gone = None,
     wait: Annotated[str, typer.Option(help="take the switch back if etcd has not stopped after so long")] = "5m",
     force: Annotated[bool, typer.Option("--force", help="go on although the feeder has not seen etcd stop")] = False,
     undo: Annotated[bool, typer.Option("--undo", help="let etcd take writes again; actd goes on following")] = False,
@@ -175,7 +188,7 @@ def switch(
         position = following_position(state)
         for name in set(gone or ()) - {each.title for each in position.others}:
             raise ConfigError(f"--gone {name}: etcd has no such member; see `actd migrate status`")
-        etcd = _etcd(read_settings(node.data_dir), endpoints, user, cacert, cert, key, cluster=position.cluster)
+        etcd = _etcd(_known(node, position), endpoints, user, cacert, cert, key, cluster=position.cluster)
         steps = Switch(node, etcd, _say)
         if undo:
             return steps.undo()
@@ -209,9 +222,17 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
 
 def _run_all(commands: list[str], wait_s: float) -> None:
     """Only etcd's ports show whether they have worked: repeated, such a command can fail because its etcd is gone."""
-    for process in [subprocess.Popen(each, shell=True) for each in commands]:  # noqa: S602 - the operator's own
-        if process.wait(wait_s):
-            _say(f"`{process.args!s}` has ended with status {process.returncode}.")
+    processes = [subprocess.Popen(each, shell=True) for each in commands]  # noqa: S602 - the operator's own
+    try:
+        for process in processes:
+            if process.wait(wait_s):
+                _say(f"`{process.args!s}` has ended with status {process.returncode}.")
+    finally:  # or one would stop etcd after the switch was taken back
+        for process in [each for each in processes if each.poll() is None]:
+            for each in [shell := psutil.Process(process.pid), *shell.children(recursive=True)]:
+                with suppress(psutil.Error):
+                    each.kill()
+            _say(f"`{process.args!s}` was killed. What it has begun elsewhere can still stop etcd.")
 
 
 @app.command()
@@ -268,13 +289,16 @@ def back(
     initial_cluster: Annotated[str, typer.Option(help="etcd's members; by default those at the switch")] = "",
     etcdutl: Annotated[str, typer.Option(help="etcdutl of your etcd, or etcdctl of 3.4; by default from PATH")] = "",
     undo: Annotated[bool, typer.Option("--undo", help="let actd take writes again")] = False,
+    gone: Gone = None,
     yes: Yes = False,
 ) -> None:
     """Stop actd's writes, and make data directories for etcd with all of them. It says first how long that takes."""
     if (to is None) != undo:
         raise ConfigError("give either --to with a new directory, or --undo")
     with exclusive(node := local_node(data_dir)):
-        return stay(node, yes=yes) if to is None else go_back(node, to.absolute(), initial_cluster, etcdutl, yes=yes)
+        if to is None:
+            return stay(node, gone or (), yes=yes)
+        return go_back(node, to.absolute(), initial_cluster, etcdutl, yes=yes)
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
         )
     members = _members(position, initial_cluster)
     if not target.exists():
-        program = shutil.which(tool or "etcdutl") or shutil.which(tool or "etcdctl")
+        program = shutil.which(tool) if tool else _find_tool(position.version)
         if program is None:
             raise ConfigError("give --etcdutl with the path of etcdutl, or for 3.4 of etcdctl, in your etcd's version")
         try:
@@ -66,19 +66,28 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
     typer.echo("Put each in the place of its member's data directory, stop all nodes of actd, and start etcd.")
 
 
-def stay(node: LocalClient, *, yes: bool) -> None:
+def stay(node: LocalClient, gone: Sequence[str], *, yes: bool) -> None:
     """Let actd take writes again."""
     state = node.state()
     if state.is_following:
         position = Position.of(state)
         if not position.is_going_back:
             raise ActdError("this cluster is not on the way back; see `actd migrate status`")
-        _check_stopped(position.others, "to keep its writes, migrate from it into a new cluster")
+        for name in _check_stopped(position.others, "to keep its writes, migrate from it into a new cluster"):
+            if name not in gone:
+                raise ActdError(f"the machine of {name} does not answer; if no etcd runs there, add --gone {name}")
         lost = "If etcd has run on the new directories, its writes are lost. Delete those, so that it never does."
         confirm([f"Let actd take writes again after revision {state.revision}:", lost], yes=yes)
         if node.feed(feed_after(state, {"is_going_back": False}, action="end")) is None:
             raise ActdError("another command has changed the cluster meanwhile; see `actd migrate status`")
     typer.echo("actd takes writes.")
+
+
+def _find_tool(version: str) -> str | None:
+    """That of another version succeeds too, with directories on which etcd does not start."""
+    program = shutil.which("etcdctl" if version == "3.4" else "etcdutl")
+    shown = subprocess.run([program, "version"], capture_output=True, text=True, check=False).stdout if program else ""
+    return program if f"version: {version}." in shown else None
 
 
 def _members(position: Position, initial_cluster: str) -> tuple[EtcdMember, ...]:
@@ -89,10 +98,12 @@ def _members(position: Position, initial_cluster: str) -> tuple[EtcdMember, ...]
     return tuple(EtcdMember(id=at, name=name, peer_urls=tuple(named[name])) for at, name in enumerate(sorted(named), 1))
 
 
-def _check_stopped(members: Sequence[EtcdMember], remedy: str) -> None:
-    for member, is_running in peers.running(members).items():
+def _check_stopped(members: Sequence[EtcdMember], remedy: str) -> list[str]:
+    """Return the names of those of which it is unknown."""
+    for member, is_running in (found := peers.running(members)).items():
         if is_running:
             raise ActdError(f"something runs at {member.peer_urls[0]}, the address of etcd's {member.name}; {remedy}")
+    return [each.name for each in members if found[each] is None]
 
 
 def _note(state: SourceState) -> str:

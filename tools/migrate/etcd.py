@@ -4,23 +4,30 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import Final
+from itertools import zip_longest
+from typing import Any, Final
+
+import typer
 
 import actd
+from actd import calls
 from actd.endpoints import parse_endpoint
+from actd.range_stream import PAGE_BYTES, PAGE_KEYS_MAX
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
-from actors.feeder.comparison import compare
+from actors.feeder.comparison import compare, is_small
+from actors.feeder.etcd import COPY_ANEW
 from actors.feeder.position import EtcdMember, Position
 from actors.feeder.settings import FeederSettings
 from protocol.caller import ROOT
-from protocol.errors import ActdError, ConfigError, ErrorCode
+from protocol.errors import ActdError, ClientError, ConfigError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 
 CALL_S: Final = 10.0
 SETTLING_S: Final = 15.0
 """etcd changes no member within 5 s after a connection between two of them was made."""
 RETRY_S: Final = 0.5
+PROGRESS_S: Final = 5.0
 
 
 class Etcd:
@@ -79,10 +86,40 @@ class Etcd:
         return found
 
     def compare(self, node: LocalClient, position: Position) -> None:
-        """Compare the hashes, and then users and roles, which those do not cover. Raise `ActdError` if they differ."""
-        if mismatch := compare(node, self.settings, position.others).mismatch:
-            raise ActdError(f"there is no switch: {mismatch}")
+        """Compare the hashes or the pairs, and then users and roles. Raise `ActdError` if they differ."""
+        if is_small(node):
+            position = compare(node, self.settings, position.others)
+        elif mismatch := self._compare_pairs(node):
+            position = Position.of(node.note(mismatch=mismatch))
+        if position.mismatch:
+            raise ActdError(f"there is no switch: {position.mismatch}; {COPY_ANEW}")
         self.compare_users(node)
+
+    def _compare_pairs(self, node: LocalClient) -> str:
+        """Return the first difference, if any. Pages stop no write of etcd, and after a compaction it goes on."""
+        start, limit, shown_at = b"\0", 1, time.monotonic()
+        while True:
+            revision = node.state().revision
+            request = rpc.RangeRequest(key=start, range_end=b"\0", revision=revision, limit=limit)
+            try:
+                ours = rpc.RangeResponse.FromString(node.call("Range", request.SerializeToString()))
+                end = ours.kvs[-1].key + b"\0" if ours.more else b"\0"  # etcd counts all keys up to there
+                call = calls.range_(start, end, revision=revision, limit=limit + 1)
+                theirs: Any = self.client.submit(call._replace(read=rpc.RangeResponse.FromString)).result()  # type: ignore[arg-type]
+            except (ClientError, actd.Compacted) as error:
+                time.sleep(RETRY_S)
+                if error.code != ErrorCode.COMPACTED or node.state().revision == revision:
+                    raise
+                continue
+            for one, other in zip_longest(ours.kvs, theirs.kvs):
+                if one != other:
+                    return f"at revision {revision} the pairs differ from {(one or other).key[:200]!r} on"
+            if not ours.more:
+                return ""
+            start, limit = end, max(1, min(limit * PAGE_BYTES // ours.ByteSize(), 2 * limit, PAGE_KEYS_MAX))
+            if time.monotonic() > shown_at + PROGRESS_S:
+                shown_at = time.monotonic()
+                typer.echo(f"{ours.count:,} keys are left...", err=True)
 
     def compare_users(self, node: LocalClient) -> None:
         auth = self.client.auth

@@ -15,6 +15,7 @@ import actd
 from actd.units import size_text
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
+from actors.feeder.etcd import COPY_ANEW
 from actors.feeder.learner import FREE_BYTES_MIN, Learner, snapshot_file
 from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
@@ -32,7 +33,7 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import StoreBuilder
 from tools.follower import clear_feeder, write_follower
 from tools.join import address_towards
-from tools.migrate.etcd import Etcd
+from tools.migrate.etcd import PROGRESS_S, Etcd
 from tools.migrate.switch import SWITCHED, UNDO
 from tools.restore import NewNode, restoring, summary
 
@@ -42,7 +43,6 @@ COPIES: Final = 3
 """The disk needs room for the snapshot, the store, and a merge of that."""
 SILENCE_S_MAX: Final = 30.0
 POLL_S: Final = 0.1
-PROGRESS_S: Final = 5.0
 
 
 class Start:
@@ -71,6 +71,9 @@ class Start:
             peers.members_of(settings, started)
         except SourceProblem as problem:
             raise ConfigError(f"{problem}; this machine must reach etcd's peer ports as a member") from None
+        is_listed = own_learner in (0, *(each.id for each in members))
+        if not is_listed and not peers.has_removed(settings, own_learner, self._status.version):
+            raise ActdError(f"etcd has never had this cluster's feeder, so it was restored; {COPY_ANEW}")
 
     def plan(self, data_dir: Path, *, is_new: bool) -> list[str]:
         status, settings = self._status, self._settings

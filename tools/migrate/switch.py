@@ -66,7 +66,7 @@ class Switch:
         if found := list(blockers(self._node, state)):
             raise ActdError(f"there is no switch: {found[0]}")
         if not is_fenced(state):
-            self._say("Comparing hashes, users and roles...")
+            self._say("Comparing keys, users and roles...")
             self._etcd.compare(self._node, Position.of(state))
 
     def fence(self, before: SourceState) -> None:

@@ -14,6 +14,7 @@ from protocol.errors import ErrorCode
 from protocol.feed import Feed, SourceState
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation
+from raft.configuration import Configuration
 from storage.etcd.requests import as_node
 from testing.chaos.random_requests.kv_requests import RequestMaker
 from testing.simulator.storage.store_driver import MEMBER
@@ -33,7 +34,7 @@ class Standby(World):
 
     @property
     def state(self) -> SourceState:
-        return self.store.source.state(self.store.revision)
+        return self.store.source.state(self.store.revision, self.store.compacted)
 
     def feed(self, feed: Feed) -> object:
         self.batch_number += 1
@@ -97,6 +98,9 @@ def test_backup_of_a_copy_restores_a_revision_within_a_feed() -> None:
 @pytest.mark.parametrize("bucket_error_ms", [-30_000, 30_000])
 def test_promotion_to_a_time_is_exact_or_refused(bucket_error_ms: int) -> None:
     standby = Standby(source := World())
+    source.unix_ms, now_ms = None, source.unix_ms
+    source.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())  # a version with doubts
+    source.unix_ms = now_ms
     source.bucket.unix_ms = lambda: source.unix_ms + bucket_error_ms
     source.seconds(3)
     wanted, until_ms = contents(source), source.unix_ms
@@ -107,6 +111,10 @@ def test_promotion_to_a_time_is_exact_or_refused(bucket_error_ms: int) -> None:
     source.seconds(1)
     with pytest.raises(SourceProblem, match="doubtful"):
         standby.follow(source.unix_ms, is_exact=True)
+    source.is_doubtful = False
+    source.seconds(1)
+    standby.follow(source.unix_ms, is_exact=True)
+    assert contents(standby) == contents(source)
 
 
 def test_source_that_goes_on_under_another_id_is_reported() -> None:
