@@ -125,6 +125,8 @@ def _attach(node: LocalClient, settings: FeederSettings, generation: int | None,
             settings.url, f"{ENTRY_PREFIX}{span.last.index}", list(settings.identities), position.generation
         ).check_keys()
     ends = ends_of(feeds.histories) if generation else position.ends
+    for began_ms in dict(ends).keys() - dict(position.ends):
+        typer.echo(f"Generation {began_ms} now counts as a drill: this standby will never have its writes.")
     node.note(is_paused=False, ends=ends, delay_s=position.delay_s if delay_s is None else delay_s)
     clear_feeder(node.data_dir)
     settings.write(node.data_dir)
@@ -224,7 +226,11 @@ class Promotion:
             age = duration_text(max(time.time() - stored_ms / 1000, 0))
             kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, f"It gets all up to {self._to}")
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
-        return lines
+        return lines + [
+            f"Generation {other.generation.began_ms} has writes up to {point_text(other.end)}. They are LOST."
+            for other in (self._feeds.histories if self._feeds else ())
+            if other.generation.began_ms != position.generation and other.end.unix_ms > position.unix_ms
+        ]
 
     def _check_quiet(self, state: SourceState, *, force: bool) -> None:
         if self._feeds is not None:
@@ -275,7 +281,7 @@ def promote(
                 f"Promote the standby of cluster {position.cluster:x}, which has {_text(state)}:",
                 *promotion.look(state, force=force),
                 *(f"Note that {each}." for each in obstacles(node)),
-                "Writes that the source has acknowledged but not uploaded are LOST: normally those of its last second.",
+                "Acknowledged writes that were not uploaded are LOST: one interval, or more if uploads failed.",
                 "Revisions go on above all that clients can have seen, so watches end as compacted and list again.",
                 "An idle source cannot be told from a lost one. Make sure that it stays down, or both take writes.",
             ]

@@ -2,6 +2,7 @@
 
 The credentials are in `DIR/users/NAME/`, where the node keeps them valid; `actd renew` does that for a copy on another
 machine. The rights are those of the role `user:NAME`. Run the command again to add more.
+Without `--prefix`, an existing user only gets credentials, also in a cluster that follows.
 The name of a deleted user is refused, because its old certificates would be valid for the new one.
 """
 
@@ -59,21 +60,25 @@ def make_user(client: Client, name: str, role: str) -> bool:
 @app.command()
 def main(
     name: Annotated[str, typer.Argument(help="the user's name")],
-    prefix: Annotated[list[str], typer.Option(help="the user can read and write the keys below it; can be repeated")],
+    prefix: Annotated[
+        list[str] | None, typer.Option(help="the user can read and write the keys below it; can be repeated")
+    ] = None,
     read_only: Annotated[bool, typer.Option("--read-only", help="the user can only read these keys")] = False,
     node_dir: console.Directory = None,
 ) -> None:
     """Make a user, or give an existing one more rights and new credentials."""
     if name == ROOT or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", name):
         raise ConfigError(f"{name!r}: give a name other than root, of at most 64 letters, digits and . _ @ -")
-    if not all(prefix):
+    if not all(prefix or ()):
         raise ConfigError("--prefix is empty, which would allow all keys; give one such as /app/")
     node, role = console.open_directory(node_dir), f"user:{name}"
     node.authorities()  # before the cluster is changed
     node.check_renewable()
     with node.client(CALL_S_MAX) as client:
-        is_new = make_user(client, name, role)
-        for each in prefix:
+        if not prefix and name not in client.auth.users():
+            raise ConfigError(f"there is no user {name}; give --prefix, or make it in the source that this one follows")
+        is_new = bool(prefix) and make_user(client, name, role)
+        for each in prefix or ():
             client.auth.role_grant_prefix(role, "read" if read_only else "readwrite", os.fsencode(each))
         members = client.members()
     credentials = node.credentials(name)
@@ -85,7 +90,8 @@ def main(
     node.remember(members)
     rights = "read" if read_only else "read and write"
     rights = rights if is_new else f"now {rights}"
-    typer.echo(f"{name} can {rights} the keys below {', '.join(prefix)}. To use actdctl or etcdctl as {name}:\n")
+    granted = f"{name} can {rights} the keys below {', '.join(prefix)}. " if prefix else ""
+    typer.echo(f"{granted}To use actdctl or etcdctl as {name}:\n")
     typer.echo(f"    . {credentials.variables}\n")
     typer.echo("For another machine, copy that directory, and run `actd renew DIRECTORY` there now and once a day.")
 
