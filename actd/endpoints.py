@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 ENDPOINTS_VARIABLE: Final = "ACTD_ENDPOINTS"
@@ -60,6 +61,17 @@ def initial_endpoints(endpoints: str | Sequence[str] | None, *, has_tls: bool = 
     if len(set(map(is_zmq, found))) > 1:
         raise ValueError(f"a client speaks either ZeroMQ (tcp://) or gRPC (http://, https://): {', '.join(found)}")
     return found
+
+
+def default_directory() -> Path:
+    """Return where `actd init` keeps this machine's node."""
+    return Path("/var/lib/actd" if os.geteuid() == 0 else os.path.expanduser("~/.local/state/actd"))  # noqa: PTH111 - a user can lack a home
+
+
+def endpoints_in(variables: Path) -> list[str]:
+    """Return the endpoints in a file `env` of `actd init` or `actd user`; none if it names none."""
+    found = re.search(r"ETCDCTL_ENDPOINTS='?([^\s']+)", variables.read_text())
+    return found[1].split(",") if found else []
 
 
 def etcdctl_variable(name: str) -> str | None:

@@ -9,8 +9,7 @@ from tools.compile import import_compiled
 if __name__ == "__main__":
     import_compiled.use()
 
-import ast
-import importlib.util
+import importlib
 import os
 import socket
 import sys
@@ -31,7 +30,7 @@ from actors.supervisor.supervisor import Supervisor
 from actors.supervisor.systemd import Notifier, ReadyNotifier
 from actors.tls.certificates import check_tls
 from config.discovery import find_initial_members
-from config.flags.help import help_text, version_text
+from config.flags.help import USAGE, flags_text, version_text
 from config.flags.sources import CONFIG_FILE_VARIABLE, CommandLineError, HelpRequested, read_command_line, read_settings
 from config.flags.table import FLAGS
 from config.flags.translation import LogPlan, NodePlan, advertise_own_address, plan
@@ -90,6 +89,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments and arguments[0] in COMMANDS:
         command = importlib.import_module(COMMANDS[arguments[0]])
         command.app(arguments[1:], prog_name=f"actd {arguments[0]}")  # ends the process
+    if list(arguments) == ["--help-flags"]:
+        sys.stdout.write(flags_text())
+        return 0
     try:
         if arguments[:1] in (["gateway"], ["grpc-proxy"]):
             return refuse(
@@ -119,12 +121,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         ignore_failed_output()
         outputs = open_outputs(node.log)
     except HelpRequested:
-        sys.stdout.write(help_text({name: summary_of(module) for name, module in sorted(COMMANDS.items())}))
+        sys.stdout.write(USAGE)
         return 0
     except CommandLineError as error:
         return refuse(f"{error}. See 'actd --help'.", EXIT_USAGE)
     except ConfigError as error:
-        return refuse(f"{error}. See 'actd --help'.", EXIT_REFUSED)
+        return refuse(f"{error}. See 'actd --help-flags'.", EXIT_REFUSED)
     except KeyboardInterrupt:
         return refuse("interrupted", EXIT_REFUSED)
     except Exception as error:  # noqa: BLE001 - no command ends with a traceback
@@ -177,13 +179,6 @@ def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     if (named := NodeDirectory(config_file.parent)).config == config_file.absolute() and named.pki.exists():
         named.settings()  # refuses a copy that names the files of its original
     return Keeper(node.path, settings)
-
-
-def summary_of(module: str) -> str:
-    """Return the first line of a module's docstring. To import all commands would take seconds."""
-    spec = importlib.util.find_spec(module)
-    assert spec is not None, f"{module} exists"
-    return (ast.get_docstring(ast.parse(Path(str(spec.origin)).read_text())) or "").partition("\n")[0]
 
 
 def refuse(reason: str, status: int) -> int:

@@ -16,6 +16,7 @@ from typing import Annotated, Final
 import msgpack
 import typer
 
+from actd.endpoints import default_directory
 from actd.units import size_text
 from actors.feeder.client import LocalClient
 from actors.feeder.position import Position
@@ -40,7 +41,7 @@ from storage.source import begin_following
 from tools import actd, init
 from tools.local_node import member_directory
 from tools.pki import console
-from tools.pki.directory import YEAR_S, default_directory
+from tools.pki.directory import YEAR_S
 from tools.restore import NewNode, check_empty, with_log
 
 QUOTA_SHARE_MAX: Final = 0.95
@@ -118,7 +119,7 @@ class Follower:
             try:
                 self._settings = actd.settings_of(self._flags)
             except (CommandLineError, HelpRequested) as error:
-                raise ConfigError(f"{str(error) or 'these are no flags of a node'}; see `actd --help`") from error
+                raise ConfigError(f"{str(error) or 'these are no flags of a node'}; see `actd --help-flags`") from error
             self.data_dir = data_dir_of(self._settings)
         self.has_data = has_identity(self.data_dir) and not (self.data_dir / RESTORING_DIR).exists()
         self.is_running = self.has_data and is_locked(self.data_dir)

@@ -38,7 +38,7 @@ def main(
     try:
         settings = actd.settings_of(flags)
     except (CommandLineError, HelpRequested) as error:
-        raise ConfigError(f"{str(error) or 'it takes the flags of a node'}; see `actd --help`") from error
+        raise ConfigError(f"{str(error) or 'it takes the flags of a node'}; see `actd --help-flags`") from error
     path = node_directory(data_dir_of(settings))
     if not has_identity(path):
         raise ConfigError(f"{path}: has no data of actd; name the copy of a member's directory with --data-dir")

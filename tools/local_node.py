@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
+from actd.endpoints import default_directory
 from actors.supervisor import control
 from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR
 from actors.supervisor.link import SupervisorGone, SupervisorLink
@@ -18,7 +19,7 @@ from protocol.messages.recovery import Circumstances, SurveyMembers
 from protocol.types import MemberId
 from raft.configuration import Configuration
 from raft.recovery import configuration_of, moved_urls, newest
-from tools.pki.directory import NodeDirectory, default_directory
+from tools.pki.directory import NodeDirectory
 
 ASK_INTERVAL_S: Final = 0.2
 States = dict[MemberId, LogState]

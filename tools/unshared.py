@@ -18,6 +18,7 @@ import typer
 
 from actd.ctl.output import json_field, progress
 from actd.ctl.transfer import FORMAT
+from actd.endpoints import default_directory
 from actors.supervisor.data_dir import IDENTITY_FILE, LOCK_FILE
 from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind, time_of
@@ -36,7 +37,6 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR, Replay
 from tools.command import Command
 from tools.local_node import DataDir, member_directory
-from tools.pki.directory import default_directory
 from tools.snapshot import copy_store, whole_log
 
 app = Command("unshared", __doc__)

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, TypeVar
 import typer
 
 from actd import AsyncClient, Client, CurveKeys
-from actd.endpoints import ENDPOINTS_VARIABLE
+from actd.endpoints import ENDPOINTS_VARIABLE, default_directory, endpoints_in
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
@@ -92,6 +92,11 @@ def _connection(
     curve_key: Annotated[Path | None, _file("curve-key", "this client's .key_secret file, for tcp://")] = None,
     curve_servers: Annotated[Path | None, _file("curve-servers", "the members' .key file, for tcp://")] = None,
 ) -> Connection:
+    is_given = endpoints or cacert or cert or login or curve_key or os.environ.get(ENDPOINTS_VARIABLE)
+    root = Path(os.environ.get("ACTD_DIR") or default_directory()) / "users" / "root"
+    if not is_given and os.access(root / "env", os.R_OK):
+        endpoints, cacert = ",".join(endpoints_in(root / "env")), root / "ca.pem"
+        cert = cert_key = root / "client.pem"
     if endpoints:
         scheme = "https" if cacert or cert else "http"
     elif endpoints := os.environ.get(ENDPOINTS_VARIABLE, ""):

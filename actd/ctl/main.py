@@ -1,6 +1,7 @@
 """Reads and changes the keys of a cluster of actd or etcd, and shows how the cluster is.
 
 The connection flags and their ETCDCTL_* variables are those of etcdctl. They can stand before or after the command.
+Without any, it is root of this machine's node of `actd init`. To run, back up or recover nodes, see `actd --help`.
 """
 
 import contextlib
@@ -32,6 +33,12 @@ COMMANDS: Final = {
     "doctor": "health:doctor",
     "top": "usage:top",
     "du": "usage:du",
+    "member": "members:app",
+    "user": "users:user",
+    "role": "users:role",
+    "snapshot": "maintenance:snapshot",
+    "compact": "maintenance:compact",
+    "alarm": "maintenance:alarm",
     "upgrade": "upgrade:app",
     "spare": "spare:app",
     "repair": "repair:app",

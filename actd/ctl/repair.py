@@ -6,8 +6,8 @@ from typing import Annotated
 import typer
 
 from actd.ctl.connection import Connection, with_connection
+from actd.ctl.members import find_member
 from actd.ctl.output import print_line
-from actd.ctl.spare import find_member
 from protocol.documents.cluster import ALLOW_REPAIR, HeldRepair
 from protocol.types import MemberId
 

@@ -4,23 +4,15 @@ from typing import Annotated
 
 import typer
 
-from actd import Client, Member
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
+from actd.ctl.members import find_member
 from actd.ctl.output import print_line
 from protocol.documents.cluster import MARK_SPARE, Spare
 from protocol.types import MemberId
 
 app = typer.Typer(help="Choose the learners that replace dead voters.", no_args_is_help=True, rich_markup_mode=None)
 Learner = Annotated[str, typer.Argument(metavar="MEMBER", help="name or id of a learner")]
-
-
-def find_member(client: Client, name: str) -> Member:
-    """Return the member with this name or hexadecimal id. Raise `Failure` unless there is exactly one."""
-    found = [member for member in client.members() if name and name in (member.name, f"{member.id:x}")]
-    if len(found) != 1:
-        raise Failure(f"{len(found)} members are called {name!r}: give an id from `actdctl status`", Exit.USAGE)
-    return found[0]
 
 
 def _request(connection: Connection, name: str, *, is_spare: bool) -> None:

@@ -14,7 +14,7 @@ import pytest
 from clusters import Cluster, running, wait_until
 from command_line import ctl, spawn
 
-from actd import Client
+from actd import Alarm, Client, Compacted
 from actd.ctl import keys, transfer
 from actd.ctl.connection import seconds
 from actd.ctl.failure import Exit
@@ -293,3 +293,45 @@ def test_command_does_not_outlive_a_killed_holder() -> None:
         holder.stdout.readline()
         holder.kill()
         assert holder.communicate(timeout=60) == (b"", b"")
+
+
+def test_users_and_roles_are_managed(client: Client) -> None:
+    assert "standard input" in ctl("user", "add", "ann", code=Exit.USAGE).err
+    for line in (
+        "user add ann",
+        "user passwd ann",
+        "role add shop",
+        "role grant shop read a/ --prefix",
+        "user grant ann shop",
+    ):
+        ctl(*line.split(), stdin=b"secret\n")
+    assert ctl("user", "list").lines == ["ann\tshop"]
+    assert [(each.kind, each.range_end) for each in client.auth.role_permissions("shop")] == [("read", b"a0")]
+    assert "users: ann" in ctl("role", "delete", "shop", code=Exit.USAGE).err
+    ctl("role", "revoke", "shop", "a/", "--prefix")
+    ctl("user", "revoke", "ann", "shop")
+    assert ctl("user", "list").lines + ctl("role", "list").lines == ["ann", "shop"]
+    ctl("user", "delete", "ann", "--yes")
+    ctl("role", "delete", "shop", "--yes")
+    assert not client.auth.users() + client.auth.roles()
+
+
+def test_member_with_a_wrong_url_costs_no_quorum(client: Client) -> None:
+    assert ",n2=http://127.0.0.1:9 " in ctl("member", "add", "n2", "http://127.0.0.1:9").lines[1]
+    (added,) = [line.split()[2] for line in ctl("member", "list").lines if "not started" in line]
+    assert ctl("member", "promote", added, code=None).code
+    assert "Voters that remain: 1" in ctl("member", "remove", added, code=Exit.USAGE).err
+    ctl("member", "remove", added, "--yes")
+    assert len(client.members()) == 1
+
+
+def test_maintenance_asks_before_it_destroys(client: Client, tmp_path: Path) -> None:
+    revision = client.put("a").revision
+    ctl("snapshot", tmp_path / "a.db")
+    client.arm(Alarm(member_id=10, kind=2))
+    assert ctl("alarm", "list").lines == ["CORRUPT\ta"]
+    for line in (["alarm", "disarm"], ["snapshot", tmp_path / "a.db"], ["compact"]):
+        ctl(*line, code=Exit.USAGE)
+        ctl(*line, "--yes")
+    with pytest.raises(Compacted):
+        client.get("a", revision=revision - 1)

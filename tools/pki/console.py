@@ -14,13 +14,13 @@ from typing import Annotated, Final
 import typer
 
 from actd import Member
+from actd.endpoints import default_directory
 from actors.supervisor.ports import is_locked
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
 from tools.pki.directory import (
     CLIENT_PORT,
     NodeDirectory,
-    default_directory,
     listen_address,
     new_member,
     write_if_changed,

@@ -12,7 +12,6 @@ the certificates that need them; one process at a time writes.
 
 import fcntl
 import json
-import os
 import re
 import shlex
 import shutil
@@ -25,6 +24,7 @@ from typing import Final, NamedTuple
 from cryptography.x509 import load_pem_x509_certificate
 
 from actd import ActdError, Client, Member
+from actd.endpoints import endpoints_in
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
@@ -42,7 +42,7 @@ ASKING_S: Final = 5.0
 RENEWAL_LIFE_LEFT: Final = 1 / 3
 SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-interval", "backup-recipients")
 CONFIG: Final = """\
-# One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help`.
+# One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help-flags`.
 name: {name}
 data-dir: {data}
 log-format: console
@@ -65,10 +65,6 @@ peer-transport-security:
   client-cert-auth: true
   skip-client-san-verification: true  # only members have such a certificate, from whichever address they connect
 """
-
-
-def default_directory() -> Path:
-    return Path("/var/lib/actd") if os.geteuid() == 0 else Path.home() / ".local/state/actd"
 
 
 def write_if_changed(path: Path, content: bytes, mode: int = 0o644) -> None:
@@ -106,10 +102,9 @@ class Credentials:
         self.variables = path / "env"
 
     def endpoints(self) -> list[str]:
-        found = re.search(r"ETCDCTL_ENDPOINTS='?([^'\s]+)", self.variables.read_text())
-        if found is None:
+        if not (found := endpoints_in(self.variables)):
             raise ConfigError(f"{self.variables}: has no ETCDCTL_ENDPOINTS; copy the directory that `actd user` made")
-        return found[1].split(",")
+        return found
 
     def write_variables(self, endpoints: Sequence[str]) -> None:
         values = {"ENDPOINTS": ",".join(endpoints), "CACERT": self.ca, "CERT": self.certificate}

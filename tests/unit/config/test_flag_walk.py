@@ -10,7 +10,7 @@ import pytest
 from node_plans import LISTEN, planned, settings_of, warned
 from programs import program
 
-from config.flags.help import help_text
+from config.flags.help import flags_text
 from config.flags.sources import CommandLineError
 from config.flags.table import FLAGS, GATE_FLAGS, GROUPS, Flag, FlagSupport, Kind
 from config.flags.translation import FEATURE_GATES
@@ -238,7 +238,7 @@ def test_local_address_gate_takes_the_first_advertised_ip_address(urls: str, on:
 
 
 def test_help_contains_all_flags() -> None:
-    text = help_text({})
+    text = flags_text()
     for flag in FLAGS.values():
         assert f"--{flag.name} '{flag.default}'\n" in text
         assert flag.note in text

@@ -11,7 +11,7 @@ from config.flags.translation import LogPlan, LogRotation
 from protocol.errors import ConfigError
 from protocol.release import commit
 from protocol.versions import RELEASE
-from tools.actd import EXIT_REFUSED, EXIT_USAGE, main, open_outputs, resolve
+from tools.actd import COMMANDS, EXIT_REFUSED, EXIT_USAGE, main, open_outputs, resolve
 
 HTTPS = ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1")
 
@@ -30,8 +30,20 @@ def test_version_has_etcds_format_and_line_for_actd(capsys: pytest.CaptureFixtur
     ]  # fmt: skip
 
 
-def test_help_explains_precedence_and_exit_statuses(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_has_all_commands_on_one_screen(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) <= 24
+    assert {word for line in lines if line[:2] == "  " for word in line[:30].split()} == {
+        *COMMANDS,
+        "actd",
+        "|",
+        "FLAGS",
+    }
+
+
+def test_help_explains_precedence_and_exit_statuses(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help-flags"]) == 0
     text = capsys.readouterr().out
     for text_part in (
         "--config-file FILE",

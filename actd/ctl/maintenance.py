@@ -1,0 +1,64 @@
+"""The commands `snapshot`, `compact` and `alarm`."""
+
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from actd.ctl.connection import Connection, with_connection
+from actd.ctl.keys import moment_option
+from actd.ctl.output import Yes, confirm, print_line
+from actd.units import size_text
+
+CORRUPT: Final = 2
+KINDS: Final = {1: "NOSPACE", CORRUPT: "CORRUPT"}
+
+alarm = typer.Typer(help="Show and end the alarms that stop writes.", no_args_is_help=True, rich_markup_mode=None)
+
+
+@with_connection
+def snapshot(connection: Connection, file: Path, yes: Yes = False) -> None:
+    """Save the whole store as a file, for `actd restore` or for etcd."""
+    if file.exists():
+        confirm(f"Replace {file}?", yes)
+    with connection.client() as client:
+        print_line(f"saved {size_text(client.snapshot(file).size_bytes)} as {file}")
+
+
+@with_connection
+def compact(
+    connection: Connection,
+    to: Annotated[Any, moment_option(help="the oldest moment to keep; by default the present")] = 0,
+    yes: Yes = False,
+) -> None:
+    """Delete the history before a moment."""
+    with connection.client() as client:
+        revision = client.revision_at(to) if isinstance(to, datetime) else to or client.status().revision
+        confirm(f"Delete the history before revision {revision}? `history`, `undo` and watches lose it.", yes)
+        client.compact(revision)
+    print_line(f"compacted to revision {revision}")
+
+
+@alarm.command("list")
+@with_connection
+def list_alarms(connection: Connection) -> None:
+    """Show each alarm with the id of its member."""
+    with connection.client() as client:
+        for each in client.alarms():
+            print_line(KINDS.get(each.kind, each.kind), f"{each.member_id:x}")
+
+
+@alarm.command()
+@with_connection
+def disarm(connection: Connection, yes: Yes = False) -> None:
+    """End all alarms. NOSPACE returns unless there is room."""
+    with connection.client() as client:
+        alarms = client.alarms()
+        if any(each.kind == CORRUPT for each in alarms):
+            confirm(
+                "CORRUPT means that stores differ, or that `actd migrate` has fenced this one. Take writes again?", yes
+            )
+        for each in alarms:
+            client.disarm(each)
+            print_line(f"disarmed {KINDS.get(each.kind, each.kind)} of {each.member_id:x}")

@@ -1,0 +1,72 @@
+"""The commands `member list`, `add`, `promote` and `remove`."""
+
+from typing import Annotated
+
+import typer
+
+from actd import Client, Member
+from actd.ctl.connection import Connection, with_connection
+from actd.ctl.failure import Exit, Failure
+from actd.ctl.output import Yes, confirm, print_line, print_table
+
+app = typer.Typer(help="List, add and remove members.", no_args_is_help=True, rich_markup_mode=None)
+Name = Annotated[str, typer.Argument(metavar="MEMBER", help="its name or its id")]
+
+
+def find_member(client: Client, name: str) -> Member:
+    """Return the member with this name or hexadecimal id. Raise `Failure` unless there is exactly one."""
+    found = [member for member in client.members() if name and name in (member.name, f"{member.id:x}")]
+    if len(found) != 1:
+        raise Failure(f"{len(found)} members are called {name!r}: give an id from `actdctl status`", Exit.USAGE)
+    return found[0]
+
+
+@app.command("list")
+@with_connection
+def list_(connection: Connection) -> None:
+    """Show the members with their peer URLs. It needs no quorum."""
+    with connection.client() as client:
+        members = sorted(client.members(linearizable=False), key=lambda each: each.name)
+    rows = [
+        (
+            each.name or "(not started)",
+            f"{each.id:x}",
+            "learner" if each.is_learner else "voter",
+            ",".join(each.peer_urls),
+        )
+        for each in members
+    ]
+    print_table(["member", "id", "role", "peers"], rows)
+
+
+@app.command()
+@with_connection
+def add(connection: Connection, name: str, peer_url: str) -> None:
+    """Add a learner, which cannot cost the quorum. A cluster of `actd init` grows by `actd join` instead."""
+    with connection.client() as client:
+        others = [f"{each.name or f'{each.id:x}'}={url}" for each in client.members() for url in each.peer_urls]
+        client.member_add([peer_url], learner=True)
+    print_line(f"Start it with these flags, and then run `actdctl member promote {name}`:")
+    flags = f"--initial-cluster={','.join([*others, f'{name}={peer_url}'])} --initial-cluster-state=existing"
+    print_line(f"--name={name} --initial-advertise-peer-urls={peer_url} {flags}")
+
+
+@app.command()
+@with_connection
+def promote(connection: Connection, name: Name) -> None:
+    """Let a learner vote, once it has caught up."""
+    with connection.client() as client:
+        client.member_promote(find_member(client, name).id)
+    print_line(f"{name} votes.")
+
+
+@app.command()
+@with_connection
+def remove(connection: Connection, name: Name, yes: Yes = False) -> None:
+    """Remove a member for good."""
+    with connection.client() as client:
+        member = find_member(client, name)
+        voters = sum(not each.is_learner and each.id != member.id for each in client.members())
+        confirm(f"Remove {name} at {member.peer_urls[0]}? Voters that remain: {voters}.", yes)
+        client.member_remove(member.id)
+    print_line(f"{name} is removed.")

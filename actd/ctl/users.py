@@ -1,0 +1,137 @@
+"""The commands `user` and `role`."""
+
+import os
+import sys
+from enum import StrEnum
+from typing import Annotated
+
+import typer
+
+from actd.calls import describe_range, prefix_range
+from actd.ctl.connection import Connection, with_connection
+from actd.ctl.failure import Exit, Failure
+from actd.ctl.keys import Key, Prefix
+from actd.ctl.output import Yes, confirm, print_line
+
+user = typer.Typer(
+    help="Manage users. `actd user` makes one with a certificate.", no_args_is_help=True, rich_markup_mode=None
+)
+role = typer.Typer(help="Manage roles and their permissions.", no_args_is_help=True, rich_markup_mode=None)
+
+
+class Right(StrEnum):
+    """What a permission allows."""
+
+    READ = "read"
+    WRITE = "write"
+    READWRITE = "readwrite"
+
+
+def _new_password() -> str:
+    if sys.stdin.isatty():
+        return str(typer.prompt("New password", hide_input=True, confirmation_prompt=True, err=True))
+    if not (password := sys.stdin.readline().rstrip("\r\n")):
+        raise Failure("give the new password on standard input", Exit.USAGE)
+    return password
+
+
+def _range(key: str, *, is_prefix: bool) -> tuple[bytes, bytes]:
+    return prefix_range(os.fsencode(key)) if is_prefix else (os.fsencode(key), b"")
+
+
+@user.command("list")
+@with_connection
+def list_users(connection: Connection) -> None:
+    """Show each user with its roles."""
+    with connection.client() as client:
+        for name in client.auth.users():
+            print_line(name, *client.auth.user_roles(name))
+
+
+@user.command("add")
+@with_connection
+def add_user(
+    connection: Connection,
+    name: str,
+    no_password: Annotated[bool, typer.Option("--no-password", help="it has only a certificate")] = False,
+) -> None:
+    """Add a user without roles. Its password is asked for, or read from standard input."""
+    with connection.client() as client:
+        client.auth.user_add(name, "" if no_password else _new_password(), no_password=no_password)
+
+
+@user.command()
+@with_connection
+def passwd(connection: Connection, name: str) -> None:
+    """Change a user's password, which ends its logins."""
+    with connection.client() as client:
+        client.auth.user_change_password(name, _new_password())
+
+
+@user.command("delete")
+@with_connection
+def delete_user(connection: Connection, name: str, yes: Yes = False) -> None:
+    """Delete a user."""
+    with connection.client() as client:
+        confirm(f"Delete the user {name} (roles: {', '.join(client.auth.user_roles(name)) or 'none'})?", yes)
+        client.auth.user_delete(name)
+
+
+@user.command("grant")
+@with_connection
+def grant_role(connection: Connection, name: str, role: str) -> None:
+    """Give a user a role."""
+    with connection.client() as client:
+        client.auth.user_grant_role(name, role)
+
+
+@user.command("revoke")
+@with_connection
+def revoke_role(connection: Connection, name: str, role: str) -> None:
+    """Take a role from a user."""
+    with connection.client() as client:
+        client.auth.user_revoke_role(name, role)
+
+
+@role.command("list")
+@with_connection
+def list_roles(connection: Connection) -> None:
+    """Show each role with its permissions."""
+    with connection.client() as client:
+        for name in client.auth.roles():
+            granted = client.auth.role_permissions(name)
+            print_line(name, *(f"{each.kind} {describe_range(each.key, each.range_end)}" for each in granted))
+
+
+@role.command("add")
+@with_connection
+def add_role(connection: Connection, name: str) -> None:
+    """Add a role without permissions."""
+    with connection.client() as client:
+        client.auth.role_add(name)
+
+
+@role.command("delete")
+@with_connection
+def delete_role(connection: Connection, name: str, yes: Yes = False) -> None:
+    """Delete a role, and take it from its users."""
+    with connection.client() as client:
+        users = [each for each in client.auth.users() if name in client.auth.user_roles(each)]
+        confirm(f"Delete the role {name} (users: {', '.join(users) or 'none'})?", yes)
+        client.auth.role_delete(name)
+
+
+@role.command("grant")
+@with_connection
+def grant_permission(connection: Connection, name: str, right: Right, key: Key, prefix: Prefix = False) -> None:
+    """Give a role a permission."""
+    with connection.client() as client:
+        client.auth.role_grant(name, right.value, *_range(key, is_prefix=prefix))
+
+
+@role.command("revoke")
+@with_connection
+def revoke_permission(connection: Connection, name: str, key: Key, prefix: Prefix = False) -> None:
+    """Take a permission from a role."""
+    with connection.client() as client:
+        client.auth.role_revoke(name, *_range(key, is_prefix=prefix))
