@@ -38,6 +38,8 @@ from tools.pki import console
 from tools.pki.directory import CLIENT_PORT
 
 EXIT_BLOCKED: Final = 1
+NOT_FOUND: Final = 127
+"""The exit status of a shell."""
 
 ClientFile = Annotated[Path | None, typer.Option(exists=True, help="for etcd, as for etcdctl or in its variables")]
 User = Annotated[str, typer.Option(help="NAME:PASSWORD with the role root, or in ETCDCTL_USER; it is not stored")]
@@ -225,7 +227,9 @@ def _run_all(commands: list[str], wait_s: float) -> None:
     processes = [subprocess.Popen(each, shell=True) for each in commands]  # noqa: S602 - the operator's own
     try:
         for process in processes:
-            if process.wait(wait_s):
+            if process.wait(wait_s) == NOT_FOUND:
+                raise ActdError(f"`{process.args!s}` was not found")
+            if process.returncode:
                 _say(f"`{process.args!s}` has ended with status {process.returncode}.")
     finally:  # or one would stop etcd after the switch was taken back
         for process in [each for each in processes if each.poll() is None]:

@@ -169,3 +169,4 @@ class Switch:
             lift()
         except (ActdError, actd.ActdError) as error:
             self._say(f"etcd may still refuse writes ({error}). Repeat this command, or start etcd and run {UNDO}.")
+            self._say("If actd is lost for good, run `actd migrate cancel --force`.")
