@@ -305,7 +305,8 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None, now_ms:
     # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
     for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):
         store.engine.write([(key, None) for key in store.engine.scan_keys(start, end)])
-    store.engine.delete_range(SOURCE_PREFIX, SOURCE_END)  # the backup of a copy gives an ordinary cluster
+    if store.follows:  # the backup of a copy gives an ordinary cluster
+        store.engine.delete_range(SOURCE_PREFIX, SOURCE_END)
     store.engine.write([(STATE_KEY, pack_state(state))])
     return state
 

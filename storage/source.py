@@ -27,6 +27,10 @@ class SourceStore:
         self.alarms = AlarmStore(engine, SOURCE_PREFIX)
         self.batches = AppliedBatches(engine, SOURCE_PREFIX)
 
+    @property
+    def has_followed(self) -> bool:
+        return self._state.number > 0
+
     def admit(self, feed: Feed, changes: dict[bytes, bytes | None]) -> bool:
         """Record the feed in `changes` and return True, or return False if it was made for another state."""
         if feed.number != self._state.number or self.is_following == (feed.action == "begin"):

@@ -19,7 +19,9 @@ import typer
 from actd.endpoints import default_directory
 from actd.units import size_text
 from actors.feeder.client import LocalClient
+from actors.feeder.peers import is_open
 from actors.feeder.position import Position
+from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS, RESTORING_DIR, DataDirectory, has_identity
 from actors.supervisor.ports import check_ports, is_locked
 from actors.tls.certificates import check_tls
@@ -132,6 +134,12 @@ class Follower:
                 raise ConfigError("describe the new node: give --host as for `actd init`, or its flags after `--`")
             check_empty(self.data_dir)
 
+    def flag(self, name: str) -> str:
+        """Return the text of one of the node's flags; a new one of `actd init` has none."""
+        if self._directory is None:
+            return self._settings.given.get(name, "")
+        return self._directory.settings().given.get(name, "") if self.has_data else ""
+
     def prepare(self, backup_url: str, backup_recipients: str) -> NewNode:
         """Return the new node, after the checks of its start. One of `actd init` gets all its files but the data."""
         shared = init.backup_flags(backup_url, backup_recipients)
@@ -143,6 +151,14 @@ class Follower:
         self._settings.given |= {"initial-cluster-state": "new", "initial-cluster-token": secrets.token_hex(16)}
         node = plan(self._settings, actd.resolve, has_data=False)
         check_ports([node.node])
+        for member in node.founding.initial_members:  # this can be a member that has lost its disk
+            if member.name != node.node.name and any(map(is_open, member.peer_urls)):
+                raise ConfigError(
+                    f"{member.name} runs already, so this cluster may exist; start this node with only its flags and "
+                    "--initial-cluster-state=existing. For a new cluster, stop the others until this one runs"
+                )
+        if self._directory is None and not (address := node.node.peer_listeners[0]).is_local:
+            init.check_uncalled(address.url, LISTEN_MS / 1000)
         list(check_tls(node.node, is_alone=len(node.founding.initial_members) == 1))
         if node.config.backup is not None:
             if node.config.backup.restore_at_start:

@@ -49,6 +49,7 @@ from tools.pki.directory import CLIENT_PORT
 from tools.restore import NewNode, restoring
 
 HERE: Final = "here"
+READABLE: Final = "readable"
 QUIET_S: Final = 3.0
 """A source that takes writes uploads within this time, unless its interval is longer."""
 EXIT_PROBLEM: Final = 1
@@ -86,15 +87,14 @@ def _source(settings: FeederSettings, generation: int | None, delay_s: int) -> t
     index, (cluster, began_ms) = max([history.spans[-1].first.index, *due]), history.generation
     source = Source(settings.url, f"{ENTRY_PREFIX}{index}", list(settings.identities), began_ms)
     source.check_keys()
-    ends = ends_of(catalog.with_data())
+    typer.echo(f"Following {catalog.title(history)}.")
+    ends = ends_of(catalog.with_data(), are_drills=bool(generation))
     position = Position(source="backup", cluster=cluster, generation=began_ms, index=index, ends=ends, delay_s=delay_s)
     (feeds := BackupFeeds(open_archive(settings.url, settings.identities))).look(position)
     return source, position.model_copy(update={"crc": feeds.crc_at(index)})
 
 
 def _copy(source: Source, position: Position, node: NewNode, settings: FeederSettings) -> None:
-    if settings.identities and node.config.backup and not node.config.backup.recipients:
-        raise ConfigError("the standby's own backup would not be encrypted; give --backup-recipients")
     with restoring(node.data_dir) as target:
         store = source.replay(target / RESTORING_DIR)
         with closing(store.engine):
@@ -111,8 +111,9 @@ def _copy(source: Source, position: Position, node: NewNode, settings: FeederSet
 
 
 def _attach(node: LocalClient, settings: FeederSettings, generation: int | None, delay_s: int | None) -> None:
-    if not settings.identities and (known := read_settings(node.data_dir)):
-        settings = settings.model_copy(update={"identities": known.identities})
+    if known := read_settings(node.data_dir):  # after a rotation, the earlier files need the earlier key
+        keys = dict.fromkeys([*filter(Path.exists, known.identities), *settings.identities])
+        settings = settings.model_copy(update={"identities": tuple(keys)})
     state, feeds = node.state(), BackupFeeds(open_archive(settings.url, settings.identities))
     position = _position(state)
     if not state.is_following:
@@ -124,8 +125,8 @@ def _attach(node: LocalClient, settings: FeederSettings, generation: int | None,
         Source(
             settings.url, f"{ENTRY_PREFIX}{span.last.index}", list(settings.identities), position.generation
         ).check_keys()
-    ends = ends_of(feeds.histories) if generation else position.ends
-    for began_ms in dict(ends).keys() - dict(position.ends):
+    ends = ends_of(feeds.histories, are_drills=True) if generation else position.ends
+    for began_ms in dict(set(ends) - set(position.ends)).keys() - {position.generation}:
         typer.echo(f"Generation {began_ms} now counts as a drill: this standby will never have its writes.")
     node.note(is_paused=False, ends=ends, delay_s=position.delay_s if delay_s is None else delay_s)
     clear_feeder(node.data_dir)
@@ -155,6 +156,12 @@ def start(
     follower = Follower(flags, host, node_dir, port, systemd=systemd)
     delay_s = console.seconds("--delay", delay, 0) if delay else None
     settings = FeederSettings(url=url, identities=tuple(Path.absolute(each) for each in identity or ()))
+    if (
+        identity
+        and (backup_url or follower.flag("backup-url"))
+        and not (backup_recipients or follower.flag("backup-recipients"))
+    ):
+        raise ConfigError("the standby's own backup would not be encrypted; give its members backup-recipients")
     if follower.is_running:
         with exclusive(node := LocalClient(follower.data_dir)):
             return _attach(node, settings, generation, delay_s)
@@ -192,13 +199,13 @@ class Promotion:
         self._node, self._to, self._until_ms = node, to, math.inf
         self._feeds: BackupFeeds | None = None
         self._ends = ends_of([])
-        if to not in (END, HERE):
+        if to not in (END, HERE, READABLE):
             try:
                 moment = parse_moment(to)
             except ValueError as error:
                 raise ConfigError(f"--to: {error}") from None
             if not isinstance(moment, datetime):
-                raise ConfigError("--to: give end, here or a time; `actd restore` takes a revision")
+                raise ConfigError("--to: give end, readable, here or a time; `actd restore` takes a revision")
             self._until_ms = round(moment.timestamp() * 1000)
 
     def look(self, state: SourceState, *, force: bool) -> list[str]:
@@ -216,15 +223,16 @@ class Promotion:
             self._feeds, problems = feeds, list(feeds.problems(state))
         except (ActdError, OSError) as error:
             problems = [f"the backup cannot be read: {error}"]
-        reach = self._feeds and self._feeds.history.reach(Point(position.index, 0, 0, 0))
-        if problems and self._to != HERE and not (reach and reach.unix_ms >= self._until_ms):
-            raise ActdError(f"{problems[0]}. Or give up what follows {_text(state)} with --to here")
+        reach = self._feeds.reach(state) if self._feeds else None
+        if problems and self._to not in (HERE, READABLE) and not (reach and reach.unix_ms >= self._until_ms):
+            raise ActdError(f"{problems[0]}. Or take what there is with --to readable")
         self._check_quiet(state, force=force)
         lines = [f"Later writes are LOST, since {each.partition(';')[0]}." for each in problems]
         if self._feeds is not None and self._feeds.history.files:
             end, stored_ms = point_text(self._feeds.history.end), max(self._feeds.history.stored_ms.values(), default=0)
             age = duration_text(max(time.time() - stored_ms / 1000, 0))
-            kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, f"It gets all up to {self._to}")
+            kept = f"It gets all up to {point_text(reach) if reach and self._to == READABLE else self._to}"
+            kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, kept)
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
         return lines + [
             f"Generation {other.generation.began_ms} has writes up to {point_text(other.end)}. They are LOST."
@@ -246,10 +254,14 @@ class Promotion:
             has_moved = planned.is_paused and self._to == HERE and position.index != planned.index
             if has_moved or position.unix_ms > self._until_ms:
                 raise ActdError(f"the standby has gone on to {_text(state)}; `actd restore` gives an earlier moment")
-            feed = feeds.make(state, self._until_ms, is_exact=self._to != END) if feeds and self._to != HERE else None
+            feed = (
+                feeds.make(state, self._until_ms, is_exact=self._until_ms < math.inf)
+                if feeds and self._to != HERE
+                else None
+            )
             if feed is None:
                 is_short = feeds and not feeds.held_ms and position.index < feeds.history.end.index
-                if is_short and self._to != HERE and position.unix_ms < self._until_ms:
+                if is_short and self._to not in (HERE, READABLE) and position.unix_ms < self._until_ms:
                     raise ActdError(f"the backup leads only to {_text(state)}; repeat this command")
                 typer.echo(f"It has {_text(state)}.")
                 highest = max([state.revision, *(each.end.revision for each in histories)])
@@ -262,7 +274,9 @@ class Promotion:
 @app.command()
 def promote(
     data_dir: DataDir = None,
-    to: Annotated[str, typer.Option(help="`end` of the backup, `here`, or a time; by default the end")] = "",
+    to: Annotated[
+        str, typer.Option(help="`end` of the backup, `readable`, `here`, or a time; by default the end")
+    ] = "",
     force: Annotated[bool, typer.Option("--force", help="although the source still writes, as in a drill")] = False,
     yes: Yes = False,
 ) -> None:
@@ -274,7 +288,10 @@ def promote(
             if position.delay_s and not to:
                 raise ConfigError("this standby is behind on purpose; give --to end, --to here, or --to with a time")
             promotion = Promotion(node, to or END)
-            if position.delay_s and to != END:  # or the mistake that it is to escape could arrive meanwhile
+            if position.delay_s and to not in (
+                END,
+                READABLE,
+            ):  # or the mistake that it is to escape could arrive meanwhile
                 state = node.note(is_paused=True)
                 typer.echo("The standby is paused until it is promoted, or you repeat `actd standby URL`.")
             plan = [

@@ -286,9 +286,11 @@ def run(context: ProcessContext) -> int:
         )
     except (ActdError, OSError) as error:
         feeder, retry_at = Feeder(settings), time.monotonic() + SILENT_S
-        feeder.failures["start"] = (
-            f"the feeder cannot start: {error}; if that lasts, repeat the command that has made it"
-        )
+        remedy = "if that lasts, repeat the command that has made it"
+        with suppress(ActdError):
+            if not feeder.read_state().is_following:
+                remedy = f"it would only watch the former source, so you can delete {FEEDER_SETTINGS}"
+        feeder.failures["start"] = f"the feeder cannot start: {error}; {remedy}"
     feeder.spawn(feeder.report)
     while read_settings(LOCKED_DIR) == settings and time.monotonic() < retry_at:
         if feeder.is_needless:

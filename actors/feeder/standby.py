@@ -18,6 +18,7 @@ from protocol.commands import CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind, check_checksums, decode_upkeep, has_doubtful_time, time_of
 from protocol.errors import Corruption
 from protocol.feed import Feed, SourceEntry, SourceState
+from protocol.types import COUNT_MAX
 from protocol.versions import NEWEST, cluster_version_of, require_readable
 
 COPY_ANEW: Final = "make the standby again with empty directories"
@@ -66,24 +67,30 @@ class BackupFeeds:
         """A source that is rolled back together with its bucket keeps its generation."""
         return position.crc is not None and self.crc_at(position.index) not in (None, position.crc)
 
+    def reach(self, state: SourceState) -> Point:
+        """Return how far the listed files lead the standby."""
+        position = Position.of(state)
+        own = Point(position.index, 0, state.revision, position.unix_ms)
+        return own if self._has_parted(position) else self.history.reach(own)
+
     def problems(self, state: SourceState) -> Iterator[str]:
         """Yield why the standby will not get all that the source has, as of the last `look`."""
         position, history = Position.of(state), self.history
-        own = Point(position.index, 0, state.revision, position.unix_ms)
         if history.end.index < position.index:
             yield f"the backup no longer has entry {position.index} of generation {position.generation}; check its URL"
         elif self._has_parted(position):
             yield f"the backup has another past than this standby, as after a rollback; to follow it, {COPY_ANEW}"
-        elif not history.leads_to(own, Target()):
-            reach, end = point_text(history.reach(own)), point_text(history.end)
+        elif not history.leads_to(self.reach(state), Target()):
+            reach, end = point_text(self.reach(state)), point_text(history.end)
             yield f"the backup has a gap or a damaged file after {reach}, and ends with {end}; {COPY_ANEW}"
         try:
             history.check_seen()
         except ArchiveError:
             yield "not all members of the source are known to write to this backup; see `actd backup list`"
-        for began_ms in dict(ends_of(self.histories)).keys() - dict(position.ends):
+        known = dict(position.ends) | {position.generation: COUNT_MAX}
+        for began_ms in [each for each, end in ends_of(self.histories) if end > known.get(each, 0)]:
             yield (
-                f"the backup has the new generation {began_ms}, in which its cluster may go on; {COPY_ANEW}. If that "
+                f"the backup has writes in generation {began_ms}, where its cluster may go on; {COPY_ANEW}. If that "
                 f"is a drill, repeat `actd standby URL` with --generation {position.generation}"
             )
 
@@ -105,10 +112,11 @@ class BackupFeeds:
         )
         for entry in entries[position.index + 1 - entries[0].index :]:
             is_unknown = has_doubtful_time(entry) and entry.index > due
-            if is_exact and is_unknown:
-                raise SourceProblem(f"times after revision {state.revision} are doubtful; use --to here or --to end")
             made_ms = stored_ms * is_unknown if has_doubtful_time(entry) else time_of(entry) or 0
             self.held_ms = made_ms * (made_ms > until_ms)
+            later = [each for each in self.history.points if each.index >= entry.index] if self.held_ms else []
+            if is_exact and (is_unknown or any(self.history.latest_ms(each) <= until_ms for each in later)):
+                raise SourceProblem(f"times after revision {state.revision} are doubtful; use --to here or --to end")
             if self.held_ms or (fed and (size + len(entry.data) > FEED_BYTES or commands >= FEED_COMMANDS)):
                 break
             fed.append(_translated(entry))
@@ -134,9 +142,9 @@ class BackupFeeds:
         return True
 
 
-def ends_of(histories: list[History]) -> tuple[tuple[int, int], ...]:
-    """Return the value for `Position.ends`."""
-    return tuple((each.generation.began_ms, each.end.index) for each in histories)
+def ends_of(histories: list[History], *, are_drills: bool = False) -> tuple[tuple[int, int], ...]:
+    """Return the value for `Position.ends`. Drills may grow."""
+    return tuple((each.generation.began_ms, COUNT_MAX if are_drills else each.end.index) for each in histories)
 
 
 def _crc_of(entry: Entry) -> int:

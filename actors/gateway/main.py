@@ -123,8 +123,8 @@ def _client_ports(
         yield port(addresses, shared, all_pages)
     for addresses in addresses_by_socket(context.node.inherited_listeners):
         inherited = port(addresses, shared, all_pages)
-        # Not before: etcd must be able to start again. A member that is behind cannot know whose turn it is.
-        inherited.may_listen = lambda: core.watermark.is_caught_up and core.is_following is False
+        # Only after a switch: etcd must be able to start again, and its clients must not find another store.
+        inherited.may_listen = lambda: core.watermark.is_caught_up and core.has_followed and not core.is_following
         yield inherited
     for address in context.node.metrics_listeners:
         yield port((address,), GrpcServerState(shared.dispatcher, {}, limits, shared.health), monitoring_pages)

@@ -98,6 +98,7 @@ class StoreProgressed(LocalMessage):
     v2_expiry_ns: int = 0
     copied_at: Index | None = None
     last_batch: tuple[int, int] = (0, 0)
+    has_followed: bool = False
     is_following: bool = False
 
 

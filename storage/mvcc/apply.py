@@ -218,8 +218,8 @@ class CommandHandlers:
             if feed.tables is not None:
                 self.auth.replace(feed.tables)
                 self.revision = self.leases.replace(dict(feed.tables.leases), Index(self.applied + 1), self.revision)
-            if feed.action == "end":
-                self._end_following(feed.skip_to)
+            if feed.action in ("begin", "end"):
+                self._hand_over(feed.skip_to)
         finally:
             stamps.end_entry(self.revision)
             stamps.is_muted, self._room, self._source_index = False, room, None
@@ -235,8 +235,8 @@ class CommandHandlers:
             expired = [GrantedLease._make(each) for each in entry.expired]
             self.revision = self.leases.expire(expired, self.revision, unwritten)
 
-    def _end_following(self, skip_to: int) -> None:
-        """Leases begin with their full time, because no keep-alive is in a log."""
+    def _hand_over(self, skip_to: int) -> None:
+        """Leases begin with their full time, because no keep-alive is in a log, and etcd never forgets a rest."""
         for lease, record in self.leases.all_records():
             if record.remaining_ms >= 0:
                 self.leases.record_remaining(lease, record.granted, -1)

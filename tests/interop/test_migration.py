@@ -225,6 +225,9 @@ def test_switch_is_taken_back_if_etcd_goes_on(tmp_path: Path) -> None:
             assert takes_writes(site.old) == (end is FlagNode.stop)
         assert "a switch is unfinished" in site.migrate("status", status=1)
         site.migrate("cancel", "--yes")
+        site.actd.kill_everything()
+        site.actd.launch("n1")
+        site.await_status("was cancelled")
         assert (takes_writes(site.old), takes_writes(site.new), len(site.old.members())) == (True, False, 1)
 
 
@@ -263,6 +266,15 @@ def test_etcd_that_has_the_same_id_and_another_past_is_not_followed(tmp_path: Pa
         shutil.rmtree(site.etcd.data)
         site.start_etcd()
         assert "it was restored" in run_actd(*site.start_arguments("n1", "--yes"), status=2)
+
+
+@pytest.mark.long
+def test_cluster_without_a_switch_leaves_etcd_its_port(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, INSTALLED) as site:
+        site.etcd.kill_everything()
+        site.actd.launch("n1", "--initial-cluster-state=new")
+        site.new.put("a", "")
+        assert not takes_writes(site.old)
 
 
 @pytest.mark.long

@@ -128,6 +128,6 @@ def test_gap_in_the_backup_stops_the_standby_and_its_promotion(stack: ExitStack,
         file.unlink(missing_ok=True)
     sites.second.launch("n1")
     await_output("has a gap", "standby", "status", sites.data)
-    assert "--to here" in sites.promote("--yes", status=2)
-    sites.promote("--to=here", "--yes")
+    assert "--to readable" in sites.promote("--yes", status=2)
+    sites.promote("--to=readable", "--yes")
     assert [each.key for each in sites.standby.get_prefix("")] == [b"first"]

@@ -66,15 +66,6 @@ def _etcd(known: FeederSettings | None, endpoints: str, user: str, *files: Path 
     return Etcd(known.model_copy(update=fields), user)
 
 
-def _known(node: LocalClient, position: Position) -> FeederSettings | None:
-    """The members that `start` was given can have been replaced."""
-    if (known := read_settings(node.data_dir)) is None:
-        return None
-    scheme = "https:" if known.client_tls.ca or any("https:" in each for each in known.endpoints) else "http:"
-    urls = [url for each in position.others for url in each.client_urls if url.startswith(scheme)]
-    return known.model_copy(update={"endpoints": (*known.endpoints, *urls)})
-
-
 def _clean_up_on_signals() -> None:
     """A terminal that is closed must not leave etcd with a learner or a fence."""
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -190,7 +181,7 @@ def switch(
         position = following_position(state)
         for name in set(gone or ()) - {each.title for each in position.others}:
             raise ConfigError(f"--gone {name}: etcd has no such member; see `actd migrate status`")
-        etcd = _etcd(_known(node, position), endpoints, user, cacert, cert, key, cluster=position.cluster)
+        etcd = _etcd(read_settings(node.data_dir), endpoints, user, cacert, cert, key, cluster=position.cluster)
         steps = Switch(node, etcd, _say)
         if undo:
             return steps.undo()
@@ -260,10 +251,12 @@ def cancel(
     if isinstance(own, Position) and own.ended_s:
         raise ActdError(SWITCHED)
     etcd = _etcd(known, endpoints, user, cacert, cert, key, cluster=own.cluster)
-    nameless = {each.id: each.peer_urls[0] for each in etcd.members() if not each.name}
+    members, fences = etcd.members(), set(etcd.fences())
+    nameless = {each.id: each.peer_urls[0] for each in members if not each.name}
     ending = learner_url or f":{LEARNER_PORT}"
     learner = own.learner or next((each for each, url in nameless.items() if url.endswith(ending)), 0)
-    is_fence_raised = bool(learner) and learner in etcd.fences()
+    learner = learner or max(fences - {each.id for each in members}, default=0)  # somebody has removed it
+    is_fence_raised = bool(learner) and learner in fences
     if not learner and nameless:
         raise ConfigError(f"if the feeder is at {' or '.join(nameless.values())}, give that as --learner-url")
     if is_fence_raised and not isinstance(own, Position) and not force:

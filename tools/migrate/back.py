@@ -22,6 +22,7 @@ from protocol.protobuf.rpc_pb2 import SnapshotResponse
 from storage.engine.disk import PosixDisk
 from tools.follower import confirm
 
+WAL_DIR: Final = "If etcd has --wal-dir, REMOVE that flag: it would apply its old log to the new data."
 NOTE_FILE: Final = "made-by-actd"
 """Tells which stop of the writes the directories are from."""
 
@@ -64,6 +65,7 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
     for member in members:
         typer.echo(f"    {target / member.name}: for {','.join(member.peer_urls)}")
     typer.echo("Put each in the place of its member's data directory, stop all nodes of actd, and start etcd.")
+    typer.echo(WAL_DIR)
 
 
 def stay(node: LocalClient, gone: Sequence[str], *, yes: bool) -> None:
@@ -116,6 +118,7 @@ def _plan(members: tuple[EtcdMember, ...], target: Path, took_s: float) -> list[
         "actd stops its writes and its linearizable reads.",
         f"{target} gets a data directory for each member, with all revisions, leases and users, and a new cluster id.",
         f"Writes pause for about {math.ceil(took_s)} s, and then until you have copied those and started etcd.",
+        WAL_DIR,
         "Restart the clients that log in with a password: etcd lets a request with a simple token of actd wait.",
     ]
 

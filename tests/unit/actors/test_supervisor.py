@@ -307,7 +307,7 @@ def test_actor_that_hangs_is_killed(make_node: MakeNode, behaviour: str, how: st
     node = make_node({"wal": behaviour}, watchdog_timeout_ms=3000, max_restarts=0)
     assert node.supervisor.wait(60) == 1
     [hangs] = [line for line in node.log if line["event"] == "actor_hangs"]
-    assert (hangs["role"], hangs["last_message"]) == ("wal", "")
+    assert (hangs["role"], hangs.get("last_message")) == ("wal", None)
     [failed] = [line for line in node.log if line["event"] == "node_failed"]
     assert failed["reason"] == f"wal died 1 times in a row, last: hangs: {how}"
 
@@ -324,7 +324,7 @@ def test_actor_that_works_or_waits_for_a_disk_is_left_alone(make_node: MakeNode,
         return bool(busy) or node.supervisor.poll() is not None
 
     wait_until(reported, 60, "the log reports the busy actor")
-    assert [(line["role"], line["states"]) for line in busy] == [("applier", states)]
+    assert [(line["role"], line.get("states", "")) for line in busy] == [("applier", states)]
     (node.path / "release").touch()
     wait_until(lambda: node.received("applier", "ActorStarted"), 20, "the applier continues")
     assert len(node.starts("applier")) == 1

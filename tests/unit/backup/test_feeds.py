@@ -9,11 +9,11 @@ from test_archive import World
 from actors.feeder.position import Position, SourceProblem, feed_after
 from actors.feeder.standby import BackupFeeds, ends_of
 from protocol.commands import CommandKind, Origin, encode_batch
-from protocol.entries import EntryKind, GrantedLease
+from protocol.entries import EntryKind, GrantedLease, RemainingTtl
 from protocol.errors import ErrorCode
 from protocol.feed import Feed, SourceState
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import ClusterId, Incarnation
+from protocol.types import ClusterId, Incarnation, LeaseId
 from raft.configuration import Configuration
 from storage.etcd.requests import as_node
 from testing.chaos.random_requests.kv_requests import RequestMaker
@@ -122,7 +122,7 @@ def test_source_that_goes_on_under_another_id_is_reported() -> None:
     source.generation = source.generation._replace(cluster=ClusterId(7), began_ms=source.generation.began_ms + 1)
     source.copy()
     standby.follow()
-    assert "new generation" in next(standby.feeds.problems(standby.state))
+    assert "has writes in generation" in next(standby.feeds.problems(standby.state))
 
 
 def test_backup_that_was_rolled_back_with_its_source_is_not_followed() -> None:
@@ -135,3 +135,13 @@ def test_backup_that_was_rolled_back_with_its_source_is_not_followed() -> None:
         standby.follow()
     assert contents(standby) == contents(source)
     assert "another past" in next(standby.feeds.problems(standby.state))
+
+
+def test_leases_go_back_to_etcd_with_their_full_time() -> None:
+    standby = Standby(World())
+    standby.feed(feed_after(standby.state, {}, action="end"))
+    standby.grant(1, 70)
+    standby.upkeep(recorded=[RemainingTtl(LeaseId(1), standby.store.applied, 30_000)])
+    for remaining_ms in (30_000, -1):
+        assert [record.remaining_ms for _, record in standby.store.leases.all_records()] == [remaining_ms]
+        standby.feed(feed_after(standby.state, {}, action="begin"))
