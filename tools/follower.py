@@ -46,6 +46,7 @@ from tools.pki import console
 from tools.pki.directory import YEAR_S
 from tools.restore import NewNode, check_empty, with_log
 
+SPARE_BYTES: Final = 512 << 20
 QUOTA_SHARE_MAX: Final = 0.95
 TERM_MARGIN: Final = 10_000_000
 """For the source's later elections. Some clients take a lower term than before for that of a stale member."""
@@ -99,6 +100,13 @@ def obstacles(node: LocalClient) -> Iterator[str]:
             yield f"actd's member at {member.peerURLs[0]} is missing; start it with --initial-cluster-state=existing"
 
 
+def check_room(path: Path, needed_bytes: int) -> None:
+    """Raise `ConfigError` unless these bytes leave enough for a store that runs on the same volume."""
+    volume = next(each for each in (path, *path.absolute().parents) if each.exists())
+    if shutil.disk_usage(volume).free < needed_bytes + SPARE_BYTES:
+        raise ConfigError(f"{path}: needs {size_text(needed_bytes + SPARE_BYTES)} of free space")
+
+
 def clear_feeder(data_dir: Path) -> Path:
     """End a member's feeder, and return its directory, which is empty."""
     (data_dir / FEEDER_SETTINGS).unlink(missing_ok=True)
@@ -148,6 +156,7 @@ class Follower:
             self._settings = self._directory.settings()
         elif shared:
             raise ConfigError("--backup-url belongs among the node's flags, after `--`")
+        may_found = self._settings.text("initial-cluster-state") == "new"
         self._settings.given |= {"initial-cluster-state": "new", "initial-cluster-token": secrets.token_hex(16)}
         node = plan(self._settings, actd.resolve, has_data=False)
         check_ports([node.node])
@@ -165,7 +174,9 @@ class Follower:
                 raise ConfigError("a copy cannot restore itself, because it would then take writes; remove that flag")
             init.check_unused(node.config.backup.url, "a copy needs an empty one for its own backup")
         if others := [each.name for each in node.founding.initial_members if each.name != node.node.name]:
-            typer.echo(f"When this node runs, start {', '.join(others)} with --initial-cluster-state=existing.")
+            if may_found:
+                raise ConfigError("give all members --initial-cluster-state=existing, or some found an empty cluster")
+            typer.echo(f"When this node runs, start {', '.join(others)} with their flags.")
         return NewNode(node.config, node.node.name, node.founding, self.data_dir)
 
     def run(self, *, no_run: bool) -> None:

@@ -199,6 +199,8 @@ class Promotion:
         self._node, self._to, self._until_ms = node, to, math.inf
         self._feeds: BackupFeeds | None = None
         self._ends = ends_of([])
+        self._promised = 0
+        """The entry that the plan says it will reach, unless its time comes first."""
         if to not in (END, HERE, READABLE):
             try:
                 moment = parse_moment(to)
@@ -227,6 +229,7 @@ class Promotion:
         if problems and self._to not in (HERE, READABLE) and not (reach and reach.unix_ms >= self._until_ms):
             raise ActdError(f"{problems[0]}. Or take what there is with --to readable")
         self._check_quiet(state, force=force)
+        self._promised = reach.index if reach and self._to != HERE else 0
         lines = [f"Later writes are LOST, since {each.partition(';')[0]}." for each in problems]
         if self._feeds is not None and self._feeds.history.files:
             end, stored_ms = point_text(self._feeds.history.end), max(self._feeds.history.stored_ms.values(), default=0)
@@ -260,8 +263,7 @@ class Promotion:
                 else None
             )
             if feed is None:
-                is_short = feeds and not feeds.held_ms and position.index < feeds.history.end.index
-                if is_short and self._to not in (HERE, READABLE) and position.unix_ms < self._until_ms:
+                if position.index < self._promised and not (feeds and feeds.held_ms):
                     raise ActdError(f"the backup leads only to {_text(state)}; repeat this command")
                 typer.echo(f"It has {_text(state)}.")
                 highest = max([state.revision, *(each.end.revision for each in histories)])

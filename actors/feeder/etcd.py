@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import groupby
 from typing import Final
 
-from actors.feeder.learner import ATTACH_AGAIN, Learner, snapshot_file
+from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW, Learner, snapshot_file
 from actors.feeder.position import FEED_BYTES, FEED_COMMANDS, EtcdMember, Position, SourceProblem, feed_after
 from protocol.commands import COMMAND_BYTES_MAX, Command, CommandKind
 from protocol.feed import Feed, SourceEntry, SourceState, Tables
@@ -24,7 +24,6 @@ TIMELY_S: Final = 1.0
 """The most by which the time of a revision is later than in etcd."""
 BLIND_S_MAX: Final = 5.0
 """etcd can have a quorum without a leader for so long, and nobody lifts the fence, writes and stops it meanwhile."""
-COPY_ANEW: Final = "run `actd migrate cancel`, and start again with empty directories"
 
 
 def is_fenced(state: SourceState) -> bool:

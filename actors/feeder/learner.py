@@ -25,6 +25,7 @@ FREE_BYTES_MIN: Final = 256 << 20
 """Beyond these it falls silent, as if it were down: etcd can have the same memory and disk."""
 ENTRY_BYTES: Final = 200
 """The memory of an entry besides its data."""
+COPY_ANEW: Final = "run `actd migrate cancel`, and start again with empty directories"
 ATTACH_AGAIN: Final = "run `actd migrate start` again on this member"
 
 
@@ -42,6 +43,8 @@ class Learner:
         self._unwritten: list[Entry] = []
         self._released_bytes = 0
         self.first: int = wal.mark.index
+        self._first_term: int = wal.mark.term
+        """0 if it is unknown."""
         self.commit: int = max(wal.hard_state.commit, self.first)
         self.term: int = wal.hard_state.term
         self.leader = 0
@@ -89,8 +92,12 @@ class Learner:
             self.problem = str(problem)
 
     def _holds(self, index: int, term: int) -> bool:
-        if not self.first < index <= self.last:
-            return index <= self.first
+        if index > self.last:
+            return False
+        if index <= self.first:
+            if 0 < self._first_term < term or (index == self.first and term < self._first_term):
+                raise _rolled_back()
+            return True
         is_same = self._entries[index - self.first - 1].term == term
         if not is_same and index <= self.commit:
             raise _rolled_back()
@@ -119,7 +126,7 @@ class Learner:
         if not self._holds(index, term):
             self._write()
             self._wal.set_mark(LogMark(Index(index), Term(term), b"", snapshot_file(index)))
-            self._entries, self._bytes, self.first = [], 0, index
+            self._entries, self._bytes, self.first, self._first_term = [], 0, index, term
         self.commit = max(self.commit, index)
         self._reply(APPEND_REPLY, index=index)
 
@@ -158,6 +165,7 @@ class Learner:
         if done := self._entries[: max(0, index - self.first)]:
             del self._entries[: len(done)]
             self.first, self.commit = done[-1].index, max(self.commit, done[-1].index)
+            self._first_term = done[-1].term
             self._bytes -= _bytes_of(done)
             self._released_bytes += _bytes_of(done)
             if self._released_bytes >= SEGMENT_BYTES:
@@ -177,4 +185,4 @@ def _bytes_of(entries: list[Entry]) -> int:
 
 
 def _rolled_back() -> SourceProblem:
-    return SourceProblem("etcd has another history than before; `actd migrate cancel`, and start with new directories")
+    return SourceProblem(f"etcd has another history than before; {COPY_ANEW}")

@@ -17,8 +17,8 @@ import structlog
 from actors.feeder import peers
 from actors.feeder.client import LocalClient, NodeUnreachable
 from actors.feeder.comparison import CompactionHashes, compare, is_small
-from actors.feeder.etcd import COPY_ANEW, EtcdFeeds, is_fenced
-from actors.feeder.learner import ATTACH_AGAIN, Learner
+from actors.feeder.etcd import EtcdFeeds, is_fenced
+from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW, Learner
 from actors.feeder.position import Position, SourceProblem, feed_after
 from actors.feeder.settings import FeederSettings, read_settings
 from actors.feeder.standby import BackupFeeds, ends_of
@@ -109,7 +109,7 @@ class Feeder:
         return is_over or not position.source or position.learner != self.settings.learner
 
     def report(self) -> float:
-        problems = tuple(self.problems())
+        problems = tuple(dict.fromkeys(self.problems()))
         for problem in problems:
             if problem.partition(";")[2] not in [each.partition(";")[2] for each in self._logged]:  # the remedy
                 self._log.error("feeder_problem", reason=problem)
@@ -154,7 +154,9 @@ class EtcdFeeder(Feeder):
             first, entries = self._feeds.take(state)
         self.current_at = self._feeds.current_at
         version = transport.version.get("etcdcluster", "").rpartition(".")[0] or position.version
-        if (transport.members, version) != (position.members, position.version):
+        if transport.learner.problem.endswith(COPY_ANEW) and not position.mismatch:  # it must outlast this process
+            feed = feed_after(state, {"mismatch": transport.learner.problem.partition(";")[0]})
+        elif (transport.members, version) != (position.members, position.version):
             feed = feed_after(state, {"members": transport.members, "version": version})
         elif not (made := self._feeds.make(state, first, entries, time.monotonic())):
             return TURN_S
@@ -199,7 +201,8 @@ class EtcdFeeder(Feeder):
             return 0
         # While a stream is open, the last entries can be unread.
         silent = [each for each in members if each.id not in self._transport.dialled]
-        stopped = [each for each, is_running in peers.running(silent).items() if is_running is False]
+        found, gone = peers.running(silent).items(), Position.of(state).gone
+        stopped = [each for each, runs in found if runs is False or (runs is None and each.title in gone)]
         with self._transport.lock:
             self.has_seen_end = self._feeds.has_seen_end(state, stopped, time.monotonic()) and silent == members
         return TURN_S

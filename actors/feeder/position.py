@@ -49,6 +49,8 @@ class Position(Document):
     equal: tuple[int, int] | None = None
     """The revision and the Unix time of the last equal hash."""
     mismatch: str = ""
+    gone: tuple[str, ...] = ()
+    """The members whose silence the operator takes for their end."""
     is_going_back: bool = False
 
     generation: int = 0

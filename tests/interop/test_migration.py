@@ -9,7 +9,7 @@ import pytest
 from clusters import START_S, wait_until
 from etcd_versions import INSTALLED, VERSIONS
 from flag_nodes import FlagNode
-from migration_site import PASSWORD, MigrationSite, run_actd, running_etcd, takes_writes
+from migration_site import PASSWORD, MigrationSite, await_output, run_actd, running_etcd, takes_writes
 
 import actd
 from actors.feeder.client import LocalClient
@@ -72,6 +72,8 @@ def test_etcd_is_followed_replaced_and_restored(tmp_path: Path, version: str) ->
         assert "Writes pause for about" in site.go_back()
         assert contents(site.old) == before
         assert takes_writes(site.old)
+        site.actd.launch("n1")
+        await_output("it can have newer data", "migrate", "back", site.data, "--to", tmp_path / "back")
 
 
 @pytest.mark.long
@@ -275,6 +277,19 @@ def test_cluster_without_a_switch_leaves_etcd_its_port(tmp_path: Path) -> None:
         site.actd.launch("n1", "--initial-cluster-state=new")
         site.new.put("a", "")
         assert not takes_writes(site.old)
+
+
+@pytest.mark.long
+def test_etcd_whose_disk_was_rolled_back_is_not_followed(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, INSTALLED) as site:
+        site.follow()
+        shutil.copytree(site.etcd.data / "n1", tmp_path / "image")
+        for _ in range(5):
+            site.old.put("lost", "")
+        await_equal(site)
+        site.etcd.kill_everything()
+        site.etcd.launch("n1", f"--data-dir={tmp_path / 'image'}")
+        site.await_status("etcd has another history")
 
 
 @pytest.mark.long

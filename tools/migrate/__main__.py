@@ -20,6 +20,7 @@ from actd.units import duration_text
 from actors.feeder.client import LocalClient
 from actors.feeder.comparison import is_small
 from actors.feeder.etcd import is_fenced
+from actors.feeder.learner import COPY_ANEW
 from actors.feeder.position import Position
 from actors.feeder.settings import FeederSettings, TlsFiles, read_settings
 from config.flags.values import split
@@ -45,7 +46,9 @@ ClientFile = Annotated[Path | None, typer.Option(exists=True, help="for etcd, as
 User = Annotated[str, typer.Option(help="NAME:PASSWORD with the role root, or in ETCDCTL_USER; it is not stored")]
 Endpoints = Annotated[str, typer.Option(help="etcd's client URLs; by default those of `start`")]
 PeerFile = Annotated[Path | None, typer.Option(exists=True, help="as for a member of etcd on this machine")]
-Gone = Annotated[list[str] | None, typer.Option(help="a member of etcd whose machine is off, and stays so")]
+Gone = Annotated[
+    list[str] | None, typer.Option(help="a member of etcd that counts as stopped if its address is silent")
+]
 LearnerUrl = Annotated[str, typer.Option(help=f"where etcd reaches the feeder; by default port {LEARNER_PORT}")]
 
 app = Command("migrate", __doc__)
@@ -112,6 +115,8 @@ def start(
         with exclusive(node := LocalClient(follower.data_dir)):
             position, report = following_position(node.state()), node.report()
             etcd = _etcd(settings, endpoints, user, cacert, cert, key, cluster=position.cluster)
+            if report and (hopeless := [each for each in report.problems if each.endswith(COPY_ANEW)]):
+                raise ActdError(hopeless[0])
             is_learner = any(each.id == position.learner and each.is_learner for each in etcd.members())
             if report is None or report.problems or not is_learner:
                 again = Start(etcd, position.learner)
@@ -207,7 +212,8 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
         "etcd gets the alarm CORRUPT, so its writes fail from then on, and no lease expires.",
         "Under any alarm, etcd 3.4 and 3.5 let every client change users. actd takes only the changes of root.",
         *([f"Run: {each}" for each in stop] or ["You stop every member of etcd. With --stop, the pause is shorter."]),
-        "Until then, Ctrl-C takes the switch back. SIGKILL loses nothing, and with watches saves about 10 s.",
+        "If the address of a member ends with it, as in a container, name it with --gone now.",
+        "While etcd runs, Ctrl-C takes the switch back. SIGKILL loses nothing, and with watches saves about 10 s.",
         f"When none of them runs, actd takes writes at {urls}, and at its --inherited-client-urls.",
         *[f"Note that actd has fewer voters ({len(voters)}) than etcd ({theirs})."] * (len(voters) < theirs),
     ]

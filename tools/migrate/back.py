@@ -18,10 +18,11 @@ from actors.feeder.position import EtcdMember, Position, feed_after
 from config.flags.translation import parse_initial_cluster
 from protocol.errors import ActdError, ConfigError
 from protocol.feed import SourceState
-from protocol.protobuf.rpc_pb2 import SnapshotResponse
+from protocol.protobuf.rpc_pb2 import SnapshotResponse, StatusResponse
 from storage.engine.disk import PosixDisk
-from tools.follower import confirm
+from tools.follower import check_room, confirm
 
+WAL_BYTES: Final = 128 << 20
 WAL_DIR: Final = "If etcd has --wal-dir, REMOVE that flag: it would apply its old log to the new data."
 NOTE_FILE: Final = "made-by-actd"
 """Tells which stop of the writes the directories are from."""
@@ -36,13 +37,16 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
             "this cluster has taken no writes, so its source has all; `actd migrate cancel` ends a migration"
         )
     members = _members(position, initial_cluster)
+    remedy = "it can have newer data, so stop and disable actd" if state.is_following else "stop it: it has old data"
+    _check_stopped([*members, *position.others], remedy)
     if not target.exists():
+        store_bytes = StatusResponse.FromString(node.call("Status")).dbSize
+        check_room(target, (len(members) + 1) * (2 * store_bytes + WAL_BYTES))
         program = shutil.which(tool) if tool else _find_tool(position.version)
         if program is None:
             raise ConfigError("give --etcdutl with the path of etcdutl, or for 3.4 of etcdctl, in your etcd's version")
         try:
             if not state.is_following:
-                _check_stopped(members, "stop it, because it has old data")
                 typer.echo("Rehearsing, while actd goes on...")
                 began = time.monotonic()
                 _write_directories(node, partial, members, program)
@@ -64,7 +68,8 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
     typer.echo(f"These have all writes up to revision {state.revision}:")
     for member in members:
         typer.echo(f"    {target / member.name}: for {','.join(member.peer_urls)}")
-    typer.echo("Put each in the place of its member's data directory, stop all nodes of actd, and start etcd.")
+    typer.echo("Unless etcd has run since then, put each in the place of its member's data directory.")
+    typer.echo("Stop and disable all nodes of actd, and start etcd.")
     typer.echo(WAL_DIR)
 
 

@@ -16,7 +16,7 @@ from actd.range_stream import PAGE_BYTES, PAGE_KEYS_MAX
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
 from actors.feeder.comparison import compare, is_small
-from actors.feeder.etcd import COPY_ANEW
+from actors.feeder.learner import COPY_ANEW
 from actors.feeder.position import EtcdMember, Position
 from actors.feeder.settings import FeederSettings
 from protocol.caller import ROOT

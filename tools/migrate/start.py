@@ -1,7 +1,6 @@
 """The start of a migration: a learner joins etcd, and its first snapshot becomes the store of a new cluster."""
 
 import re
-import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -15,8 +14,7 @@ import actd
 from actd.units import size_text
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
-from actors.feeder.etcd import COPY_ANEW
-from actors.feeder.learner import FREE_BYTES_MIN, Learner, snapshot_file
+from actors.feeder.learner import COPY_ANEW, Learner, snapshot_file
 from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
 from actors.feeder.transport import EtcdTransport, listen
@@ -31,7 +29,7 @@ from storage.engine.disk import PosixDisk, mapped
 from storage.engine.rocksdb import RocksEngine
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import StoreBuilder
-from tools.follower import clear_feeder, write_follower
+from tools.follower import check_room, clear_feeder, write_follower
 from tools.join import address_towards
 from tools.migrate.etcd import PROGRESS_S, Etcd
 from tools.migrate.switch import SWITCHED, UNDO
@@ -77,9 +75,8 @@ class Start:
 
     def plan(self, data_dir: Path, *, is_new: bool) -> list[str]:
         status, settings = self._status, self._settings
-        volume = next(each for each in (data_dir, *data_dir.absolute().parents) if each.exists())
-        if is_new and shutil.disk_usage(volume).free < (needed := COPIES * status.db_size_bytes + 2 * FREE_BYTES_MIN):
-            raise ConfigError(f"{data_dir}: needs {size_text(needed)} of free space")
+        if is_new:
+            check_room(data_dir, COPIES * status.db_size_bytes)
         return [
             f"Follow etcd {status.version}, cluster {settings.cluster:x} of {_names(settings.members)}:",
             *(f"Remove the earlier feeder {each.title} at {each.peer_urls[0]} from etcd." for each in self._old),
@@ -172,7 +169,7 @@ def following_position(state: SourceState) -> Position:
     if state.is_following and position.source == "etcd":
         return position
     if position.is_going_back:
-        raise ActdError("this cluster refuses writes since `actd migrate back`; repeat that, or add --undo to it")
+        raise ActdError("this cluster has gone back to etcd; unless that has run since, repeat or --undo `back`")
     if position.source == "backup":
         raise ActdError("this cluster is from a backup; see `actd standby status`")
     if state.is_following:

@@ -13,8 +13,8 @@ from typing import Final
 import actd
 from actd.units import duration_text
 from actors.feeder.client import LocalClient
-from actors.feeder.etcd import COPY_ANEW, is_fenced
-from actors.feeder.learner import ATTACH_AGAIN
+from actors.feeder.etcd import is_fenced
+from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW
 from actors.feeder.position import EtcdMember, Position, feed_after
 from protocol.errors import ActdError
 from protocol.feed import SourceState
@@ -93,6 +93,7 @@ class Switch:
     def finish(self, stop: Callable[[], None], gone: Collection[str], wait_s: float, *, force: bool) -> None:
         """Call `stop`, wait until etcd has stopped, and let actd take writes. Lift the fence if etcd goes on."""
         try:
+            self._node.note(gone=tuple(gone))
             stop()
             self._await_stop(gone, wait_s)
         except (Exception, KeyboardInterrupt):
@@ -161,7 +162,7 @@ class Switch:
         self._say("etcd has no fence, and takes writes.")
         try:
             self._etcd.compare_users(self._node)
-        except (ActdError, actd.ActdError) as error:
+        except (ActdError, actd.ActdError, ValueError) as error:
             self._say(f"Somebody may have changed its users meanwhile: {error}.")
 
     def _try(self, lift: Callable[[], object]) -> None:
