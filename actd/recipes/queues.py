@@ -4,15 +4,17 @@ Invariants: clients pass a double barrier only when all of the round have entere
 or lost their leases. Each element of a queue has at most one claim at a time, and is removed once.
 """
 
+import asyncio
 import uuid
+from contextlib import suppress
 from typing import NamedTuple
 
-from actd import calls
+from actd import calls, txn
 from actd._driver import Asyncio, Blocking, shared
 from actd.aio import AsyncClient
 from actd.calls import Key, LeaseLike, as_int, as_ttl, prefix_end
 from actd.client import Client
-from actd.errors import ActdError
+from actd.errors import ActdError, Unavailable
 from actd.leases import BaseLease
 from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, repeatable_txn
 from actd.recipes.locks import DEFAULT_TTL_S, LockQueue
@@ -221,7 +223,7 @@ class _Queue(Recipe[AnyClient]):
         Raises:
             CallTimedOut: no element was free for `timeout_s`.
             LeaseLost | LeaseNotFound: the lease has ended.
-            ActdError: after any other, end the lease, because it may have a claim.
+            Unavailable: with `outcome_unknown`, end the lease, because it may have a claim.
         """
         if not calls.lease_id(lease):
             raise ValueError("a claim needs a lease, such as that of `with client.lease(10) as lease`")
@@ -233,7 +235,14 @@ class _Queue(Recipe[AnyClient]):
                 continue
             key = self._claim_of(pair.key)
             claiming = (Put(key, own, lease=lease), Get(key))
-            done = await repeatable_txn(self._driver, *self._is_free(pair), then=claiming, otherwise=(Get(key),))
+            try:
+                done = await repeatable_txn(self._driver, *self._is_free(pair), then=claiming, otherwise=(Get(key),))
+            except (Unavailable, asyncio.CancelledError, KeyboardInterrupt) as error:
+                with suppress(ActdError):
+                    await repeatable_txn(self._driver, txn.value(key) == own, then=(Delete(key),))
+                if isinstance(error, Unavailable):  # a timeout must not look like an empty queue
+                    raise Unavailable(str(error), code=error.code, outcome_unknown=True) from error
+                raise
             found = done.results[-1]
             assert isinstance(found, RangeResult), "the last operation of both branches reads"
             if found and found.pairs[0].value == own:
