@@ -44,8 +44,8 @@ class SourceEntry(_Packed):
 class Tables(_Packed):
     """What has no history in a snapshot of the source, so that no commands lead to it."""
 
-    leases: list[tuple[_Signed, _Signed]]
-    """Each id with its time to live in seconds."""
+    leases: list[tuple[_Signed, _Signed]] | None
+    """Each id with its time to live in seconds. None leaves them as they are."""
     users: dict[str, bytes]
     roles: dict[str, bytes]
     is_auth_enabled: bool

@@ -409,6 +409,9 @@ class StoreBuilder:
 
     def _add_auth(self, file: BoltFile) -> int:
         changes = self._unwritten.changes
+        for key, _ in [*file.pairs(b"authRoles"), *file.pairs(b"authUsers")]:
+            if key.decode(errors="replace").encode() != key:
+                raise Corruption(f"the name {key!r} is not UTF-8; delete that user or role in etcd")
         for key, value in file.pairs(b"authRoles"):
             Role.FromString(value)
             changes[ROLE + key] = value

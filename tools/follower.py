@@ -98,6 +98,8 @@ def obstacles(node: LocalClient) -> Iterator[str]:
     for member in MemberListResponse.FromString(node.call("MemberList")).members:
         if not member.name:
             yield f"actd's member at {member.peerURLs[0]} is missing; start it with --initial-cluster-state=existing"
+        elif status.header.member_id != member.ID and not any(map(is_open, member.peerURLs)):
+            yield f"actd's member {member.name} is down; start it, or remove it"
 
 
 def check_room(path: Path, needed_bytes: int) -> None:

@@ -42,7 +42,7 @@ from tools.follower import (
     obstacles,
     write_follower,
 )
-from tools.init import BackupRecipients, BackupUrl
+from tools.init import BACKUP_FLAGS, BackupRecipients, BackupUrl
 from tools.local_node import DataDir
 from tools.pki import console
 from tools.pki.directory import CLIENT_PORT
@@ -104,8 +104,9 @@ def _copy(source: Source, position: Position, node: NewNode, settings: FeederSet
                 )
             require_readable(store.version, NEWEST)
             store.save_counts()
+        unix_ms = time.time_ns() // 1_000_000 if Point.of(store.state()).is_doubtful else store.unix_ms
         # As a fork it never writes to its source's backup, whatever URL a member is given.
-        write_follower(target, node, position.model_copy(update={"unix_ms": store.unix_ms}), Origin.FORK)
+        write_follower(target, node, position.model_copy(update={"unix_ms": unix_ms}), Origin.FORK)
         clear_feeder(target)
         settings.write(target)
 
@@ -162,6 +163,11 @@ def start(
         and not (backup_recipients or follower.flag("backup-recipients"))
     ):
         raise ConfigError("the standby's own backup would not be encrypted; give its members backup-recipients")
+    if follower.has_data and any(
+        given not in ("", follower.flag(name))
+        for name, given in zip(BACKUP_FLAGS, (backup_url, backup_recipients), strict=True)
+    ):
+        raise ConfigError("this node exists; set backup-url and backup-recipients in its configuration, and restart it")
     if follower.is_running:
         with exclusive(node := LocalClient(follower.data_dir)):
             return _attach(node, settings, generation, delay_s)

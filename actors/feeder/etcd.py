@@ -8,6 +8,8 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import groupby
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
 from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW, Learner, snapshot_file
 from actors.feeder.position import FEED_BYTES, FEED_COMMANDS, EtcdMember, Position, SourceProblem, feed_after
 from protocol.commands import COMMAND_BYTES_MAX, Command, CommandKind
@@ -22,8 +24,8 @@ from storage.snapshot_file import auth_state_in, compacted_in
 
 TIMELY_S: Final = 1.0
 """The most by which the time of a revision is later than in etcd."""
-BLIND_S_MAX: Final = 5.0
-"""etcd can have a quorum without a leader for so long, and nobody lifts the fence, writes and stops it meanwhile."""
+BLIND_S_MAX: Final = 8.0
+"""Nobody lifts the fence, writes and stops etcd so fast. A connection to a machine that is off lasts 5 s."""
 
 
 def is_fenced(state: SourceState) -> bool:
@@ -78,14 +80,22 @@ class EtcdFeeds:
         return feed_after(state, changes, entries=with_effect, is_timely=is_timely)
 
     def _translated(self, entry: LogEntry) -> SourceEntry:
-        command = command_of(*v3_request(entry), self._rules)
+        try:
+            command = command_of(*v3_request(entry), self._rules)
+        except DecodeError:
+            raise SourceProblem(f"entry {entry.index} has a name or password that is not UTF-8; {COPY_ANEW}") from None
         return SourceEntry(index=entry.index, commands=[command] if command else [])
 
     def _catch_up(self, state: SourceState, index: int) -> Feed:
         file = self._open_file(snapshot_file(index))
-        if state.alarms:  # they would refuse the revisions
+        if state.alarms or not Position.of(state).is_partial:
+            # Alarms would refuse the revisions, and a user that was deleted meanwhile must not see them.
             lifting = [_alarm(rpc.AlarmRequest.DEACTIVATE, *each) for each in state.alarms]
-            return feed_after(state, {"is_partial": True}, entries=[SourceEntry(index=index, commands=lifting)])
+            entries, users = (
+                [SourceEntry(index=index, commands=lifting)],
+                _tables(file).model_copy(update={"leases": None}),
+            )
+            return feed_after(state, {"is_partial": True}, entries=entries, tables=users)
         if compacted_in(file) > state.revision:
             raise SourceProblem(f"etcd has compacted revisions while the feeder was away; {COPY_ANEW}")
         known, self._missed = self._missed, None

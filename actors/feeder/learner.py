@@ -48,6 +48,8 @@ class Learner:
         self.commit: int = max(wal.hard_state.commit, self.first)
         self.term: int = wal.hard_state.term
         self.leader = 0
+        self.confirmed = 0
+        """The highest index that a leader has named as committed."""
         self.problem = ""
         """Why it has fallen silent for good."""
         self.readings: deque[tuple[float, int]] = deque(maxlen=QUESTIONS_MAX)
@@ -133,6 +135,7 @@ class Learner:
     def _note_reading(self, message: PeerMessage) -> None:
         if message.entries and (question := self._questions.pop(message.entries[0].data, None)):
             asked_at, commit = question
+            self.confirmed = max(self.confirmed, message.index)
             if message.index >= commit:
                 self.readings.append((asked_at, message.index))
 

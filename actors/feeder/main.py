@@ -299,7 +299,7 @@ def run(context: ProcessContext) -> int:
         if feeder.is_needless:
             (LOCKED_DIR / FEEDER_SETTINGS).unlink()
             shutil.rmtree(LOCKED_DIR / FEEDER_DIR, ignore_errors=True)
-            if feeder.state and Position.of(feeder.state).source:  # a unit can start the node by its first command
+            if feeder.state and Position.of(feeder.state).ended_s:  # a unit can start the node by its first command
                 (LOCKED_DIR / FEEDER_DIR).mkdir(mode=0o700, exist_ok=True)
         context.supervisor_link.progress.turned()
         time.sleep(REFRESH_S)

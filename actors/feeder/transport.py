@@ -193,12 +193,12 @@ class EtcdTransport:
                 return False
             head += piece
         message, disk = PeerMessage.FromString(bytes(head[8:end])), self.learner.disk
-        is_of_leader = (message.type, message.sender, message.term) == (
-            SNAPSHOT,
-            self.learner.leader,
-            self.learner.term,
-        )
-        if not is_of_leader or not self.learner.accepts(message):
+        learner, index, until = self.learner, message.snapshot.metadata.index, time.monotonic() + 3 * INTERVAL_S
+        while learner.confirmed < index and time.monotonic() < until:
+            time.sleep(FLUSH_S)
+        # Anybody can post, and etcd panics if an index is acknowledged that it lacks.
+        is_of_leader = (message.type, message.sender, message.term) == (SNAPSHOT, learner.leader, learner.term)
+        if not is_of_leader or not learner.accepts(message) or index > learner.confirmed:
             return False
         partial_file = self.directory / "snapshot.partial"
         with self._receiving:

@@ -217,6 +217,7 @@ class CommandHandlers:
                 self._apply_source_entry(entry, origin)
             if feed.tables is not None:
                 self.auth.replace(feed.tables)
+            if feed.tables is not None and feed.tables.leases is not None:
                 self.revision = self.leases.replace(dict(feed.tables.leases), Index(self.applied + 1), self.revision)
             if feed.action in ("begin", "end"):
                 self._hand_over(feed.skip_to)

@@ -171,7 +171,13 @@ def applies_repeated_batches(monkeypatch: pytest.MonkeyPatch) -> type[Production
 @planted("applied batch numbers that are lost in a restart", FLUSHES, DIFFERS)
 def forgets_applied_batches(monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """A batch that is repeated after the restart counts as new."""
-    monkeypatch.setattr(AppliedBatches, "load", lambda _self, _key, _data: None)
+    load = AppliedBatches.__init__
+
+    def forget(self: AppliedBatches, *arguments: Any) -> None:
+        load(self, *arguments)
+        self._windows.clear()
+
+    monkeypatch.setattr(AppliedBatches, "__init__", forget)
     return ProposesTwice
 
 

@@ -89,7 +89,7 @@ def failed_upload_counts_as_done(patch: pytest.MonkeyPatch) -> None:
 
 def clean_up_takes_too_much(patch: pytest.MonkeyPatch) -> None:
     """Litestream #1084: a gap after its own clean-up."""
-    patch.setattr(plans, "deletions", lambda catalog, cluster, now, keep: deletions(catalog, cluster, now, keep // 4))
+    patch.setattr(plans, "deletions", lambda catalog, cluster, now, keep: deletions(catalog, cluster, now, keep // 50))
 
 
 def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:

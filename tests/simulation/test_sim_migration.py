@@ -20,8 +20,9 @@ ATTEMPTS_WITH_FAULTS, ATTEMPTS_MAX = 3, 12
 
 
 @pytest.fixture(autouse=True)
-def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+def simulated_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(learner, "SEGMENT_BYTES", 8192)
+    monkeypatch.setattr("tools.follower.is_open", bool)  # its members have no real ports
 
 
 def attempts(world: MigrationWorld) -> Iterator[Switch]:

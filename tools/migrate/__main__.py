@@ -8,7 +8,9 @@ an interruption ([migration.md](../migration.md)).
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -34,7 +36,7 @@ from tools.local_node import DataDir, member_directory
 from tools.migrate.back import go_back, stay
 from tools.migrate.etcd import Etcd
 from tools.migrate.start import LEARNER_PORT, Start, following_position
-from tools.migrate.switch import SWITCHED, UNDO, Switch, blockers
+from tools.migrate.switch import POLL_S, SWITCHED, UNDO, Switch, blockers
 from tools.pki import console
 from tools.pki.directory import CLIENT_PORT
 
@@ -189,14 +191,17 @@ def switch(
         etcd = _etcd(read_settings(node.data_dir), endpoints, user, cacert, cert, key, cluster=position.cluster)
         steps = Switch(node, etcd, _say)
         if undo:
+            etcd.check_is_other(node)
             return steps.undo()
         if needs_fence := steps.needs_fence(state):
-            steps.check(state)
+            etcd.check_is_other(node)
+            steps.check(state, gone or ())
         confirm(_switch_plan(node, position, stop or []), yes=yes)
         _clean_up_on_signals()
         if needs_fence:
             steps.fence(state)
-        return steps.finish(lambda: _run_all(stop or [], wait_s), gone or (), wait_s, force=force)
+        is_awaited = partial(steps.not_stopped, position.others, gone or ())
+        return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, force=force)
 
 
 def _say(line: str) -> None:
@@ -219,21 +224,26 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
     ]
 
 
-def _run_all(commands: list[str], wait_s: float) -> None:
-    """Only etcd's ports show whether they have worked: repeated, such a command can fail because its etcd is gone."""
+def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object]) -> None:
+    """Only etcd's ports show whether they have worked: such a command can fail or hang because its etcd is gone."""
     processes = [subprocess.Popen(each, shell=True) for each in commands]  # noqa: S602 - the operator's own
+    until = time.monotonic() + wait_s
     try:
-        for process in processes:
-            if process.wait(wait_s) == NOT_FOUND:
-                raise ActdError(f"`{process.args!s}` was not found")
-            if process.returncode:
-                _say(f"`{process.args!s}` has ended with status {process.returncode}.")
-    finally:  # or one would stop etcd after the switch was taken back
+        while None in [each.poll() for each in processes] and is_awaited():
+            if time.monotonic() > until:
+                raise ActdError(f"etcd has not stopped within {duration_text(wait_s)}")
+            time.sleep(POLL_S)
+        for process in [each for each in processes if each.returncode]:
+            _say(f"`{process.args!s}` has ended with status {process.returncode}.")
+        if {each.returncode for each in processes} == {NOT_FOUND}:
+            raise ActdError("the command of --stop was not found")
+    except BaseException:  # or one would stop etcd after the switch was taken back
         for process in [each for each in processes if each.poll() is None]:
             for each in [shell := psutil.Process(process.pid), *shell.children(recursive=True)]:
                 with suppress(psutil.Error):
                     each.kill()
             _say(f"`{process.args!s}` was killed. What it has begun elsewhere can still stop etcd.")
+        raise
 
 
 @app.command()
@@ -277,7 +287,10 @@ def cancel(
     confirm(["Cancel the migration:", *steps, "actd stays a read-only copy, and can never take over."], yes=yes)
     if node and isinstance(own, Position):
         with exclusive(node):
+            etcd.check_is_other(node)
             Switch(node, etcd, _say).cancel()
+        if learner not in nameless or own.mismatch:  # etcd can have been wiped, restored or rolled back
+            return typer.echo("Cancelled. actd can have data that etcd has LOST: keep it with `actdctl snapshot FILE`.")
         return typer.echo("etcd is as it was. Stop the nodes of actd, and delete their directories.")
     if is_fence_raised:
         etcd.set_fence(learner, is_raised=False)

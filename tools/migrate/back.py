@@ -33,12 +33,10 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
     state = node.state()
     position, partial = Position.of(state), target.with_name(f"{target.name}.actd-partial")
     if state.is_following and not position.is_going_back:
-        raise ActdError(
-            "this cluster has taken no writes, so its source has all; `actd migrate cancel` ends a migration"
-        )
+        raise ActdError("this cluster has taken no writes; `actd migrate cancel` ends a migration")
     members = _members(position, initial_cluster)
-    remedy = "it can have newer data, so stop and disable actd" if state.is_following else "stop it: it has old data"
-    _check_stopped([*members, *position.others], remedy)
+    remedy = "it can have newer data, so stop and disable actd" if state.is_following else "etcd will need that"
+    _check_stopped([*members, *position.others] if state.is_following else members, remedy)
     if not target.exists():
         store_bytes = StatusResponse.FromString(node.call("Status")).dbSize
         check_room(target, (len(members) + 1) * (2 * store_bytes + WAL_BYTES))

@@ -54,6 +54,12 @@ class Etcd:
     def members(self) -> tuple[EtcdMember, ...]:
         return tuple(EtcdMember(**each.model_dump()) for each in self.client.members())
 
+    def check_is_other(self, node: LocalClient) -> None:
+        """Raise `ConfigError` if actd answers: it has the same cluster id, and a name can lead there already."""
+        own = {each.ID for each in rpc.MemberListResponse.FromString(node.call("MemberList")).members}
+        if self.client.status().member_id in own:
+            raise ConfigError("these endpoints lead to actd; give those of etcd with --endpoints")
+
     def fences(self) -> list[int]:
         """Return the members that have the alarm CORRUPT."""
         return [each.member_id for each in self.client.alarms() if each.kind == rpc.CORRUPT]

@@ -3,7 +3,7 @@
 import re
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -81,6 +81,7 @@ class Start:
             f"Follow etcd {status.version}, cluster {settings.cluster:x} of {_names(settings.members)}:",
             *(f"Remove the earlier feeder {each.title} at {each.peer_urls[0]} from etcd." for each in self._old),
             f"Add a learner at {settings.learner_url} to etcd. It never votes, so nothing may promote it.",
+            "etcd must reach it directly (NO_PROXY): as for any peer, a member EXITS if a proxy answers with 403.",
             "By default etcd has a place for only one learner, so `kubeadm join` of a control plane fails meanwhile.",
             *[f"Copy {size_text(status.db_size_bytes)} to {data_dir}, without the keys of API v2."] * is_new,
             "etcd serves as before, and actd only for reading. `actd migrate cancel` leaves etcd as it was.",
@@ -95,9 +96,11 @@ class Start:
         try:
             yield self._settings.model_copy(update={"learner": learner})
         except BaseException:
-            with suppress(actd.ActdError):
+            try:
                 self._etcd.remove(learner)
                 typer.echo("The learner was removed from etcd again.", err=True)
+            except actd.ActdError as error:
+                typer.echo(f"etcd still has the learner ({error}); run `etcdctl member remove {learner:x}`.", err=True)
             raise
 
     def copy(self, node: NewNode) -> None:

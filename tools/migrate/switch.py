@@ -61,10 +61,13 @@ class Switch:
         voters = [each for each in Position.of(state).others if not each.is_learner]
         return not is_fenced(state) or 2 * list(self._etcd.running(voters).values()).count(True) > len(voters)
 
-    def check(self, state: SourceState) -> None:
+    def check(self, state: SourceState, gone: Collection[str] = ()) -> None:
         """Refuse a switch that something blocks. Hashes take long, so they are compared before the fence."""
         if found := list(blockers(self._node, state)):
             raise ActdError(f"there is no switch: {found[0]}")
+        for member, runs in self._etcd.running(Position.of(state).others).items():
+            if runs is None and member.title not in gone:
+                raise ActdError(f"a machine of etcd does not answer; if it is off, add --gone {member.title}")
         if not is_fenced(state):
             self._say("Comparing keys, users and roles...")
             self._etcd.compare(self._node, Position.of(state))
@@ -111,7 +114,7 @@ class Switch:
         took = "" if self._fenced_at is None else f", {self.now() - self._fenced_at:.1f} s after the fence"
         self._say(f"actd takes writes{took}. Disable etcd's units: started again, it would serve old data.")
 
-    def _not_stopped(self, members: list[EtcdMember], gone: Collection[str]) -> list[str]:
+    def not_stopped(self, members: list[EtcdMember], gone: Collection[str]) -> list[str]:
         found = self._etcd.running(members).items()
         silent = [each.title for each, runs in found if runs is None and each.title not in gone]
         unknown = [f"{name} (its machine does not answer; if it is off, repeat with --gone {name})" for name in silent]
@@ -119,7 +122,7 @@ class Switch:
 
     def _await_stop(self, gone: Collection[str], wait_s: float) -> None:
         until, shown, state = self.now() + wait_s, None, self._node.state()
-        while names := self._not_stopped(Position.of(state).others, gone):
+        while names := self.not_stopped(Position.of(state).others, gone):
             if names != shown:
                 self._say(f"Waiting until etcd has stopped on {', '.join(names)}...")
             if self.now() > until:
@@ -140,7 +143,7 @@ class Switch:
             raise ActdError("etcd's fence was lifted, or its hash differs; start etcd, and see `actd migrate status`")
         if not (force or (report and report.has_seen_end)):
             return False
-        if names := self._not_stopped(position.others, gone):
+        if names := self.not_stopped(position.others, gone):
             raise ActdError(f"etcd runs again on {', '.join(names)}; disable its restart, and repeat this")
         return self._node.feed(feed_after(state, {"ended_s": int(time.time())}, action="end")) is not None
 
