@@ -296,10 +296,7 @@ def promote(
             if position.delay_s and not to:
                 raise ConfigError("this standby is behind on purpose; give --to end, --to here, or --to with a time")
             promotion = Promotion(node, to or END)
-            if position.delay_s and to not in (
-                END,
-                READABLE,
-            ):  # or the mistake that it is to escape could arrive meanwhile
+            if position.delay_s and to not in (END, READABLE):  # or the mistake could arrive meanwhile
                 state = node.note(is_paused=True)
                 typer.echo("The standby is paused until it is promoted, or you repeat `actd standby URL`.")
             plan = [

@@ -116,7 +116,9 @@ class BackupFeeds:
             self.held_ms = made_ms * (made_ms > until_ms)
             later = [each for each in self.history.points if each.index >= entry.index] if self.held_ms else []
             if is_exact and (is_unknown or any(self.history.latest_ms(each) <= until_ms for each in later)):
-                raise SourceProblem(f"times after revision {state.revision} are doubtful; use --to here or --to end")
+                raise SourceProblem(
+                    f"times after revision {state.revision} are doubtful; use --to here, or `actd restore`"
+                )
             if self.held_ms or (fed and (size + len(entry.data) > FEED_BYTES or commands >= FEED_COMMANDS)):
                 break
             fed.append(_translated(entry))

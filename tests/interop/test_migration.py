@@ -74,6 +74,7 @@ def test_etcd_is_followed_replaced_and_restored(tmp_path: Path, version: str) ->
         assert takes_writes(site.old)
         site.actd.launch("n1")
         await_output("it can have newer data", "migrate", "back", site.data, "--to", tmp_path / "back")
+        assert "something runs" in site.migrate("back", "--undo", "--yes", status=2)
 
 
 @pytest.mark.long

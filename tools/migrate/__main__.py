@@ -218,7 +218,8 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
         "Under any alarm, etcd 3.4 and 3.5 let every client change users. actd takes only the changes of root.",
         *([f"Run: {each}" for each in stop] or ["You stop every member of etcd. With --stop, the pause is shorter."]),
         "If the address of a member ends with it, as in a container, name it with --gone now.",
-        "While etcd runs, Ctrl-C takes the switch back. SIGKILL loses nothing, and with watches saves about 10 s.",
+        "While etcd runs, Ctrl-C takes the switch back.",
+        "Killing etcd loses nothing, and with open watches is about 10 s faster than a graceful stop.",
         f"When none of them runs, actd takes writes at {urls}, and at its --inherited-client-urls.",
         *[f"Note that actd has fewer voters ({len(voters)}) than etcd ({theirs})."] * (len(voters) < theirs),
     ]

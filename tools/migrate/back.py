@@ -24,6 +24,7 @@ from tools.follower import check_room, confirm
 
 WAL_BYTES: Final = 128 << 20
 WAL_DIR: Final = "If etcd has --wal-dir, REMOVE that flag: it would apply its old log to the new data."
+WHICH_IS_NEWER: Final = "on a directory of `back` it can have newer data, and on its old one it must be stopped"
 NOTE_FILE: Final = "made-by-actd"
 """Tells which stop of the writes the directories are from."""
 
@@ -35,7 +36,7 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
     if state.is_following and not position.is_going_back:
         raise ActdError("this cluster has taken no writes; `actd migrate cancel` ends a migration")
     members = _members(position, initial_cluster)
-    remedy = "it can have newer data, so stop and disable actd" if state.is_following else "etcd will need that"
+    remedy = WHICH_IS_NEWER if state.is_following else "etcd will need that"
     _check_stopped([*members, *position.others] if state.is_following else members, remedy)
     if not target.exists():
         store_bytes = StatusResponse.FromString(node.call("Status")).dbSize
@@ -78,11 +79,11 @@ def stay(node: LocalClient, gone: Sequence[str], *, yes: bool) -> None:
         position = Position.of(state)
         if not position.is_going_back:
             raise ActdError("this cluster is not on the way back; see `actd migrate status`")
-        for name in _check_stopped(position.others, "to keep its writes, migrate from it into a new cluster"):
-            if name not in gone:
-                raise ActdError(f"the machine of {name} does not answer; if no etcd runs there, add --gone {name}")
         lost = "If etcd has run on the new directories, its writes are lost. Delete those, so that it never does."
         confirm([f"Let actd take writes again after revision {state.revision}:", lost], yes=yes)
+        for name in _check_stopped(position.others, WHICH_IS_NEWER):  # it can have started during the question
+            if name not in gone:
+                raise ActdError(f"the machine of {name} does not answer; if no etcd runs there, add --gone {name}")
         if node.feed(feed_after(state, {"is_going_back": False}, action="end")) is None:
             raise ActdError("another command has changed the cluster meanwhile; see `actd migrate status`")
     typer.echo("actd takes writes.")
