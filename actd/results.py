@@ -191,7 +191,7 @@ class StatusResult(Result):
 
 
 class SavedSnapshot(BaseModel):
-    """A snapshot file of a member's store. `etcdctl`, etcd and `tools.restore` can read it."""
+    """A snapshot file of a member's store. `etcdctl`, etcd and `commands.restore` can read it."""
 
     model_config = ConfigDict(frozen=True)
 

@@ -1,6 +1,7 @@
 """Which build of actd this is: its release and its commit."""
 
 import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -24,6 +25,10 @@ def commit() -> str:
         return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True)[:COMMIT_DIGITS]
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
+
+
+def is_compiled() -> bool:
+    return getattr(sys.modules.get("raft.core"), "__file__", "").endswith(".so")
 
 
 def describe() -> str:

@@ -1,6 +1,6 @@
 """Entries that no member can apply: how an operator makes a store skip them.
 
-`tools.skip_entry` writes a row for such an entry into the store of a stopped node. When the entry's turn comes, its
+`commands.skip_entry` writes a row for such an entry into the store of a stopped node. When the entry's turn comes, its
 only effect is to record its batch as applied, so that a duplicate is skipped too. So members that skip the same entries
 stay equal.
 Invariants: a row names index and term, so it applies to one entry only; the write that skips the entry deletes the row.

@@ -35,7 +35,7 @@ class Dashboard:
         command = [
             sys.executable,
             "-m",
-            "tools.dashboard",
+            "commands.dashboard",
             "--listen",
             "127.0.0.1:0",
             "--endpoints",

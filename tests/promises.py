@@ -34,7 +34,7 @@ PROMISES = {
     "who loads the cluster": ("ctl/test_command_line.py::test_top_and_du_name_the_heaviest_prefix",),
     "what is wrong with it": ("ctl/test_doctor.py::test_lost_members_are_named_also_without_a_quorum",),
     "about 70 MiB of memory": (
-        "unit/tools/test_launch_sharing.py::test_forked_actor_shares_memory_of_imported_modules",
+        "unit/commands/test_launch_sharing.py::test_forked_actor_shares_memory_of_imported_modules",
     ),
     "`Start` starts the node again": ("unit/tools/test_demo_controls.py::test_stopped_member_can_start_again",),
     "has chapters of ten minutes": ("workshop/test_workshop.py::test_quick_chapters_show_what_their_commands_print",),

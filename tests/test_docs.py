@@ -157,7 +157,7 @@ def test_commands_in_pages_exist() -> None:
         for name in re.findall(r"python -m tools\.(\w+)", text):
             assert name in (*commands, "generate", "X"), f"{page.name}: tools.{name}"
         for name, arguments in re.findall(r"python -m tools\.(\w+)( [^`\n|]*)", text):
-            code = "".join(source for path, source in sources().items() if f"tools/{name}" in str(path.with_suffix("")))
+            code = "".join(text for path, text in sources().items() if re.search(f"(tools|commands)/{name}", str(path)))
             for option in re.findall(r"--([a-z][\w-]+)", arguments):
                 assert re.search(rf"--{option}\b|\b{option.replace('-', '_')}:", code), f"{page.name}: --{option}"
         for name in re.findall(r"(?<![\w/.])bin/(\w+)", text):

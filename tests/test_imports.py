@@ -27,8 +27,11 @@ ALLOWED = {
     "testing.chaos": (*BASE, "actors", "actors.gateway", "actd", "testing.checker", "testing.injected_error",
                       "testing.bursts", "testing.small_limits", "testing.launcher"),
     "testing.fuzz": (*BASE, "actors", "actors.gateway", "actd", "testing.simulator"),
-    "tools": (*BASE, "raft", "actors", "actors.gateway", "actd", "dashboard", "testing.checker", "testing.simulator",
-              "testing.chaos", "testing.fuzz", "testing.browser", "testing.small_limits", "testing.launcher"),
+    "commands": (*BASE, "raft", "actors", "actors.gateway", "actd", "dashboard"),
+    "actd_server": ("actd", "commands", "testing.launcher"),
+    "tools": (*BASE, "raft", "actors", "actors.gateway", "actd", "commands", "dashboard", "testing.checker",
+              "testing.simulator", "testing.chaos", "testing.fuzz", "testing.browser", "testing.small_limits",
+              "testing.launcher"),
 }  # fmt: skip
 """The packages that each package is allowed to import. A package inside another one has its own rules."""
 EDGE = {"time", "random", "os", "socket", "asyncio", "zmq", "threading", "subprocess"}

@@ -100,7 +100,7 @@ def test_only_commands_print() -> None:
     printing = [
         place(path, node.lineno)
         for path in modules()
-        if path.relative_to(ROOT).parts[0] != "tools"
+        if path.relative_to(ROOT).parts[0] not in ("commands", "tools")
         for node in ast.walk(syntax_tree(path))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "print"
     ]

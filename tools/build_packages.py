@@ -24,10 +24,9 @@ from typing import Annotated, Any, Final
 import typer
 from setuptools import Distribution, find_packages, setup
 
+from commands.command import Command
 from protocol.release import commit
 from protocol.versions import RELEASE
-from tools.actd import COMMANDS
-from tools.command import Command
 from tools.compile.import_compiled import INTERPRETED_VARIABLE, PACKAGES, ROOT, place
 
 CLIENT_EXTRAS: Final = ("grpc", "cli", "settings")
@@ -76,12 +75,11 @@ def stage_client(directory: Path) -> None:
 def stage_server(directory: Path) -> None:
     """Write the files of the package `actd-server` to `directory`, without compiled modules."""
     folder = directory / "actd_server"
-    shutil.copytree(ROOT / "deploy" / "actd_server", folder)
+    shutil.copytree(ROOT / "actd_server", folder)
     shutil.copytree(ROOT / "testing" / "launcher", folder / "_launcher")
     redirect_imports(folder.rglob("*.py"), "testing.launcher", "actd_server._launcher")
-    for name in (*PACKAGES, "backup", "dashboard"):
+    for name in (*PACKAGES, "backup", "commands", "dashboard"):
         shutil.copytree(ROOT / name, folder / name)
-    copy_imported("tools", ["tools.actd", *COMMANDS.values()], folder / "tools")
 
 
 def add_compiled_modules(directory: Path) -> None:

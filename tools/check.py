@@ -32,9 +32,9 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from commands.command import Command
 from protocol.errors import ActdError
 from testing.launcher.process import send_signal
-from tools.command import Command
 
 Part = tuple[str, list[str]]
 ROOT: Final = Path(__file__).parent.parent

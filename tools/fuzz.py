@@ -17,10 +17,10 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from commands.command import Command
 from testing.fuzz.libfuzzer_worker import REPORT
 from testing.fuzz.runner import InputFailed, InputRunner
 from testing.fuzz.target_table import TARGETS
-from tools.command import Command
 
 CACHE: Final = Path.home() / ".cache" / "actd" / "fuzz"
 FOUND: Final = Path("fuzz-found")

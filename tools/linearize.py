@@ -10,12 +10,12 @@ from typing import Annotated, Final
 
 import typer
 
+from commands.command import Command
 from testing.checker.entry_point import CheckResult, check_linearizability
 from testing.checker.history_file import InvalidHistory, read_history_file
 from testing.checker.html_diagram import render_page
 from testing.checker.linearization_search import SearchOutcome
 from testing.checker.revision_feed import InvalidFeed, read_feed
-from tools.command import Command
 
 INVALID_STATUS: Final = 2
 GAVE_UP_STATUS: Final = 3

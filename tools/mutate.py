@@ -25,7 +25,7 @@ import hypothesis
 import pytest
 import typer
 
-from tools.command import Command
+from commands.command import Command
 
 _GATEWAY_TESTS: Final = (
     "*core* early_replies large_txns late_answers loop_turns maintenance reads_after_restart request_batching services "

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 
 import typer
 
-from tools.command import Command
+from commands.command import Command
 
 ROOT: Final = Path(__file__).parent.parent
 MINOR_MIN: Final = 14

@@ -18,11 +18,11 @@ from typing import Annotated, Final
 import typer
 from rich.console import Console
 
+from commands.command import Command
 from testing.chaos.random_requests.comparison_with_etcd import compare, replay, shorten, start_node_pair
 from testing.chaos.random_requests.requests_to_all_rpcs import Step
 from testing.chaos.random_requests.rpc_transports import command
 from testing.launcher.process import ClusterFailed
-from tools.command import Command
 
 SHORTEN_S: Final = 180.0
 """Time limit for the search for a shorter failing sequence. Each attempt starts both servers."""

@@ -29,11 +29,11 @@ from actd import Client
 from actors.gateway.transports.http2 import frames as wire
 from actors.links.zmtp import PING_FRAME, frame_head, handshake
 from actors.runtime.internal_errors import INTERNAL_ERRORS
+from commands.command import Command
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.fuzz.cost_search import LEASE, PREFIX, Builder, CostSearch, Request, prepared_store
 from testing.fuzz.expensive_requests import EXPENSIVE_REQUESTS, REQUEST_BYTES
 from testing.launcher.cluster import ActdCluster
-from tools.command import Command
 
 START_S: Final = 60.0
 IDLE_CHECK_S: Final = 0.1

@@ -32,6 +32,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
+from commands.command import Command
 from testing.simulator.cluster.settings import SETTING_VALUES
 from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.raft_core.random_membership_changes import CoreMembershipRequests
@@ -55,7 +56,6 @@ from testing.simulator.runs.timelines import run_timeline_seed
 from testing.simulator.runs.upgrades import run_upgrade_seed
 from testing.simulator.runs.v2 import run_v2_seed
 from testing.simulator.runs.watches import run_watch_seed
-from tools.command import Command
 
 FAILURES_SHOWN_MAX: Final = 5
 TICKS: Final = Options().ticks

@@ -1,6 +1,6 @@
 """Reads a log from its segments, and finds missing or damaged parts.
 
-It does no IO and repairs nothing, so `tools.inspect` uses it too.
+It does no IO and repairs nothing, so `commands.inspect` uses it too.
 
 To distinguish a power failure from damage: a frame is written only after the sync of the previous one, so a power
 failure damages only the last frame. If another frame starts after an invalid one, that is damage. A segment is used

@@ -1,7 +1,7 @@
 """Fuzz target for the log reader: damaged log files, and frames with valid CRCs and any contents.
 
 Checks: opening a log raises `Corruption` or `StartRefused` with a file name, or returns a log without gaps that is
-equal after it is opened again. Reading a frame returns it or raises `Corruption`. `tools.inspect` never raises.
+equal after it is opened again. Reading a frame returns it or raises `Corruption`. `commands.inspect` never raises.
 """
 
 from functools import cache
@@ -49,7 +49,7 @@ def _disk(files: dict[str, bytes]) -> SimDisk:
 
 
 def _check_log(files: dict[str, bytes]) -> None:
-    """Open the files as a log twice, and read them as `tools.inspect` does."""
+    """Open the files as a log twice, and read them as `commands.inspect` does."""
     reader = LogReader()
     names = sorted(files)
     for name in names:

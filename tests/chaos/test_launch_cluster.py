@@ -26,8 +26,8 @@ from clusters import (
 )
 
 from actors.supervisor.data_dir import sockets_directory
+from commands.inspect.show_store import open_read_only
 from storage.mvcc.records import STATE_KEY, unpack_state
-from tools.inspect.show_store import open_read_only
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 MakeCluster = Callable[..., Cluster]

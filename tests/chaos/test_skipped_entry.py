@@ -18,7 +18,7 @@ FAULTY = """
 import sys
 sys.path.insert(0, ".")
 from storage.mvcc.store import MvccStore
-from tools.launch import app
+from commands.launch import app
 
 applied = MvccStore._txn
 

@@ -22,8 +22,8 @@ from backup.archive import Archive
 from backup.bucket import open_bucket
 from backup.catalog import ArchiveError
 from backup.reading import open_archive, read_range
+from commands.backup import END, Source
 from protocol.entries import Entry, EntryKind
-from tools.backup import END, Source
 
 pytestmark = pytest.mark.processes
 

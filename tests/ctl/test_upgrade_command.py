@@ -45,7 +45,7 @@ def assert_refused(launcher: Process) -> None:
 
 
 def restore(snapshot: Path, cluster: Cluster, tree: Path) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tools.restore", snapshot, cluster.file, "--data-dir", cluster.data]
+    command = [sys.executable, "-m", "commands.restore", snapshot, cluster.file, "--data-dir", cluster.data]
     return subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False)
 
 

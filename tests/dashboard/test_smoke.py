@@ -58,7 +58,7 @@ def test_cluster_serves_while_its_dashboard_hangs_and_dies(
     url = f"http://127.0.0.1:{port}/"
     wait_until(lambda: url in cluster.log, START_S, "the launcher prints the address")
     (launcher,) = cluster.launchers
-    (dashboard,) = [one for one in psutil.Process(launcher.pid).children() if "tools.dashboard" in one.cmdline()]
+    (dashboard,) = [one for one in psutil.Process(launcher.pid).children() if "commands.dashboard" in one.cmdline()]
     with running_browser(tmp_path) as browser, cluster.client(timeout_s=START_S) as client:
         browser.open(f"{url}keys").wait_for_text("Live: changes appear here")
         for fault in (dashboard.suspend, dashboard.kill):

@@ -18,7 +18,7 @@ from clusters import Cluster, free_ports, running
 from programs import program
 from typer.testing import CliRunner
 
-from tools.keygen import app as keygen
+from commands.keygen import app as keygen
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
 COMMON_STEPS = ["put", "txn", "watch", "lease", "lock"]

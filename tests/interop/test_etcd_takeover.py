@@ -21,6 +21,8 @@ from etcd_versions import INSTALLED, VERSIONS, etcd_version
 from flag_nodes import ACTD, FlagNode, etcdctl, single_node
 from programs import need
 
+from commands.takeover import new_directory
+from commands.takeover.new_directory import needs_takeover, take_over
 from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.protobuf import rpc_pb2 as rpc
@@ -36,8 +38,6 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import StoreBuilder, etcd_buckets
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from tools.takeover import new_directory
-from tools.takeover.new_directory import needs_takeover, take_over
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CONFIG = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
@@ -53,7 +53,7 @@ import sys
 from pathlib import Path
 from config.flags.translation import plan
 from config.flags.sources import read_settings
-from tools.takeover.new_directory import take_over
+from commands.takeover.new_directory import take_over
 config = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
 print(flush=True)
 take_over(Path(sys.argv[1]), config)

@@ -13,6 +13,9 @@ from etcd_versions import VERSIONS, etcd_version
 from programs import need
 from typer.testing import CliRunner
 
+from commands.import_v2 import ImportFailed, Node, V2Server, app
+from commands.takeover.etcd_directory import find_etcd_data, read_member
+from commands.takeover.new_directory import TakeoverOptions, take_over
 from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.v2 import is_v2_path
@@ -23,9 +26,6 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.v2.nodes import find_node
 from storage.v2.records import DIRECTORY, EVENT
 from testing.chaos.random_requests.v2_requests import random_v2_request
-from tools.import_v2 import ImportFailed, Node, V2Server, app
-from tools.takeover.etcd_directory import find_etcd_data, read_member
-from tools.takeover.new_directory import TakeoverOptions, take_over
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 REQUESTS = 400

@@ -16,11 +16,11 @@ from programs import program
 
 from actd import Client
 from actors.supervisor.data_dir import IDENTITY_FILE, INCARNATION_BY_CLOCK_MAX
+from commands.snapshot import whole_log
 from protocol.entries import last_time
 from storage.bbolt import BoltFile
 from storage.snapshot_file import commit_in
 from testing.launcher.machine import free_ports
-from tools.snapshot import whole_log
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("etcdctl")]
 BOOTSTRAPPED = "has already been bootstrapped"

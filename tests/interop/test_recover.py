@@ -15,6 +15,7 @@ from test_never_empty import Member, start
 
 from actd import ActdError, Client
 from actors.supervisor.data_dir import DataDirectory, stopped_member
+from commands.restore import write_directory
 from config.loader import load_config
 from protocol.entries import LogMark
 from protocol.types import Index, Term
@@ -22,7 +23,6 @@ from raft.configuration import founding_configuration
 from storage.snapshot_file import StoreBuilder
 from testing.launcher.cluster import ActdCluster, EtcdCluster
 from testing.launcher.machine import free_ports
-from tools.restore import write_directory
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 NO_LAZY_FOLLOWERS = {"lazy_replication_delay_ms": 0}

@@ -1,4 +1,4 @@
-"""Backup and restore with `etcdctl snapshot save`, real etcd, and `tools.restore`."""
+"""Backup and restore with `etcdctl snapshot save`, real etcd, and `commands.restore`."""
 
 import contextlib
 import hashlib
@@ -18,10 +18,10 @@ from grpc_endpoint import GrpcEndpoint
 from programs import need
 
 from actd import Client
+from commands.restore import check_empty, restoring
 from protocol.errors import StartRefused
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.bbolt import BRANCH_CHILDREN, LEAF_PAGES, PAGE_BYTES
-from tools.restore import check_empty, restoring
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -41,11 +41,11 @@ def etcdctl(*arguments: str) -> str:
 
 
 def restore(snapshot: Path, cluster: Cluster, *options: str) -> str:
-    """Run `tools.restore`; return its output, or the error after "refused: "."""
+    """Run `commands.restore`; return its output, or the error after "refused: "."""
     command = [
         sys.executable,
         "-m",
-        "tools.restore",
+        "commands.restore",
         str(snapshot),
         str(cluster.file),
         f"--data-dir={cluster.data}",

@@ -29,6 +29,10 @@ from backup.archive import Archive, zstd
 from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError
 from backup.reading import read_range
+from commands import backup, init, restore
+from commands.command import Command
+from commands.pki.directory import NodeDirectory
+from commands.snapshot import whole_log
 from config.cluster import StorageConfig
 from protocol.entries import EntryKind, LogPosition
 from protocol.protobuf import rpc_pb2 as rpc
@@ -41,10 +45,6 @@ from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import LINEAGE_KEY
 from testing.launcher.process import Process
 from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
-from tools import backup, init, restore
-from tools.command import Command
-from tools.pki.directory import NodeDirectory
-from tools.snapshot import whole_log
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 BILLION = 1_000_000_000
@@ -188,7 +188,7 @@ def test_a_killed_restore_into_a_mount_point_starts_no_node_and_is_repeated(save
     """It is killed in its last step, when the directory has an identity and a log. The backup ends with an alarm."""
     node = single_node(tmp_path)
     flags = [each for each in node.arguments if each.partition("=")[0] in ("--name", "--initial-cluster")]
-    killing = "import os, pathlib; from tools import restore; rename = pathlib.Path.rename\n"
+    killing = "import os, pathlib; from commands import restore; rename = pathlib.Path.rename\n"
     killing += "pathlib.Path.rename = lambda a, b: os.kill(os.getpid(), 9) if a.name == 'store' else rename(a, b)\n"
     with contextlib.closing(SmallDisk(tmp_path / "disk", "200m")) as disk:
         (disk.path / "lost+found").mkdir()

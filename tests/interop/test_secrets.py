@@ -21,11 +21,11 @@ from typer.testing import CliRunner
 from actd.ctl import health
 from actd.ctl.connection import Connection
 from backup.archive import zstd
+from commands import init, join
+from commands.pki import console, port
+from commands.pki.directory import NodeDirectory
 from protocol.caller import hash_prefix, hash_token
 from protocol.protobuf import rpc_pb2 as rpc
-from tools import init, join
-from tools.pki import console, port
-from tools.pki.directory import NodeDirectory
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

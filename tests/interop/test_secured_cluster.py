@@ -28,14 +28,14 @@ import actd
 from actors.supervisor.systemd import READY_EVENT
 from actors.tls.expiry import DAY_S
 from actors.tls.x509 import issue, make_key, signing_request, write_file
+from commands import init, join, join_token, renew, restore, rotate, snapshot, start, user
+from commands.command import Command
+from commands.pki import keeper, port
+from commands.pki.authorities import SIDES, Authorities
+from commands.pki.directory import Credentials, NodeDirectory, new_member
 from protocol.errors import ConfigError
 from testing.launcher.machine import cluster_slot
 from testing.launcher.process import Process
-from tools import init, join, join_token, renew, restore, rotate, snapshot, start, user
-from tools.command import Command
-from tools.pki import keeper, port
-from tools.pki.authorities import SIDES, Authorities
-from tools.pki.directory import Credentials, NodeDirectory, new_member
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -10,7 +10,7 @@ import pytest
 
 from actd import Client, Unavailable
 
-OWN_MODULES = ("actors", "config", "dashboard", "protocol", "raft", "storage", "testing", "tools")
+OWN_MODULES = ("actors", "commands", "config", "dashboard", "protocol", "raft", "storage", "testing", "tools")
 
 
 def test_node_serves_both_ports_and_leaves_the_users_modules_alone(actd_node) -> None:

@@ -14,6 +14,7 @@ from actors.feeder.learner import SNAPSHOT, Learner, snapshot_file
 from actors.feeder.position import EtcdMember, Position
 from actors.gateway.transports.local import LOCAL_METHODS
 from actors.runtime.actor import Source
+from commands.migrate.etcd import Etcd
 from config.cluster import StorageConfig
 from protocol.documents.feeder import FeederReport
 from protocol.errors import ActdError, ClientError, ErrorCode
@@ -31,7 +32,6 @@ from testing.simulator.cluster.transport import Connection
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import NO_FAULTS
 from testing.simulator.storage.power_cut_disk import SimDisk
-from tools.migrate.etcd import Etcd
 
 TICK_US = 50_000
 CALL_US = 2_000_000

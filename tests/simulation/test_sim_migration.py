@@ -11,9 +11,9 @@ from seeds import seeds
 
 from actors.feeder import learner
 from actors.feeder.etcd import EtcdFeeds
+from commands.migrate.switch import Switch
 from protocol.errors import ActdError
 from protocol.protobuf import rpc_pb2 as rpc
-from tools.migrate.switch import Switch
 
 STEPS = ("Source", "Report", "compare", "fence", "read", "LeaseLeases", "stop", "probe", "Feed", "lift")
 ATTEMPTS_WITH_FAULTS, ATTEMPTS_MAX = 3, 12
@@ -22,7 +22,7 @@ ATTEMPTS_WITH_FAULTS, ATTEMPTS_MAX = 3, 12
 @pytest.fixture(autouse=True)
 def simulated_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(learner, "SEGMENT_BYTES", 8192)
-    monkeypatch.setattr("tools.follower.is_open", bool)  # its members have no real ports
+    monkeypatch.setattr("commands.follower.is_open", bool)  # its members have no real ports
 
 
 def attempts(world: MigrationWorld) -> Iterator[Switch]:

@@ -17,6 +17,7 @@ from typing import Annotated, Final
 
 import typer
 
+from commands.command import Command
 from testing.launcher.process import ClusterFailed
 from tools.bench.clients.api_server import start_api_server
 from tools.bench.clients.grpc_load import BenchFailed
@@ -26,7 +27,6 @@ from tools.bench.load_table import CASES, Case
 from tools.bench.pod_loads import PodLoads
 from tools.bench.report import RATE, Figures, Report, listed
 from tools.bench.target import ACTD, Members, Target, Tls
-from tools.command import Command
 
 DIRECTORY: Final = Path("build/bench")
 SETTLE_S: Final = 5.0

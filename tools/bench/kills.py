@@ -23,6 +23,7 @@ import typer
 from rich.console import Console
 from rich.progress import track
 
+from commands.command import Command
 from testing.chaos.clients.all_keys_watcher import FeedWatcher
 from testing.chaos.clients.recording import ChaosClient
 from testing.chaos.clients.requests import get, put, writes_of
@@ -33,7 +34,6 @@ from testing.chaos.workloads.register import RegisterWorkload
 from testing.launcher.cluster import Cluster
 from testing.launcher.process import WAIT_S, send_signal, wait_for
 from tools.bench.target import Actd, Etcd, Tls
-from tools.command import Command
 
 CLIENTS_PER_MEMBER: Final = 4
 PAUSE_S: Final = 0.01

@@ -22,13 +22,13 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from commands.command import Command
 from tools.bench.clients.api_server import TOKEN, start_api_server
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.compare_servers import conditions
 from tools.bench.go_programs import default_etcd
 from tools.bench.report import Figures, Report, listed
 from tools.bench.target import ACTD, Members, cpu_seconds, pss_bytes
-from tools.command import Command
 
 PROGRAMS: Final = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kwok")
 STAGES: Final = Path(__file__).with_name("kwok_stages.yaml")

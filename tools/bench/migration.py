@@ -21,11 +21,11 @@ import typer
 
 import actd
 from actd import calls
+from commands.command import Command
 from testing.launcher.cluster import EtcdCluster
 from testing.launcher.machine import free_ports
 from testing.launcher.process import wait_for
 from tools.bench.clients.grpc_load import BenchFailed
-from tools.command import Command
 
 CORES: Final = sorted(os.sched_getaffinity(0))
 ACTD: Final = ("taskset", "-c", str(CORES[-1]), sys.executable, "-m", "tools.actd")

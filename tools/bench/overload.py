@@ -16,13 +16,13 @@ from typing import Annotated, Final
 
 import typer
 
+from commands.command import Command
 from testing.chaos.clients.requests import get
 from testing.chaos.clients.transports import call_once
 from testing.launcher.process import wait_for
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.go_programs import Samples, default_etcd, load_command, percentile, samples_in
 from tools.bench.target import ACTD, Members, Target
-from tools.command import Command
 
 Row = dict[str, float]
 """The figures of a stage by column. Those that need a cluster that has recovered are otherwise NaN."""

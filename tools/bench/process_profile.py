@@ -12,13 +12,13 @@ from typing import Annotated, Final
 import psutil
 import typer
 
+from commands.command import Command
 from tools.bench.clients.api_server import start_api_server
 from tools.bench.compare_servers import possible_cases, selected
 from tools.bench.go_programs import default_etcd
 from tools.bench.load_runners import rate_of
 from tools.bench.load_table import CASES, Case
 from tools.bench.target import Actd, Etcd, Target, Tls
-from tools.command import Command
 
 LEADER_ACTORS: Final = ("gateway", "raft", "wal", "applier")
 OTHERS: Final = "others"

@@ -25,12 +25,12 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from commands.command import Command
 from testing.chaos.run_phases import run
 from testing.chaos.scenarios import SCENARIOS, Settings
 from testing.chaos.verdict.report import summary, write
 from testing.chaos.verdict.verdict import RunVerdict
 from testing.launcher.process import ClusterFailed
-from tools.command import Command
 
 app = Command("chaos", __doc__)
 TARGETS = ("actd", "etcd")

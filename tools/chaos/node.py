@@ -18,10 +18,10 @@ import typer
 
 from actors.runtime.logs import configure_logs
 from actors.supervisor.ports import check_ports
+from commands.command import Command
+from commands.launch import Launcher, preload
 from config.loader import load_config
 from testing.chaos.cluster.actors_with_faults import faulty_roles
-from tools.command import Command
-from tools.launch import Launcher, preload
 
 app = Command("chaos.node", __doc__)
 

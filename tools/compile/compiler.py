@@ -26,7 +26,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from tools.command import Command
+from commands.command import Command
 from tools.compile.import_compiled import DIRECTORY, INTERPRETED_VARIABLE, PACKAGES, ROOT, hold, place, unused
 
 COMPILED_MODULES: Final = {

@@ -47,10 +47,6 @@ def place() -> Path:
     return DIRECTORY / fingerprint()
 
 
-def in_use() -> bool:
-    return getattr(sys.modules.get("raft.core"), "__file__", "").endswith(".so")
-
-
 def use() -> bool:
     """Import compiled modules from now on, if there are any for the current sources. Return whether there are.
 

@@ -15,9 +15,9 @@ from typing import Annotated
 import typer
 
 from actd import ActdError, Client
+from commands.command import Command
 from config.cluster import ClusterConfig
 from config.loader import load_config
-from tools.command import Command
 from tools.compile import import_compiled
 
 TIMEOUT_S = 30.0

@@ -25,13 +25,13 @@ import typer
 
 from actors.runtime.logs import configure_logs
 from actors.supervisor.ports import check_ports
+from commands.command import Command
+from commands.launch import PRODUCTION_ROLES, Launcher, preload
 from config.cluster import ClusterConfig, DashboardConfig
 from config.loader import load_config
 from config.node import NodeConfig
 from protocol.errors import ConfigError
-from tools.command import Command
 from tools.demo.breakable_links import LinkSwitches, with_breakable_links
-from tools.launch import PRODUCTION_ROLES, Launcher, preload
 
 SIGNALS: Final = {
     "kill": signal.SIGKILL,

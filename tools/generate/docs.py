@@ -21,10 +21,11 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from actors.gateway.apis.pages.metrics import DESCRIPTIONS
+from commands.command import Command
+from commands.main import COMMANDS
 from config.cluster import ClusterConfig
 from config.flags.table import GROUPS
 from protocol.message import REGISTRY, Message
-from tools.command import Command
 
 ROOT: Final = Path(__file__).parents[2]
 REFERENCE: Final = ROOT / "docs" / "reference"
@@ -172,6 +173,9 @@ def command_modules() -> dict[str, ast.Module]:
 
 def tools_page() -> str:
     lines = [NOTICE, "# Commands", "", "For options use `--help`.", ""]
+    for name, module in {"FLAGS": "commands.node", **COMMANDS}.items():
+        tree = ast.parse((ROOT / f"{module.replace('.', '/')}.py").read_text())
+        lines += [f"## `actd {name}`", "", ast.get_docstring(tree) or "", ""]
     for name, tree in command_modules().items():
         lines += [f"## `python -m tools.{name}`", "", inspect.cleandoc(ast.get_docstring(tree) or ""), ""]
     return "\n".join(lines).rstrip() + "\n"

@@ -17,7 +17,7 @@ from typing import Annotated
 import typer
 from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
-from tools.command import Command
+from commands.command import Command
 
 ROOT = Path(__file__).parents[2]
 PROTO_DIRECTORY = Path("protocol/protobuf")

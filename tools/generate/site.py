@@ -17,8 +17,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from commands.command import Command
 from protocol.errors import ActdError
-from tools.command import Command
 
 ROOT: Final = Path(__file__).parents[2]
 SETTINGS: Final = Path(__file__).with_name("site.yml")
@@ -111,7 +111,7 @@ def build(root: Path, into: Path) -> None:
         for path in (root / "README.md", *sorted((root / INDEX.parent).rglob("*.md"))):
             pages.add(path.relative_to(root))
         shutil.copy(SETTINGS.with_suffix(".css"), project / "pages")
-        for package in (ROOT / "actd", ROOT / "deploy" / "actd_server"):
+        for package in (ROOT / "actd", ROOT / "actd_server"):
             (project / package.name).symlink_to(package)
         (project / "mkdocs.yml").write_text(f"{SETTINGS.read_text()}\nnav: {json.dumps(navigation(root))}\n")
         command = [sys.executable, "-m", "zensical", "build", "--strict"]

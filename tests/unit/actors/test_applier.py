@@ -17,6 +17,7 @@ from actors.applier.maintenance import BACKGROUND_ATTEMPTS
 from actors.applier.reports import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send, SpawnHelper
+from commands.snapshot import copy_store
 from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
 from config.node import NodeConfig
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
@@ -75,7 +76,6 @@ from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROW
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import STATE_KEY, pack_state, unpack_state
 from storage.snapshot_dirs import STORE_DIR
-from tools.snapshot import copy_store
 
 MEMBER = MemberId(0xA1)
 OTHER = MemberId(0xB2)

@@ -10,6 +10,7 @@ import pytest
 
 from actors.supervisor.data_dir import DataDirectory, is_other_place, known_loss, place_of, read_timeline
 from actors.supervisor.force_new_cluster import force_new_cluster, fork
+from commands.restore import write_directory
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark
@@ -21,7 +22,6 @@ from raft.configuration import Configuration, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.snapshot_file import StoreBuilder
 from storage.wal.writer import Wal, WalOwner
-from tools.restore import write_directory
 
 NODES = [{"name": f"n{at}", "client": f"127.0.0.1:{at}1", "peer": f"127.0.0.1:{at}2", "zmq": ""} for at in (1, 2, 3)]
 

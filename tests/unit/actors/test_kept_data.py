@@ -14,6 +14,7 @@ from test_data_dir import config
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import DataDirectory, _is_mount, check_movable, new_store_id
 from actors.supervisor.repair import Repair
+from commands import unshared
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState
 from protocol.errors import StartRefused
@@ -29,7 +30,6 @@ from storage.wal.writer import Wal, WalOwner
 from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
 from testing.simulator.storage.power_cut_disk import SimDisk
-from tools import unshared
 
 
 def granted(store: int, unshared_after: int | None) -> Repair:

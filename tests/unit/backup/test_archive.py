@@ -373,7 +373,7 @@ def test_an_error_of_an_object_store_is_one_line_without_its_signature(allows_ht
     """It runs in a process of its own, because obstore's threads would break later forks."""
     variables = {"AZURE_STORAGE_ACCOUNT_NAME": "a", "AZURE_STORAGE_SAS_KEY": "sv=1&sig=secret"}
     variables |= {"AZURE_STORAGE_ENDPOINT": "http://127.0.0.1:1", "AZURE_ALLOW_HTTP": allows_http}
-    command = [sys.executable, "-m", "tools.backup", "list", "az://container/prefix"]
+    command = [sys.executable, "-m", "commands.backup", "list", "az://container/prefix"]
     done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
     (line,) = done.stderr.splitlines()
     assert line.startswith("backup: az://container/prefix: ")

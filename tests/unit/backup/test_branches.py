@@ -16,13 +16,13 @@ from backup import plans, succession
 from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
+from commands.backup import END, Source
 from config.backup import BackupConfig
 from config.cluster import StorageConfig
 from protocol.entries import LogPosition
 from protocol.timeline import EMPTY_LINEAGE, LINEAGE_MAX, Origin
 from protocol.types import Index
 from testing.simulator.storage.recorder import START_MS
-from tools.backup import END, Source
 
 DAY_MS = 24 * HOUR_MS
 
@@ -442,7 +442,7 @@ def test_a_name_raises_the_revision_of_a_restore_only_as_far_as_later_names_can_
     world = World()
     world.seconds(3)
     world.bucket.put(added := f"{GENERATION.folder}/log/9000-9000-t1-r{named}-{world.unix_ms}-1-00000000.zst", b"x")
-    with mock.patch("tools.backup.open_archive", return_value=denying(world, [added])):
+    with mock.patch("commands.backup.open_archive", return_value=denying(world, [added])):
         assert Source("", END, None, None).highest_revision == (named if counts else world.point.revision)
 
 

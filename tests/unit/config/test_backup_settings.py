@@ -8,9 +8,9 @@ import pyrage
 import pytest
 from node_plans import planned
 
+from commands.init import backup_flags
 from config.backup import BackupConfig
 from protocol.errors import ConfigError
-from tools.init import backup_flags
 
 KEY = pyrage.x25519.Identity.generate()
 URL = "--backup-url=s3://bucket"

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from commands.inspect.__main__ import app
+from commands.inspect.show_store import shown
 from config.cluster import StorageConfig
 from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.store_driver import StoreDriver
-from tools.inspect.__main__ import app
-from tools.inspect.show_store import shown
 
 
 @pytest.fixture

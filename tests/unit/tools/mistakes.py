@@ -25,9 +25,9 @@ from typing import Any, get_args
 
 import typer
 
+from commands import main as actd
+from commands.command import UNEXPECTED, Command
 from config.flags.table import FLAGS
-from tools import actd
-from tools.command import UNEXPECTED, Command
 
 ROOT = Path(__file__).parents[3]
 WORK_S = 0.5
@@ -48,7 +48,7 @@ Run = tuple[str, Callable[[list[str]], object], list[str]]
 
 def commands() -> dict[str, Command]:
     found = {}
-    for path in sorted((ROOT / "tools").rglob("*.py")):
+    for path in sorted([*(ROOT / "commands").rglob("*.py"), *(ROOT / "tools").rglob("*.py")]):
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
         if module != "tools.actd" and re.search(r"^if __name__ ==", path.read_text(), re.MULTILINE):
             found[module] = getattr(importlib.import_module(module), "app", None)

@@ -14,9 +14,9 @@ from clusters import free_ports
 from etcd_files import write_database, write_member
 from typer.testing import CliRunner
 
-from tools import keygen, restore
-from tools.command import Command
-from tools.snapshot import app as snapshot_app
+from commands import keygen, restore
+from commands.command import Command
+from commands.snapshot import app as snapshot_app
 
 ROOT = Path(__file__).parents[3]
 

@@ -15,7 +15,8 @@ WHICH = """
 from tools.compile import import_compiled
 print(import_compiled.use())
 import raft.core
-print(raft.core.__file__, import_compiled.in_use())
+import protocol.release
+print(raft.core.__file__, protocol.release.is_compiled())
 """
 
 

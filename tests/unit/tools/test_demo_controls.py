@@ -11,9 +11,9 @@ import pytest
 from clusters import free_ports
 
 from actors.supervisor.link import SupervisorLink
+from commands.command import EXIT_FAILED
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
-from tools.command import EXIT_FAILED
 from tools.demo.breakable_links import BreakableConnection, LinkSwitches
 from tools.demo.controlled_launcher import ControlledLauncher
 

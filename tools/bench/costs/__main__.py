@@ -20,13 +20,13 @@ import typer
 from google.protobuf.message import Message
 from hpack import Encoder
 
+from commands.command import Command
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.launcher.cluster import ROOT, ActdCluster, Sections
 from testing.launcher.process import WAIT_S
 from tools.bench.clients import grpc_load as http2
 from tools.bench.clients.grpc_load import BenchFailed
 from tools.bench.costs import node
-from tools.command import Command
 
 RECORD: Final = ROOT / "costs.toml"
 HEADER: Final = "# What one request costs all actors. `python -m tools.bench.costs --write` records a change.\n"

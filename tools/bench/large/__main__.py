@@ -17,6 +17,7 @@ from typing import Annotated, Final
 import typer
 from google.protobuf.message import Message
 
+from commands.command import Command
 from protocol.protobuf import rpc_pb2 as rpc
 from testing.launcher.process import wait_for
 from tools.bench.clients.grpc_load import BenchFailed, unary
@@ -25,7 +26,6 @@ from tools.bench.go_programs import go_client, load_command, percentile, samples
 from tools.bench.large.timeline import Timeline, plot
 from tools.bench.report import Figures, Report, listed
 from tools.bench.target import ACTD, Members, cpu_seconds
-from tools.command import Command
 
 POD_BYTES: Final = 16_000
 """The mean size of a pod of `go_client/pods.go` with its key."""

@@ -1,7 +1,7 @@
 """The routes of the v2 API, and its small pages: members, statistics and the index.
 
 `/v2/stats` lacks those of etcd's fields for which the node has no value. etcd has no `/v2/index`: it lets this server
-continue the indexes of another one, whose nodes `tools.import_v2` copies.
+continue the indexes of another one, whose nodes `commands.import_v2` copies.
 """
 
 import time

@@ -1,0 +1,312 @@
+"""Shows what a continuous backup can restore, and proves it: `actd backup list URL`, `actd backup verify URL`.
+
+`actd backup copy URL` has the cluster make a full copy. All use only the bucket, with the credentials of the cloud's
+environment variables ([backup.md](../backup.md)).
+"""
+
+import json
+import re
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from actd.moments import parse_moment
+from actd.units import size_text
+from actors.supervisor.data_dir import INCARNATION_EPOCH_S
+from backup.archive import FileDamaged, KeyMissing
+from backup.bucket import BucketFailed, stale_listing
+from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
+from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
+from backup.reading import open_archive, replaying
+from backup.replay import Replay, begin_new_cluster
+from commands.command import Command
+from protocol.entries import LOG_START, LogPosition
+from protocol.errors import ConfigError
+from protocol.timeline import timeline_text
+from protocol.types import Index
+from protocol.versions import NEWEST, require_readable
+from storage.mvcc.records import LEASE, LEASE_END, USER, USER_END
+from storage.mvcc.store import MvccStore
+from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_file import RestoredStore
+
+REVISION_MARGIN: Final = 1_000_000_000
+"""For the revisions that clients have seen and the backup lacks. Kubernetes advises this number for etcd."""
+REVISIONS_PER_S: Final = 20_000
+"""More than a cluster makes for long, and few enough that v2's indexes stay exact in JavaScript until 2040."""
+COPY_POLL_S: Final = 2
+END: Final = "end"
+"""The default of --to. It is not empty, because so is the unset variable of a script."""
+
+Url = Annotated[str, typer.Argument(envvar="ACTD_BACKUP_URL", help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
+To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "10 minutes ago"')]
+Identities = Annotated[list[Path] | None, typer.Option(help="file with the private key of an encrypted backup")]
+Chosen = Annotated[int | None, typer.Option(help="one of `actd backup list`, if the choice is not clear")]
+
+app = Command("backup", __doc__)
+
+
+class Source:
+    """A moment in a backup, which its listing shows as restorable."""
+
+    def __init__(
+        self, url: str, to: str, identities: list[Path] | None, generation: int | None, cluster: int | None = None
+    ) -> None:
+        try:
+            entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
+            self._target = Target(index=int(entry[1])) if entry else Target.of(None if to == END else parse_moment(to))
+        except ValueError as error:
+            raise ConfigError(f"--to: {error}") from None
+        self._archive = open_archive(url, identities or ())
+        if reason := stale_listing(url):
+            typer.echo(f"warning: {reason}; mount it anew, or give the URL of the bucket itself", err=True)
+        catalog = self._archive.catalog(cluster)
+        self._history = catalog.choose(self._target, generation)
+        if generation is None and self._target.unix_ms is None and not self._target.is_end:
+            catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")
+        self._copy = self._history.base(self._target)
+        if self._target.is_end:
+            self._history.check_seen()
+        named = [each.named_end for each in catalog.histories.values()]
+        self._ends = [each.end for each in catalog.histories.values()]
+        self._ends += [end for end in named if max(end.revision, end.term) < BEGIN_MAX // 2]  # anybody can add a name
+        self._title = catalog.title(self._history)
+        self._passed_over = catalog.parent(self._history)[0] if generation is None else None
+        self.lineage = self._history.about.lineage if self._history.about else ()
+        """That of the generation. Its first copy can still have that of its parent."""
+        self.highest_revision = max(end.revision for end in self._ends)
+        self._began_ms = max(each.generation.began_ms for each in catalog.with_data())
+        """When the latest generation began, whichever is chosen."""
+        self._is_unattended = cluster is not None
+        self.last_whole = LOG_START
+        """After `restore`: the last entry of the backup that the store has completely."""
+        self.last_whole_ms = 0
+        """After `restore`: as `Timeline.commit_ms` for that entry."""
+        self.has_authentication = False
+        """After `restore`: whether it is enabled in the store."""
+
+    def _logs_from(self, copy: Copy) -> list[LogFile]:
+        logs = self._history.logs_after(copy.point.index)
+        return logs[: 1 + sum(self._target.distance_from(log.last) > 0 for log in logs)]
+
+    def check_keys(self) -> None:
+        """Decrypt a file of the copy, and the last of the log. Raise `ArchiveError` if the keys do not fit."""
+        archive, history = self._archive, self._history
+        pieces = sorted((history.pieces[name] for name in history.pieces_of(self._copy)), key=lambda each: each.size)
+        with suppress(FileDamaged):  # the restore may find another way
+            files = [(piece.name, archive.get(piece.name)) for piece in pieces[:1]]
+            files += [
+                (part.name, data) for log in self._logs_from(self._copy)[-1:] for part, data in archive.parts(log)[:1]
+            ]
+            for name, data in files:
+                next(archive.decode(name, data, FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
+
+    def _bytes_from(self, *copies: Copy) -> int:
+        """Return the stored size of copies, and of the log from the first to the target."""
+        history, logs = self._history, self._logs_from(copies[0])
+        pieces = [history.pieces[name] for copy in copies for name in history.pieces_of(copy)]
+        return sum(piece.size for piece in pieces) + sum(log.size for log in logs)
+
+    def print_plan(self) -> None:
+        typer.echo(
+            f"From {self._title}.\n"
+            f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
+            f"{point_text(start_of(self._copy))}, and the log up to "
+            f"{'that end' if self._target.is_end else 'the moment of --to'}."
+        )
+        if parent := self._passed_over:  # one that ends before it has listed says nothing about a drill
+            typer.echo(
+                f"That generation counts as the successor of one that ends with {point_text(parent.end)}. "
+                f"If it was a drill, use --generation {parent.generation.began_ms}."
+            )
+
+    @contextmanager
+    def _replaying(self, directory: Path, total_bytes: int) -> Iterator[Replay]:
+        from rich.console import Console  # every node imports this module, and does without rich
+        from rich.progress import DownloadColumn, Progress
+
+        console = Console(stderr=True)
+        columns = (*Progress.get_default_columns(), DownloadColumn())
+        with (
+            Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress,
+            replaying(self._archive, directory) as replay,
+        ):
+            task = progress.add_task("reading the backup", total=total_bytes)
+            replay.on_progress = lambda size: progress.advance(task, size)
+            yield replay
+
+    def replay(self, directory: Path) -> MvccStore:
+        """Return the store of the moment in `directory/store`. The caller closes its engine."""
+        with self._replaying(directory, self._bytes_from(self._copy)) as replay:
+            store = replay.restore(STORE_DIR, self._history.generation, self._target)
+        for name, reason in self._archive.damaged.items():
+            typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
+        typer.echo(f"Restored {point_text(Point.of(store.state()))}.")
+        whole = replay.before_partial or Point.of(store.state())
+        self.last_whole = LogPosition(store.term, Index(whole.index))
+        self.last_whole_ms = 0 if whole.is_doubtful else whole.unix_ms
+        return store
+
+    def restore(self, directory: Path, bump: int | None) -> RestoredStore:
+        """Write the store of a new cluster to `directory/store`.
+
+        Its revision is `bump` above all in the backup, or else follows the clock, and its history is compacted. With a
+        `bump` of 0, both stay as they were.
+        """
+        store = self.replay(directory)
+        with closing(store.engine):
+            require_readable(store.version, NEWEST)
+            if store.follows:
+                if self._is_unattended:
+                    raise ArchiveError("this backup is of a read-only copy; make that again, or use `actd restore`")
+                typer.echo("warning: this backup is of a read-only copy, but the new cluster takes writes", err=True)
+            self.has_authentication = store.auth.enabled
+            revision = (
+                self.highest_revision + bump if bump else revision_by_clock(self.highest_revision, self._began_ms)
+            )
+            term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
+            if bump != 0 and revision >= BEGIN_MAX:
+                raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")
+            state = begin_new_cluster(store, term, None if bump == 0 else revision, now_ms)
+            users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
+            leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
+            return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
+
+    def verify(self, directory: Path, *, every_copy: bool) -> Point:
+        """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""
+        generation, history = self._history.generation, self._history
+        with self._replaying(directory, self._bytes_from(*history.last_copies())) as replay:
+            try:
+                end = replay.verify(generation)
+            except KeyMissing:
+                raise
+            except ArchiveError as error:
+                try:
+                    self._archive.write_note(generation, "damaged", time.time_ns())
+                except BucketFailed:
+                    raise ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`") from None
+                raise ArchiveError(f"{error}. The cluster is asked for a new copy") from None
+        if every_copy and history.copies != history.last_copies():  # second: no new copy cures old damage
+            with self._replaying(directory, self._bytes_from(*history.copies)) as replay:
+                end = replay.verify(generation, every_copy=True)
+        catalog = self._archive.catalog(generation.cluster)
+        history = catalog.histories.get(generation, history)
+        for earlier in catalog.ancestors(history) if every_copy else ():
+            typer.echo(f"warning: this has not read --generation {earlier.generation.began_ms}", err=True)
+        for name, reason in history.damaged.items():
+            raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
+        about, kept_ms = history.about, history.end.unix_ms - history.spans[0].first.unix_ms if history.spans else 0
+        if about and history.has_lost_moments(about, may_have_aged=kept_ms >= about.keep_ms):
+            raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
+        for before, after in pairwise(history.spans):
+            typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
+        return end
+
+
+def revision_by_clock(highest: int, began_ms: int) -> int:
+    """Return a revision above all that an earlier restore has served, which can have left no trace in the backup.
+
+    `highest` is the highest in the backup, and `began_ms` its latest generation. The result rises with the time, also
+    if the backup is of a cluster that was restored a moment ago, and so is ahead.
+    """
+    now_s, began_s = time.time(), max(began_ms / 1000, INCARNATION_EPOCH_S)
+    after_backup = highest + REVISION_MARGIN + max(now_s - began_s, 0) * REVISIONS_PER_S
+    return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
+
+
+def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
+    about, (parent, child) = history.about, catalog.parent(history)
+    return {
+        "cluster": f"{history.generation.cluster:x}",
+        "generation": history.generation.began_ms,
+        "timeline": timeline_text(about.lineage[-1].id) if about and about.lineage else None,
+        "parent": parent and parent.generation.began_ms,
+        "branch_index": child and child.last_inherited,
+        "keep_ms": about and about.keep_ms,
+        "bytes": sum(file.size for file in history.files),
+        "copies": [copy.point._asdict() for copy in history.copies],
+        "restorable": [{"from": span.first._asdict(), "to": span.last._asdict()} for span in history.spans],
+        "end": history.end._asdict(),
+        "recipients": history.recipients,
+        "damaged": history.damaged,
+    }
+
+
+def _lines(history: History) -> Iterator[str]:
+    size = size_text(sum(file.size for file in history.files))
+    yield f"files {len(history.files)}, full copies {len(history.copies)}, {size}"
+    for span in history.spans:
+        yield f"restorable from {point_text(span.first)} to {point_text(span.last)}"
+    if history.recipients:
+        yield f"encrypted for {', '.join(history.recipients)}"
+    if not history.spans or history.spans[-1].last.index < history.end.index:
+        yield f"NOT restorable up to its end, {point_text(history.end)}: a copy or a log file is missing"
+    for name, reason in history.damaged.items():
+        yield f"{name}: {reason}"
+
+
+@app.command("list")
+def list_generations(url: Url, as_json: Annotated[bool, typer.Option("--json", help="for programs")] = False) -> None:
+    """Show the generations of a backup as a tree, and from when to when each is restorable. It needs no key.
+
+    The time between two spans or generations is a gap, for which writes may be missing.
+    """
+    catalog = open_archive(url, ()).catalog()
+    rows = catalog.tree()
+    rows += [(0, each) for each in catalog.histories.values() if (each.damaged or each.is_lost) and each.end == NOWHERE]
+    if as_json:
+        return typer.echo(json.dumps([_as_json(catalog, history) for _, history in rows], indent=2))
+    if not rows:
+        raise ArchiveError(f"{url}: has no backup")
+    for depth, history in rows:
+        for line in (catalog.title(history), *(f"  {each}" for each in _lines(history))):
+            typer.echo("    " * depth + line)
+    return None
+
+
+@app.command()
+def copy(
+    url: Url,
+    generation: Chosen = None,
+    wait_s: Annotated[float, typer.Option(min=0, help="give up waiting after so long")] = 3600,
+) -> None:
+    """Have the cluster make a full copy, and wait for it. Its leader looks for the request once a minute."""
+    archive = open_archive(url, ())
+    history, until = archive.catalog().choose(Target(), generation), time.monotonic() + wait_s
+    chosen, before = history.generation, set(history.copies)
+    archive.write_note(chosen, "wanted", time.time_ns())
+    typer.echo(f"Waiting for the cluster of generation {chosen.began_ms}...", err=True)
+    while not (made := set(history.copies) - before):
+        if time.monotonic() >= until:
+            raise ArchiveError("there is no new copy yet, and the request stays; see `actdctl doctor`")
+        time.sleep(COPY_POLL_S)
+        history = archive.catalog(chosen.cluster).histories.get(chosen, history)
+    typer.echo(f"copied: {point_text(start_of(made.pop()))}")
+
+
+@app.command()
+def verify(
+    url: Url,
+    identity: Identities = None,
+    generation: Chosen = None,
+    every_copy: Annotated[bool, typer.Option("--all", help="check all full copies, not only the last two")] = False,
+    directory: Annotated[Path | None, typer.Option(help="has room for the store; by default TMPDIR")] = None,
+) -> None:
+    """Restore into a temporary directory, and compare the hashes with those that the cluster has recorded.
+
+    Exit status: 0 verified, 2 damaged or failed.
+    """
+    source = Source(url, END, identity, generation)
+    with tempfile.TemporaryDirectory(prefix="actd-backup-", dir=directory) as work:
+        end = source.verify(Path(work), every_copy=every_copy)
+    typer.echo(f"verified: the hashes are those of the cluster, and the log leads to {point_text(end)}")
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,118 @@
+"""Adds this machine to a cluster that `actd init` has founded: `actd join HOST TOKEN`.
+
+HOST is any member. The command writes the same files as `actd init`, and then runs the node in this terminal, or with
+`--systemd` as a service. The node votes when it has caught up. Run the command again after an interruption.
+"""
+
+import socket
+import ssl
+import sys
+import time
+from typing import Annotated, Final
+
+import typer
+
+from actd import Member
+from commands.command import Command
+from commands.pki import console
+from commands.pki.authorities import Token, fingerprint
+from commands.pki.directory import CLIENT_PORT, NodeDirectory, listen_address
+from commands.pki.keeper import listen
+from commands.pki.port import ABOVE_CLIENT_PORT, Hello, Join, Reply, Request, ask, keeper_address, tls_context
+from protocol.errors import ConfigError
+from protocol.urls import Address, parse_url
+
+WAIT_S_MAX: Final = 60.0
+RETRY_S: Final = 0.5
+
+app = Command("join", __doc__)
+
+
+def keeper_of(member: str) -> Address:
+    """Return the keeper of a member that is given as HOST or HOST:CLIENT_PORT."""
+    try:
+        address = parse_url(f"https://{member.removeprefix('https://')}")
+    except ValueError:
+        address = Address("", "https", member, CLIENT_PORT)
+    address = address._replace(host=console.checked_host(address.host), port=min(address.port, console.PORT_MAX))
+    return keeper_address(address.url, ABOVE_CLIENT_PORT)
+
+
+def address_towards(keeper: Address) -> str:
+    """Return the address from which this machine reaches a member. Nothing is sent."""
+    try:
+        family, kind, _, _, place = socket.getaddrinfo(keeper.host, keeper.port, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.connect(place)
+            return str(probe.getsockname()[0])
+    except OSError as error:
+        raise ConfigError(f"{keeper.host}: {error.strerror}; give the address of a member") from error
+
+
+def ask_patiently(keeper: Address, cas: bytes, request: Request) -> Reply:
+    """Ask until the member answers: it may be starting, or another machine may be joining."""
+    give_up_at, reason = time.monotonic() + WAIT_S_MAX, ""
+    while True:
+        try:
+            return ask(keeper, tls_context(ssl.PROTOCOL_TLS_CLIENT, cas), request)
+        except ConnectionError as error:
+            if time.monotonic() > give_up_at:
+                raise ConfigError(f"{error}; when that is solved, run this command again") from error
+            if str(error) != reason:
+                typer.echo(f"join: waiting for {error}", err=True)
+            reason = str(error)
+        time.sleep(RETRY_S)
+
+
+def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known: list[bytes]) -> None:
+    """Become a member, and write the node's files. `known` are the authorities that the directory has already."""
+    console.check_ports(own)
+    if node.config.exists():
+        node.check_renewable()  # before the cluster is changed
+    offered = ask_patiently(keeper, b"", Hello()).certificates
+    authority = next((each for each in offered if fingerprint(each) == token.authority), None)
+    if authority is None:
+        raise ConfigError(f"{keeper.host}: is not in the cluster that has made the token; the secret was not sent")
+    if known and set(known).isdisjoint(offered):
+        raise ConfigError(f"{node.path}: belongs to another cluster; give this node its own --dir")
+    if known and node.authorities().has_ended(authority):
+        raise ConfigError(
+            f"{keeper.host}: has keys that a rotation has replaced here; run `actd token` here, and `actd join` there"
+        )
+    with listen(listen_address(own.peer_urls[0])):  # the member connects before it changes anything
+        request = Join(token=token.text, peer_url=None if node.has_data else own.peer_urls[0])
+        reply = ask_patiently(keeper, authority, request)
+    assert reply.authorities is not None, "a member that accepts a token sends them"
+    if known:
+        node.replace_authorities(reply.authorities)
+    node.create(own, reply.members, reply.authorities, reply.shared_flags)
+
+
+@app.command()
+def main(
+    member: Annotated[str, typer.Argument(metavar="HOST", help="a member, with its client port if that is not 2379")],
+    token: Annotated[str, typer.Argument(help="from `actd init` or `actd token`; - reads it from standard input")],
+    host: Annotated[str, typer.Option(help="this machine's address or name; by default the one towards HOST")] = "",
+    node_dir: console.Directory = None,
+    port: console.Port = CLIENT_PORT,
+    systemd: console.Systemd = False,
+) -> None:
+    """Join a cluster, and run the new node."""
+    parsed, keeper = Token.parse(sys.stdin.readline() if token == "-" else token), keeper_of(member)  # noqa: S105
+    node = console.open_directory(node_dir)
+    is_configured = node.config.exists() and not host
+    own = node.member() if is_configured else console.own_member(node, host or address_towards(keeper), port)
+    known = node.authorities().certificates() if node.authorities_file.exists() else []
+    if node.has_data and not known:
+        raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
+    # Every rotation ends the tokens, so one that fits shows that the node has missed none.
+    if not node.has_data or node.authorities().token(parsed.end_s).text != parsed.text:
+        join(node, own, keeper, parsed, known)
+    typer.echo(
+        f"This machine is the member {own.name}. To use actdctl or etcdctl as root:\n\n    . {node.root.variables}\n"
+    )
+    console.run_node(node, systemd=systemd)
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,26 @@
+"""Prints the command with which another machine joins, with a new token: `actd token`, on any member.
+
+Until it expires, a token admits any number of machines, and each of them gets all rights.
+"""
+
+from typing import Annotated
+
+import typer
+
+from commands.command import Command
+from commands.pki import console
+
+app = Command("token", __doc__)
+
+
+@app.command()
+def main(
+    ttl: Annotated[str, typer.Option(help="how long the token is valid")] = f"{console.TOKEN_TTL_S}s",
+    node_dir: console.Directory = None,
+) -> None:
+    """Print `actd join HOST TOKEN`."""
+    typer.echo(console.join_command(console.open_directory(node_dir), console.seconds("--ttl", ttl, 1)))
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,56 @@
+"""The command `actd`. It imports only what its arguments ask for, so help and version come at once."""
+
+import importlib
+import sys
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import Final
+
+from config.flags.help import USAGE, flags_text, version_text
+
+COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        "init": "commands.init",
+        "join": "commands.join",
+        "start": "commands.start",
+        "token": "commands.join_token",
+        "user": "commands.user",
+        "renew": "commands.renew",
+        "rotate": "commands.rotate",
+        "backup": "commands.backup",
+        "fork": "commands.fork",
+        "import-v2": "commands.import_v2",
+        "dashboard": "commands.dashboard",
+        "inspect": "commands.inspect.__main__",
+        "keygen": "commands.keygen",
+        "launch": "commands.launch",
+        "migrate": "commands.migrate.__main__",
+        "standby": "commands.standby",
+        "recover": "commands.recover",
+        "restore": "commands.restore",
+        "skip-entry": "commands.skip_entry",
+        "snapshot": "commands.snapshot",
+        "timeline": "commands.timeline",
+        "takeover": "commands.takeover.__main__",
+        "unshared": "commands.unshared",
+    }
+)
+"""The modules of `actd COMMAND`."""
+TEXTS: Final = MappingProxyType({"--help": lambda: USAGE, "--help-flags": flags_text, "--version": version_text})
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run a subcommand, or a node with etcd's flags, and return the exit status."""
+    arguments = sys.argv[1:] if arguments is None else arguments
+    if not __debug__:
+        print("actd: cannot run with python -O: it removes assertions that protect your data", file=sys.stderr)
+        return 2
+    if arguments and arguments[0] in COMMANDS:
+        command = importlib.import_module(COMMANDS[arguments[0]])
+        command.app(arguments[1:], prog_name=f"actd {arguments[0]}")  # ends the process
+    if len(arguments) == 1 and arguments[0] in TEXTS:
+        sys.stdout.write(TEXTS[arguments[0]]())
+        return 0
+    from commands.node import start_node
+
+    return start_node(arguments)

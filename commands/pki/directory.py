@@ -1,0 +1,441 @@
+"""The directory of a node that `actd init` or `actd join` has made, and the credentials of users.
+
+    actd.yaml     the configuration, in etcd's format
+    data/         the data directory
+    pki/          authorities.json, with the authorities' keys; the node's certificates and trusted CAs
+    users/NAME/   credentials: ca.pem, client.pem, and `env` with the variables for actdctl and etcdctl
+    deleted-users/  those of users that no longer exist; they are not renewed
+
+Invariants: a key is in one file with its certificate, so that both are replaced at once; trusted CAs are written before
+the certificates that need them; one process at a time writes.
+"""
+
+import fcntl
+import json
+import re
+import shlex
+import shutil
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cryptography.x509 import load_pem_x509_certificate
+
+from actd import ActdError, Client, Member
+from actd.endpoints import endpoints_in
+from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
+from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
+from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
+from commands.pki.authorities import SIDES, Authorities, Caller, Side
+from config.flags.sources import read_settings
+from config.flags.values import Settings, data_dir_of
+from protocol.caller import ROOT
+from protocol.errors import ConfigError
+from protocol.timeline import NO_TIMELINE, may_be_same
+from protocol.urls import Address, parse_listen_url, parse_url
+
+CLIENT_PORT: Final = 2379
+YEAR_S: Final = 365 * DAY_S
+ASKING_S: Final = 5.0
+RENEWAL_LIFE_LEFT: Final = 1 / 3
+SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-interval", "backup-recipients")
+CONFIG: Final = """\
+# One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help-flags`.
+name: {name}
+data-dir: {data}
+log-format: console
+listen-client-urls: {listen_client}
+advertise-client-urls: {client}
+listen-peer-urls: {listen_peer}
+initial-advertise-peer-urls: {peer}
+# The node keeps this list up to date, so that it finds the members after a loss of its data.
+initial-cluster: {members}
+initial-cluster-state: existing
+client-transport-security:
+  cert-file: {server}
+  key-file: {server}
+  trusted-ca-file: {clients_ca}
+  client-cert-auth: true
+peer-transport-security:
+  cert-file: {member}
+  key-file: {member}
+  trusted-ca-file: {members_ca}
+  client-cert-auth: true
+  skip-client-san-verification: true  # only members have such a certificate, from whichever address they connect
+"""
+
+
+def write_if_changed(path: Path, content: bytes, mode: int = 0o644) -> None:
+    """Leave an equal file alone, because its readers reload it when it is replaced."""
+    if not path.exists() or path.read_bytes() != content:
+        write_file(path, content, mode)
+
+
+def new_member(host: str, client_port: int) -> Member:
+    """Return the name and the URLs of a node."""
+    client = Address("", "https", host, client_port)
+    name = host if client_port == CLIENT_PORT else client.host_port
+    return Member(name=name, client_urls=(client.url,), peer_urls=(client._replace(port=client_port + 1).url,))
+
+
+def listen_address(url: str) -> Address:
+    """Return where to listen for connections to `url`: on all addresses if it has a host name."""
+    try:
+        return parse_listen_url(url)
+    except ValueError:
+        return parse_url(url)._replace(host="0.0.0.0")  # noqa: S104 - the ports demand certificates
+
+
+def endpoints_of(members: Sequence[Member]) -> list[str]:
+    return sorted(url for member in members if not member.is_learner for url in member.client_urls)
+
+
+class Credentials:
+    """The directory with the files of one user."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.ca = path / "ca.pem"
+        self.certificate = path / "client.pem"
+        self.variables = path / "env"
+
+    def endpoints(self) -> list[str]:
+        if not (found := endpoints_in(self.variables)):
+            raise ConfigError(f"{self.variables}: has no ETCDCTL_ENDPOINTS; copy the directory that `actd user` made")
+        return found
+
+    def write_variables(self, endpoints: Sequence[str]) -> None:
+        values = {"ENDPOINTS": ",".join(endpoints), "CACERT": self.ca, "CERT": self.certificate}
+        values["KEY"] = self.certificate
+        lines = (f"export ETCDCTL_{name}={shlex.quote(str(value))}\n" for name, value in values.items())
+        write_if_changed(self.variables, "".join(lines).encode())
+
+
+class _Holder(NamedTuple):
+    """A file with a key and its certificate, and what the certificate must say."""
+
+    path: Path
+    side: Side
+    name: str
+    hosts: Sequence[str]
+    """Empty for a user."""
+
+    def is_due(self, authorities: Authorities) -> bool:
+        try:
+            old = load_pem_x509_certificate(self.path.read_bytes())
+        except (FileNotFoundError, ValueError):
+            return True
+        is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
+        fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]
+        signer = load_pem_x509_certificate(authorities.signer(self.side).certificate)
+        return not (is_fresh and fits and old.issuer == signer.subject)
+
+    def issue(self, authorities: Authorities) -> Path:
+        signer, days = authorities.signer(self.side).pair, authorities.lifetime_s / DAY_S
+        connects = self.side == "members" or not self.hosts
+        new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects)
+        write_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
+        return self.path
+
+
+class AuthoritiesDamaged(ConfigError):
+    """The file with the keys of the CAs does not match its checksum."""
+
+
+class NodeDirectory:
+    """The files of one node."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path.absolute()
+        self.config = self.path / "actd.yaml"
+        self.pki = self.path / "pki"
+        self.authorities_file = self.pki / AUTHORITIES_FILE
+        self.retired = self.path / "deleted-users"
+        self.root = self.credentials(ROOT)
+        self.running: Settings | None = None
+        """The flags with which the node was started, if they are known. The file may be changed for the next start."""
+        self._confirmed: list[str] = []
+        """Endpoints that have shown to be of this node's cluster."""
+
+    def credentials(self, user: str) -> Credentials:
+        return Credentials(self.path / "users" / user)
+
+    def certificate(self, side: Side) -> Path:
+        return self.pki / ("server.pem" if side == "clients" else "member.pem")
+
+    def ca(self, side: Side) -> Path:
+        return self.pki / f"{side}-ca.pem"
+
+    def _users(self) -> list[Credentials]:
+        return [Credentials(path) for path in sorted(self.path.glob("users/*")) if path.is_dir()]
+
+    def retire_users(self, list_users: Callable[[], Collection[str]]) -> list[str]:
+        """Move the credentials of deleted users aside, or a later user of the name gets them. Return the names."""
+        folders = [user.path for user in self._users() if user.path != self.root.path]  # first: `actd user` may run
+        existing = list_users() if folders else ()
+        gone = [folder for folder in folders if folder.name not in existing]
+        with self._locked():
+            for folder in filter(Path.exists, gone):
+                retired = self.retired / folder.name
+                retired.parent.mkdir(exist_ok=True, mode=0o700)
+                shutil.rmtree(retired, ignore_errors=True)
+                folder.rename(retired)
+        return [folder.name for folder in gone]
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        with (self.pki / "lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+    # --- the configuration --------------------------------------------------------------------------
+
+    def settings(self) -> Settings:
+        """Return the node's flags. Raise `ConfigError` if there is no node, or they name the files of another one."""
+        if self.running is not None:
+            return self.running
+        if not self.config.exists():
+            raise ConfigError(
+                f"{self.path}: has no node with an actd.yaml; give its --dir, or run `actd init` or `join`"
+            )
+        settings = read_settings(["--config-file", str(self.config)], {}, lambda path: Path(path).read_text())
+        for other in (data_dir_of(settings).parent, Path(settings.text("cert-file")).absolute().parent.parent):
+            if (other / self.config.name).exists() and not other.samefile(self.path):
+                raise ConfigError(
+                    f"{self.path}: is a copy of {other}, and would use its files; replace that path in {self.config}"
+                )
+        return settings
+
+    def _foreign_file(self, settings: Settings) -> str:
+        """Return the first flag for TLS that does not name the plain file of this directory, if there is one."""
+        for side, prefix in zip(SIDES, ("", "peer-"), strict=True):
+            own = dict.fromkeys(("cert-file", "key-file", "client-cert-file"), self.certificate(side))
+            for name, path in (own | {"trusted-ca-file": self.ca(side)}).items():
+                file = settings.text(prefix + name)
+                is_own = Path(file).resolve() == path.resolve() and not path.is_symlink()  # a renewal replaces a link
+                if not is_own and (file or name != "client-cert-file"):
+                    return prefix + name
+        return ""
+
+    def obstacle_to_rotation(self, settings: Settings) -> str:
+        """Return why a node with these settings would not follow a rotation; nothing if it uses only these files."""
+        flag = self._foreign_file(settings)
+        return flag and f"no rotation changes its {flag}; restart it with the plain file in its folder pki"
+
+    def is_kept(self, settings: Settings) -> bool:
+        """Return whether a node with these settings has the server certificate that its keeper makes."""
+        file = Path(settings.text("cert-file")).absolute()
+        return file.parent.resolve() / file.name == self.pki.resolve() / self.certificate("clients").name
+
+    def check_renewable(self) -> None:
+        """Raise `ConfigError` if the node has no keeper. Its files of CAs can then have those of the operator."""
+        if not self.is_kept(self.settings()):
+            raise ConfigError(
+                f"this node has its own cert-file, and this would replace its CAs; manage its certificates and users "
+                f"yourself, or name {self.certificate('clients')} in {self.config}"
+            )
+
+    def member(self) -> Member:
+        """Return the name and the URLs of this node."""
+        settings = self.settings()
+        return Member(
+            name=settings.text("name"),
+            client_urls=settings.parts("advertise-client-urls"),
+            peer_urls=settings.parts("initial-advertise-peer-urls"),
+        )
+
+    @property
+    def data(self) -> Path:
+        return data_dir_of(self.settings()) if self.config.exists() else self.path / "data"
+
+    @property
+    def has_data(self) -> bool:
+        return (self.data / IDENTITY_FILE).exists()
+
+    def shared_flags(self) -> dict[str, str]:
+        """Return the settings that a node which joins takes over."""
+        given = self.settings().given
+        return {flag: given[flag] for flag in SHARED_FLAGS if given.get(flag)}
+
+    def create(
+        self, own: Member, members: Sequence[Member], authorities: Authorities, shared: dict[str, str] | None = None
+    ) -> None:
+        """Write the files that are missing or out of date, except the data. `shared` is as `shared_flags`."""
+        self.path.mkdir(parents=True, exist_ok=True)
+        for path in (self.pki, self.root.path.parent, self.root.path):
+            path.mkdir(exist_ok=True, mode=0o700)
+        client, peer = own.client_urls[0], own.peer_urls[0]
+        values = {
+            "name": own.name, "data": self.data, "members": f"{own.name}={peer}",
+            "client": client, "listen_client": listen_address(client).url,
+            "peer": peer, "listen_peer": listen_address(peer).url,
+            "server": self.certificate("clients"), "clients_ca": self.ca("clients"),
+            "member": self.certificate("members"), "members_ca": self.ca("members"),
+        }  # fmt: skip
+        if not self.config.exists():
+            quoted = {key: json.dumps(str(value), ensure_ascii=False) for key, value in values.items()}
+            more = [f"{flag}: {json.dumps(value)}\n" for flag, value in (shared or {}).items() if flag in SHARED_FLAGS]
+            write_file(self.config, "".join([CONFIG.format_map(quoted), *more]).encode(), 0o644)
+        self.merge(authorities)
+        self.remember(members)
+        self.note_place()
+
+    def remember(self, members: Sequence[Member]) -> None:
+        """Write the member list to the configuration, and its endpoints to the users' variables. Empty is unknown."""
+        if not members:
+            return
+        own = self.member()
+        everybody = [own, *(each for each in members if set(each.peer_urls).isdisjoint(own.peer_urls))]
+        # A member has no name before its first start.
+        named = sorted(f"{each.name or f'{each.id:x}'}={url}" for each in everybody for url in each.peer_urls)
+        line = f"initial-cluster: {json.dumps(','.join(named))}"
+        with self._locked():
+            text = re.sub(r"(?m)^initial-cluster: \S.*$", lambda _: line, self.config.read_text())
+            write_if_changed(self.config, text.encode(), self.config.stat().st_mode & 0o777)
+            for user in self._users():
+                user.write_variables(endpoints_of(members) or own.client_urls)
+
+    def client(self, timeout_s: float) -> Client:
+        """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
+        own, known = self.member().client_urls[0], self.root.endpoints()
+        others = [url for url in known if url != own]
+        # They can be of the cluster from which it was copied, and have the same CAs.
+        if others and others != self._confirmed:
+            self._confirmed = others = others if self._is_member_at(others) else []
+        return self._connect([own, *others] if own in known else [*others, own], timeout_s)
+
+    def _is_member_at(self, urls: Sequence[str]) -> bool:
+        with suppress(ActdError), self._connect(urls, ASKING_S) as client:
+            listed = {url for each in client.members(linearizable=False) for url in each.peer_urls}
+            theirs = [int(each.labels["timeline"], 16) for each in client.metrics().get("actd_timeline_info", ())]
+            own = read_timeline(self.data) if self.has_data else NO_TIMELINE
+            return not listed.isdisjoint(self.member().peer_urls) and all(may_be_same(own, each) for each in theirs)
+        return False
+
+    def _connect(self, urls: Sequence[str], timeout_s: float) -> Client:
+        ca, pem, unique = self.root.ca, self.root.certificate, list(dict.fromkeys(urls))
+        return Client(unique, ca=ca, cert=pem, key=pem, user="", timeout_s=timeout_s, discover=False)
+
+    # --- certificates -------------------------------------------------------------------------------
+
+    def authorities(self) -> Authorities:
+        remedy = "run `actd join` with a new token"
+        try:
+            authorities = Authorities.from_file(self.authorities_file.read_bytes())
+        except FileNotFoundError:
+            self.settings()
+            raise ConfigError(
+                f"{self.path}: the node was removed from its cluster, or has not joined; {remedy}"
+            ) from None
+        if authorities is None:
+            raise AuthoritiesDamaged(
+                f"{self.authorities_file}: is damaged; copy this file from another member. An only member makes new "
+                "ones with `actd rotate --grace 0s`"
+            )
+        return authorities
+
+    def replace_authorities(self, authorities: Authorities) -> None:
+        """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
+        self.check_renewable()
+        with self._locked():
+            write_file(self.authorities_file, authorities.to_file(), 0o600)  # first: a start renews from it
+            for path in (*map(self.certificate, SIDES), *(user.certificate for user in self._users())):
+                path.unlink(missing_ok=True)
+
+    def erase_authorities(self, data_dir: Path) -> bool:
+        """Give up the keys if the removed member at `data_dir` is this node; return whether they were there."""
+        with suppress(ConfigError, FileNotFoundError):
+            if self.data.resolve() == data_dir.resolve():
+                with self._locked():  # or a renewal could write them again
+                    self.authorities_file.unlink()
+                return True
+        return False
+
+    def merge(self, authorities: Authorities, sender: Caller | None = None) -> Authorities:
+        """Add authorities to those of this node, and use them. Return all of them.
+
+        Raises:
+            ConfigError: `sender` does not have the newest key.
+        """
+        with self._locked():
+            merged = self.authorities() if self.authorities_file.exists() else authorities
+            merged.merge(authorities, sender)
+            write_if_changed(self.authorities_file, merged.to_file(), 0o600)
+        self.renew()
+        return merged
+
+    def renew(self) -> list[Path]:
+        """Update the trusted CAs, and issue the certificates of node and users that are due. Return their files."""
+        self.check_renewable()
+        with self._locked():
+            try:
+                authorities, own = self.authorities(), self.member()
+            except AuthoritiesDamaged:
+                write_if_changed(self.pki / DAMAGED_FILE, b"")
+                raise
+            (self.pki / DAMAGED_FILE).unlink(missing_ok=True)
+            write_if_changed(self.authorities_file, authorities.to_file(), 0o600)  # it may lack a checksum
+            urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
+            holders: list[_Holder] = []
+            for side, each in urls.items():
+                write_if_changed(self.ca(side), authorities.bundle(side))
+                hosts = sorted({address.host for address in map(parse_url, each) if not address.is_unix})
+                holders.append(_Holder(self.certificate(side), side, "actd node", hosts))
+            if authorities.is_rotating:
+                write_if_changed(self.pki / ROTATING_FILE, b"")
+            else:
+                (self.pki / ROTATING_FILE).unlink(missing_ok=True)
+            for user in self._users():
+                write_if_changed(user.ca, authorities.bundle("clients"))
+                holders.append(_Holder(user.certificate, "clients", user.path.name, []))
+            return [holder.issue(authorities) for holder in holders if holder.is_due(authorities)]
+
+    # --- forks --------------------------------------------------------------------------------------
+
+    @property
+    def is_copy(self) -> bool | None:
+        """Whether these are other files than when the node was made, or last had a leader; None if that is unknown."""
+        with suppress(OSError, ValueError), self._locked():  # which makes the lock file if it is gone
+            return is_other_place(json.loads((self.pki / "place").read_bytes()), self.pki)
+        return None
+
+    def note_place(self) -> None:
+        with self._locked():
+            write_if_changed(self.pki / "place", json.dumps(place_of(self.pki)).encode())
+
+    def check_fork(self, settings: Settings) -> None:
+        """Raise `ConfigError` unless this is a copy that belongs to the node with these settings alone."""
+        self.settings()  # without its file nothing could be renewed
+        if not self.is_copy or self.data.resolve() != data_dir_of(settings).resolve():
+            raise ConfigError(
+                f"a fork would replace the keys of the node in {self.path}; copy that whole directory (`cp -aL`), and "
+                "replace its path in the copy's actd.yaml"
+            )
+        for folder in (self.root.path.parent, *self.root.path.parent.glob("*")):
+            if folder.is_symlink():
+                raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
+        if flag := self._foreign_file(settings):
+            raise ConfigError(
+                f"a fork would keep the keys of its original, because its {flag} is not the one in {self.pki}; "
+                f"give --dir, and name that file in {self.config.name}"
+            )
+
+    def fork(self) -> None:
+        """Make authorities of its own, because whatever those of its original sign is valid there."""
+        # A removed member has none. The old certificates stay until they are replaced, so that this can be repeated.
+        new = Authorities.make(self.authorities().lifetime_s if self.authorities_file.exists() else YEAR_S)
+        write_file(self.authorities_file, new.to_file(), 0o600)
+        shutil.rmtree(self.retired, ignore_errors=True)
+        self.renew()
+        self.remember([self.member()])
+        write_file(self.pki / "forked", b"", 0o644)
+
+    def check_forked(self, data_dir: Path) -> None:
+        """Raise `ConfigError` for data that was forked without this directory."""
+        if is_fork(data_dir) and not (self.pki / "forked").exists():
+            raise ConfigError(
+                f"{data_dir}: is a fork, but {self.pki} has the keys of its original; copy the node's whole directory, "
+                "and run `actd fork --dir` on that"
+            )

@@ -1,0 +1,120 @@
+"""Saves the data of a stopped member as a snapshot: `actd snapshot DATA_DIR FILE`.
+
+The file is like one of `etcdctl snapshot save`, so `actd restore` and `etcdutl snapshot restore` accept it. It has
+every entry of the member's log, because the last ones can have been acknowledged without this member's knowledge. The
+data directory is not changed. The folder of FILE needs space for the snapshot and, on another file system, the store.
+"""
+
+import os
+import shutil
+import tempfile
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from actors.applier.damage import DIFFERS_FILE
+from actors.supervisor.data_dir import stopped_member
+from commands.command import Command
+from commands.inspect.show_wal import read_log
+from commands.restore import write_snapshot
+from commands.takeover.new_directory import node_directory
+from config.cluster import StorageConfig
+from protocol.entries import last_time
+from protocol.errors import Corruption, StartRefused
+from protocol.types import NO_MEMBER, ClusterId
+from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.store import MvccStore
+from storage.snapshot_dirs import STORE_DIR, stage_path
+from storage.wal.end import END_FILE
+from storage.wal.reader import Replay
+
+app = Command("snapshot", __doc__)
+
+
+def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
+    """Write the snapshot of the stopped member in `directory` to the new `file`; return its revision.
+
+    Raises:
+        StartRefused: the member runs or has no data, its log is not whole, or `file` exists.
+        Corruption: the store is damaged.
+        DiskFailed, OSError: a file cannot be read or written. `file` does not exist then.
+    """
+    if file.exists():
+        raise StartRefused(f"{file}: exists; give a new file")
+    if directory.resolve() in file.parent.resolve().parents:
+        raise StartRefused(f"{file}: is among the member's files; give a file outside {directory}")
+    with stopped_member(directory), tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
+        work = Path(temporary)
+        log = whole_log(directory) if uses_log else None
+        if log and not log.last_index:
+            raise StartRefused(f"{directory}: has no log entries; save another member")
+        copy_store(directory, log.mark.stage if log else "", work)
+        with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
+            store = MvccStore(engine, ClusterId(0), NO_MEMBER)
+            if log is None and not store.applied:
+                raise StartRefused(f"{directory}: its store is empty; save another member")
+            if log and not log.mark.index <= store.applied <= log.last_index:
+                raise Corruption(f"{directory}: store and log do not belong together; save another member")
+            commit = None
+            if log:
+                index = max(store.applied, log.hard_state.commit)
+                commit = index, last_time([each for each in log.entries if each.index <= index])
+            # The store is flushed rarely: after a crash the latest writes are only in the log.
+            for entry in log.behind_mark() if log else ():
+                store.apply(entry)
+            write_snapshot(engine, work, file, commit)
+    return store.revision
+
+
+def whole_log(directory: Path) -> Replay:
+    """Return the log in a directory; raise `StartRefused` if it is missing or damaged, or has lost its end."""
+    reader, _ = read_log(directory)
+    problem = reader.problems[0] if reader.problems else "" if reader.segments else "there is none"
+    remedy = "With --without-log you get the store alone, which after a crash can lack all recent writes"
+    if not problem:
+        newest, note = reader.segments[-1], directory / END_FILE
+        assert newest.head is not None, "only segments with a head are kept"
+        problem = newest.lost_end(note.read_bytes() if note.exists() else b"", newest.head.store)
+        remedy = f"To take the log up to there, remove {END_FILE}. {remedy}" if newest.is_torn else remedy
+    if problem:
+        raise StartRefused(f"{directory}: the log is not whole ({problem}). {remedy}")
+    return reader.replay
+
+
+def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = False) -> None:
+    """Copy the store of `directory` into `work`, or the snapshot `stage` if that has not replaced it yet."""
+    is_staged = stage and (directory / stage_path(stage)).exists()
+    source = directory / (stage_path(stage) if is_staged else STORE_DIR)
+    if not is_staged and not may_differ and (directory / DIFFERS_FILE).exists():
+        raise Corruption(
+            f"{directory}: its store differs from those of other members; take another, or remove {DIFFERS_FILE}"
+        )
+    shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    """Copy a file of the store. RocksDB never changes a table file, so a link is enough for one."""
+    if source.endswith(".sst"):
+        with suppress(OSError):  # another file system
+            os.link(source, target)
+            return
+    shutil.copyfile(source, target)
+
+
+@app.command()
+def main(
+    data_dir: Annotated[Path, typer.Argument(help="data directory of a stopped member")],
+    file: Annotated[Path, typer.Argument(help="new file for the snapshot")],
+    without_log: Annotated[
+        bool, typer.Option("--without-log", help="the store alone; after a crash it lacks the last writes")
+    ] = False,
+) -> None:
+    """Save a stopped member."""
+    revision = save_snapshot(node_directory(data_dir), file, uses_log=not without_log)
+    typer.echo(f"{file}: revision {revision}, {file.stat().st_size} bytes")
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,28 @@
+"""Runs the node that `actd init` or `actd join` has made on this machine: `actd start`.
+
+It is short for `actd --config-file DIR/actd.yaml`. Certificates that have ended meanwhile are renewed first.
+"""
+
+import typer
+
+from commands.command import Command
+from commands.node import start_node
+from commands.pki import console
+
+app = Command("start", __doc__)
+
+
+@app.command()
+def main(node_dir: console.Directory = None, systemd: console.Systemd = False) -> None:
+    """Run this machine's node."""
+    node = console.open_directory(node_dir)
+    if not node.authorities_file.exists():  # a damaged one stops only the renewal of the certificates
+        node.authorities()  # says what is wrong
+    if systemd:
+        console.run_node(node, systemd=True)
+    else:
+        raise typer.Exit(start_node(["--config-file", str(node.config)]))
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,239 @@
+"""Lists, exports and dismisses writes that exist only in data that a repair has moved aside.
+
+A member that joins a cluster with another history keeps its old data in a folder `damaged.N`. If that can have
+acknowledged writes that the cluster lacks, `actdctl doctor` names it until it is dismissed or deleted. The member can
+run meanwhile. See [repair.md](../repair.md#writes-that-only-the-old-data-has).
+"""
+
+import json
+import os
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from actd.ctl.output import json_field, progress
+from actd.ctl.transfer import FORMAT
+from actd.endpoints import default_directory
+from actors.supervisor.data_dir import IDENTITY_FILE, LOCK_FILE
+from commands.command import Command
+from commands.local_node import DataDir, member_directory
+from commands.snapshot import copy_store, whole_log
+from config.cluster import StorageConfig
+from protocol.entries import Entry, EntryKind, time_of
+from protocol.errors import ActdError, Corruption, StartRefused
+from protocol.protobuf.mvcc_pb2 import KeyValue
+from protocol.types import NO_MEMBER, ClusterId
+from storage.engine.disk import PosixDisk
+from storage.engine.engine import Engine
+from storage.engine.rocksdb import RocksEngine
+from storage.kept_data import MARK_FILE, read_mark, unshared_folders
+from storage.mvcc import records
+from storage.mvcc.stamps import last_doubt, stamp_of
+from storage.mvcc.store import MvccStore
+from storage.mvcc.values import with_value
+from storage.snapshot_dirs import STORE_DIR
+from storage.wal.reader import WAL_DIR, Replay
+
+app = Command("unshared", __doc__)
+Folder = Annotated[Path, typer.Argument(help="a folder that `actd unshared list` or `actdctl doctor` names")]
+_WRITING: Final = (EntryKind.COMMANDS, EntryKind.LEASE_UPKEEP)
+_USE_ALL: Final = "With --all you get all its keys, and `actdctl import --dry-run` counts those that differ"
+
+
+def export_writes(folder: Path, file: Path, after: int, *, uses_log: bool = True) -> tuple[int, int]:
+    """Write the keys that have changed after the index `after` to the new `file`; 0: all keys that exist.
+
+    Entries at the end of the log count, because they can have been acknowledged without this member's knowledge.
+    `folder` is not changed.
+
+    Returns:
+        The number of keys with a value, and that of deleted keys.
+
+    Raises:
+        StartRefused: the answer would not be exact, or `file` exists. The text has the remedy.
+        OSError: a file cannot be read or written. `file` does not exist after an error.
+    """
+    if file.exists():
+        raise StartRefused(f"{file}: exists; give a new file")
+    if folder.resolve() in file.resolve().parents:
+        raise StartRefused(f"{file}: is among the old data; give a file outside {folder}")
+    log = whole_log(folder) if uses_log else None
+    try:
+        return _export(folder, file, after, log, uses_store=True)
+    except (ActdError, OSError) as error:
+        # A log that was never cut has everything, whatever is wrong with the store.
+        if log is not None and log.entries and log.entries[0].index == 1:
+            with suppress(ActdError):
+                return _export(folder, file, after, log, uses_store=False)
+        if not isinstance(error, Corruption):
+            raise
+        raise StartRefused(f"{folder}: {error}. `actd inspect db` shows what is still readable") from error
+
+
+def _export(folder: Path, file: Path, after: int, log: Replay | None, *, uses_store: bool) -> tuple[int, int]:
+    with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
+        work = Path(temporary)
+        if uses_store:
+            copy_store(folder, log.mark.stage if log is not None else "", work, may_differ=True)
+        with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
+            store = MvccStore(engine, ClusterId(0), NO_MEMBER)
+            shared = _replay(store, log, after) if log is not None else 0
+            changes = _changes(engine, shared) if after else _all_keys(engine)
+            counts = _write(work / "export", store.revision, changes)
+        (work / "export").rename(file)
+    return counts
+
+
+def _replay(store: MvccStore, log: Replay, after: int) -> int:
+    """Apply the rest of the log, and return the revision that the store had at the index `after`."""
+    first = log.entries[0].index if log.entries else log.last_index + 1
+    if not first - 1 <= store.applied <= log.last_index:
+        raise Corruption("store and log do not belong together")
+    shared = _earlier_revision(store, log.entries, after) if 0 < after < store.applied else store.revision
+    with progress("entries", len(log.entries)) as show:
+        for done, entry in enumerate(log.entries, 1):
+            if entry.index > store.applied:
+                store.apply(entry)  # a compaction frees nothing here, so the history from now on stays
+                shared = store.revision if entry.index <= after else shared
+            show(done)
+    return shared
+
+
+def _earlier_revision(store: MvccStore, entries: Sequence[Entry], after: int) -> int:
+    """Return the revision at an index that the store has passed.
+
+    The store knows the time of each revision, but not its index. Sure times never decrease, so they tell the
+    revisions apart if they rise at `after`.
+    """
+    if not entries or entries[0].index > after + 1:
+        raise StartRefused(f"the old log no longer has the entries after {after}. {_USE_ALL}")
+    later = next((each for each in entries if after < each.index <= store.applied and each.kind in _WRITING), None)
+    if later is None:
+        return store.revision
+    shared_ms = max((time_of(each) or 0 for each in entries if each.index <= after), default=0)
+    doubt, revision = last_doubt(store.engine), int(store.revision)
+    while (stamp := stamp_of(store.engine, revision)) is not None and stamp.unix_ms > shared_ms:
+        revision = stamp.first - 1
+    is_doubtful = doubt is not None and doubt.until_ms >= shared_ms
+    is_timed = not is_doubtful and 0 < shared_ms < (time_of(later) or 0) and shared_ms <= store.unix_ms
+    # A restore begins the log, at a revision that has no time.
+    oldest = stamp_of(store.engine, revision + 1)
+    is_restored = not shared_ms and 0 < (time_of(later) or 0) <= (oldest.unix_ms if oldest else store.unix_ms)
+    if not (is_timed or is_restored):
+        raise StartRefused(f"the old store does not tell which of its revisions follow entry {after}. {_USE_ALL}")
+    if revision < store.compacted:
+        raise StartRefused(f"the old store has compacted the history after entry {after}. {_USE_ALL}")
+    return revision
+
+
+def _changes(engine: Engine, shared: int) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the keys that have changed after the revision `shared` in order, each with its record; None: deleted."""
+    rows = engine.scan(records.log_key(shared + 1, 0), records.LOG_END)
+    for key in sorted({records.record_key(record) for _, record in rows}):
+        record = engine.get(records.KV + key)
+        yield key, None if record is None else with_value(engine, record)
+
+
+def _all_keys(engine: Engine) -> Iterator[tuple[bytes, bytes | None]]:
+    for _, record in engine.scan(records.KV, records.KV_END):
+        yield records.record_key(record), with_value(engine, record)
+
+
+def _write(path: Path, revision: int, changes: Iterable[tuple[bytes, bytes | None]]) -> tuple[int, int]:
+    """Write the format of `actdctl export`, and return the numbers of keys with and without a value."""
+    count = deleted = 0
+    path.touch(mode=0o600)
+    with path.open("w") as file, progress("keys") as show:
+        print(json.dumps({"actd_export": FORMAT, "prefix": "", "revision": revision}), file=file)
+        for count, (key, record) in enumerate(changes, 1):
+            deleted += record is None
+            fields = {"deleted": True} if record is None else _pair_fields(record)
+            print(json.dumps({**json_field("key", key), **fields}), file=file)
+            show(count)
+        print(json.dumps({"keys": count}), file=file)
+        file.flush()
+        os.fsync(file.fileno())  # the folder may be deleted next
+    return count - deleted, deleted
+
+
+def _pair_fields(record: bytes) -> dict[str, object]:
+    pair = KeyValue.FromString(records.key_value_bytes(record))
+    numbers = {"create_revision": pair.create_revision, "mod_revision": pair.mod_revision, "version": pair.version}
+    return {**json_field("value", pair.value), **numbers, **({"lease": f"{pair.lease:x}"} if pair.lease else {})}
+
+
+def _require_marked(folder: Path) -> None:
+    if not (folder / MARK_FILE).exists():
+        raise StartRefused(f"{folder}: is no folder with unshared writes; `actd unshared list DATA_DIR` names them")
+
+
+@app.command("list")
+def list_(data_dir: DataDir = None) -> None:
+    """Name the folders with writes that the cluster lacks, and say why they were moved aside."""
+    directory = member_directory(data_dir) or data_dir or default_directory()
+    disk = PosixDisk(directory)
+    folders = unshared_folders(disk)
+    if not folders and not (directory / IDENTITY_FILE).exists():
+        raise StartRefused(f"{directory}: is not a data directory of actd")
+    for folder in folders:
+        if (mark := read_mark(disk, folder)) is None:
+            typer.echo(f"{directory / folder}: its {MARK_FILE} is damaged")
+        else:
+            what = f"the writes after entry {mark.after}" if mark.after else "all its data"
+            when = f"{datetime.fromtimestamp(mark.unix_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
+            typer.echo(f"{directory / folder}: {what}, moved aside at {when}: {mark.reason}")
+    if not folders:
+        typer.echo("No folder has unshared writes.")
+
+
+@app.command()
+def export(
+    folder: Folder,
+    file: Annotated[Path, typer.Argument(help="new file; its folder needs room for a copy of the store")],
+    all_keys: Annotated[bool, typer.Option("--all", help="all keys of the old data, changed or not")] = False,
+    without_log: Annotated[
+        bool, typer.Option("--without-log", help="all keys of the store alone, which can lack the last writes")
+    ] = False,
+) -> None:
+    """Save the keys that those writes have put or deleted, with their last values, for `actdctl import`."""
+    after = 0
+    if not (all_keys or without_log):
+        _require_marked(folder)
+        if (mark := read_mark(PosixDisk(folder), ".")) is None:
+            raise StartRefused(f"{folder / MARK_FILE}: is damaged. {_USE_ALL}")
+        after, without_log = mark.after, not mark.store and not mark.after and not os.path.lexists(folder / WAL_DIR)
+    elif not any((folder / name).exists() for name in (WAL_DIR, STORE_DIR)):
+        raise StartRefused(f"{folder}: has neither a log nor a store; `actd unshared list DATA_DIR` names the folders")
+    elif (folder / LOCK_FILE).exists():
+        raise StartRefused(f"{folder}: is a data directory; give one of its folders damaged.N")
+    put, deleted = export_writes(folder, file, after, uses_log=not without_log)
+    typer.echo(f"{file}: keys with a value: {put:,}, deleted keys: {deleted:,}")
+    if not after:
+        typer.echo(
+            "These are all its keys, changed or not, and none of its deletions. An import also brings back the keys "
+            "that the cluster has deleted since, so choose the lines first."
+        )
+
+
+@app.command()
+def dismiss(folder: Folder) -> None:
+    """End the finding of `actdctl doctor`. The data stays until you or a later repair delete it."""
+    _require_marked(folder)
+    link = folder / WAL_DIR
+    # A log in --wal-dir has a folder of its own. It comes first, so that a repeated command still finds it.
+    for each in (link.resolve().parent, folder) if link.is_symlink() else (folder,):
+        if (each / MARK_FILE).exists():
+            if each == folder and link.is_symlink():
+                link.unlink()
+            (each / MARK_FILE).unlink()
+            PosixDisk(each).sync_dir(".")
+    typer.echo(f"{folder}: dismissed. The next repair of this member can delete it.")
+
+
+if __name__ == "__main__":
+    app()

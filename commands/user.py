@@ -1,0 +1,100 @@
+"""Makes a user with a certificate and rights on a prefix: `actd user NAME --prefix /app/`, on any member.
+
+The credentials are in `DIR/users/NAME/`, where the node keeps them valid; `actd renew` does that for a copy on another
+machine. The rights are those of the role `user:NAME`. Run the command again to add more.
+Without `--prefix`, an existing user only gets credentials, also in a cluster that follows.
+The name of a deleted user is refused, because its old certificates would be valid for the new one.
+"""
+
+import os
+import re
+from contextlib import suppress
+from typing import Annotated, Final
+
+import typer
+
+from actd import AlreadyExists, Client
+from commands.command import Command
+from commands.pki import console
+from protocol.caller import ROOT
+from protocol.errors import ConfigError
+
+CALL_S_MAX: Final = 15.0
+NAMES_ROLE: Final = "actd:users"
+"""Nobody has it. Its keys are the names that were given out, because a user's own role is often deleted with it."""
+UNLESS_ROTATED: Final = "unless they have expired, or `actd rotate --grace 0s` has followed its deletion"
+
+app = Command("user", __doc__)
+
+
+def make_user(client: Client, name: str, role: str) -> bool:
+    """Make the user and its role, unless it has that role already. Return whether the user is new.
+
+    The user is made first, so a trace without it is always that of a deleted user, never of an interrupted run.
+    """
+    is_new, roles = name not in client.auth.users(), client.auth.roles()
+    if NAMES_ROLE not in roles:
+        with suppress(AlreadyExists):  # scripts make several users at once
+            client.auth.role_add(NAMES_ROLE)
+    noted = {each.key.decode(errors="replace") for each in client.auth.role_permissions(NAMES_ROLE)}
+    has_role = role in roles
+    if is_new and (has_role or name in noted):
+        raise ConfigError(
+            f"a user {name} was deleted, and every copy of its credentials would work for the new one; choose another "
+            "name, or see docs/security.md: A deleted user"
+        )
+    if is_new:
+        client.auth.user_add(name, no_password=True)
+    earlier = [each.removeprefix("user:") for each in roles if each.startswith("user:")]  # release 0.3 noted none
+    for each in sorted({name, *earlier} - noted - {""}):
+        client.auth.role_grant(NAMES_ROLE, "read", each)
+    if role not in client.auth.user_roles(name):
+        if has_role:  # it was revoked, or is that of an earlier user with this name
+            client.auth.role_delete(role)
+            typer.echo(f"The role {role}, which {name} did not have, was deleted with its rights.")
+        client.auth.role_add(role)
+        client.auth.user_grant_role(name, role)
+    return is_new
+
+
+@app.command()
+def main(
+    name: Annotated[str, typer.Argument(help="the user's name")],
+    prefix: Annotated[
+        list[str] | None, typer.Option(help="the user can read and write the keys below it; can be repeated")
+    ] = None,
+    read_only: Annotated[bool, typer.Option("--read-only", help="the user can only read these keys")] = False,
+    node_dir: console.Directory = None,
+) -> None:
+    """Make a user, or give an existing one more rights and new credentials."""
+    if name == ROOT or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", name):
+        raise ConfigError(f"{name!r}: give a name other than root, of at most 64 letters, digits and . _ @ -")
+    if not all(prefix or ()):
+        raise ConfigError("--prefix is empty, which would allow all keys; give one such as /app/")
+    node, role = console.open_directory(node_dir), f"user:{name}"
+    node.authorities()  # before the cluster is changed
+    node.check_renewable()
+    with node.client(CALL_S_MAX) as client:
+        if not prefix and name not in client.auth.users():
+            raise ConfigError(f"there is no user {name}; give --prefix, or make it in the source that this one follows")
+        is_new = bool(prefix) and make_user(client, name, role)
+        for each in prefix or ():
+            client.auth.role_grant_prefix(role, "read" if read_only else "readwrite", os.fsencode(each))
+        members = client.members()
+    credentials = node.credentials(name)
+    if is_new and (credentials.certificate.exists() or (node.retired / name).exists()):
+        credentials.certificate.unlink(missing_ok=True)  # the new user gets a key of its own
+        typer.echo(f"An earlier user had this name. Copies of its credentials work again, {UNLESS_ROTATED}.")
+    credentials.path.mkdir(exist_ok=True, mode=0o700)
+    node.renew()
+    node.remember(members)
+    rights = "read" if read_only else "read and write"
+    rights = rights if is_new else f"now {rights}"
+    granted = f"{name} can {rights} the keys below {', '.join(prefix)}. " if prefix else ""
+    typer.echo(f"{granted}To use actdctl or etcdctl as {name}:\n")
+    typer.echo(f"    . {credentials.variables}\n")
+    typer.echo("For another machine, copy that directory, and run `actd renew DIRECTORY` there now and once a day.")
+
+
+if __name__ == "__main__":
+    app()

@@ -1,0 +1,334 @@
+"""Keepers in threads, without their nodes: whom they trust, what they log, and the rounds of a rotation."""
+
+import shutil
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import typer
+from structlog.testing import capture_logs
+from typer.testing import CliRunner
+
+from actd import Member
+from actors.tls import x509
+from actors.tls.expiry import DAMAGED_FILE, ROTATING_FILE
+from actors.tls.x509 import make_key, signing_request
+from commands import init, join, renew, rotate
+from commands.pki import keeper, port
+from commands.pki.authorities import AUTHORITIES_MAX, SIDES, Authorities, Authority, Side
+from commands.pki.directory import NodeDirectory, new_member
+from protocol.errors import ConfigError
+
+WAIT_S = 60
+HOUR_S = 3600
+AT_ONCE: dict[Side, float] = dict.fromkeys(SIDES, 0)
+
+
+@contextmanager
+def kept_node(path: Path, authorities: Authorities) -> Iterator[NodeDirectory]:
+    """A node's directory, whose keeper answers."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        node, own = NodeDirectory(path), new_member("127.0.0.1", listener.getsockname()[1] - port.ABOVE_CLIENT_PORT)
+        node.create(own, [own], authorities.model_copy(deep=True))
+        serving = keeper.Keeper(path, NodeDirectory(path).settings())
+
+        def serve() -> None:
+            with suppress(OSError):
+                while True:
+                    connection, (host, _) = listener.accept()
+                    serving._callers.append(host)
+                    threading.Thread(target=serving._serve, args=(connection, host), daemon=True).start()
+
+        accepting = threading.Thread(target=serve, daemon=True)
+        accepting.start()
+        yield node
+        listener.shutdown(socket.SHUT_RDWR)
+        accepting.join()
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[list[NodeDirectory]]:
+    authorities = Authorities.make(HOUR_S)
+    with ExitStack() as stack:
+        yield [stack.enter_context(kept_node(tmp_path / name, authorities)) for name in "ab"]
+
+
+def rotation_at(node: NodeDirectory, nodes: list[NodeDirectory]) -> rotate.Rotation:
+    return rotate.Rotation(node, [each.member() for each in nodes], SIDES)
+
+
+def files_of(nodes: list[NodeDirectory]) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for node in nodes for path in node.path.rglob("*") if path.is_file()}
+
+
+def test_rotation_is_unfinished_between_its_steps_and_each_keeper_logs_each_recipient(
+    nodes: list[NodeDirectory],
+) -> None:
+    rotation, before = rotation_at(nodes[1], nodes), files_of(nodes)
+    rotation.check()
+    assert files_of(nodes) == before
+    with capture_logs() as logs:
+        rotation.begin()
+    urls = [node.member().peer_urls[0] for node in reversed(nodes)]
+    assert [each["peer_url"] for each in logs if each["event"] == "rotation_recipient"] == urls * 2
+    assert [(node.pki / ROTATING_FILE).exists() for node in nodes] == [True, True]
+    rotation.finish(AT_ONCE)
+    assert [(node.pki / ROTATING_FILE).exists() for node in nodes] == [False, False]
+    assert nodes[0].authorities() == nodes[1].authorities()
+
+
+def test_no_rotation_begins_while_another_one_runs(nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch) -> None:
+    members = [node.member().model_copy(update={"id": at}) for at, node in enumerate(nodes, 1)]
+    with rotate.alone(nodes[0], members), monkeypatch.context() as patch:
+        patch.setattr(keeper, "ROTATION_WAIT_S", 0)
+        with pytest.raises(ConfigError, match="is running a rotation"), rotate.alone(nodes[1], members[::-1]):
+            pass
+    monkeypatch.setattr(keeper, "ROTATION_WAIT_S", WAIT_S)
+    with rotate.alone(nodes[1], members):
+        rotation_at(nodes[1], nodes).check()
+
+
+def test_command_changes_nothing_beside_another_rotation(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = [node.member().model_copy(update={"id": at}) for at, node in enumerate(nodes, 1)]
+    monkeypatch.setattr(rotate, "read_members", lambda _node: members)
+    monkeypatch.setattr(rotate, "choose_recipients", lambda listed, _to: listed)
+    before = files_of(nodes)
+    with rotate.alone(nodes[0], members):
+        monkeypatch.setattr(keeper, "ROTATION_WAIT_S", 0)
+        with pytest.raises(ConfigError, match="is running a rotation"):
+            rotate.main(node_dir=nodes[1].path)
+    assert files_of(nodes) == before
+
+
+@pytest.mark.parametrize(("ahead_s", "text"), [(2 * HOUR_S, "behind"), (-300, "ahead of")])
+def test_first_round_refuses_a_wrong_clock(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch, ahead_s: int, text: str
+) -> None:
+    monkeypatch.setattr(rotate, "time", SimpleNamespace(time=lambda: time.time() + ahead_s))
+    with pytest.raises(ConfigError, match=f"{text} this one"):
+        rotation_at(nodes[0], nodes).check()
+
+
+def test_rotation_supersedes_an_interrupted_one_that_its_member_has_missed(nodes: list[NodeDirectory]) -> None:
+    for _ in range(2):
+        rotation_at(nodes[0], nodes[:1]).begin()
+    rotation = rotation_at(nodes[1], nodes)
+    rotation.check()
+    rotation.begin()
+    rotation.finish(AT_ONCE)
+    assert [node.ca("members").read_bytes() for node in nodes] == [rotation._authorities.bundle("members")] * 2
+
+
+def test_authority_that_a_thief_plants_between_the_steps_fails_the_rotation(nodes: list[NodeDirectory]) -> None:
+    stolen, rotation = nodes[0].authorities(), rotation_at(nodes[0], nodes)
+    rotation.begin()
+    for _ in range(2):
+        stolen.sides["clients"].append(Authority.make("clients", stolen.signer("clients")))
+    nodes[1].merge(stolen)
+    with pytest.raises(ConfigError, match="somebody else has begun a rotation"):
+        rotation.finish(AT_ONCE)
+
+
+def test_new_authority_that_a_thief_has_pushed_out_and_put_back_fails_the_rotation(nodes: list[NodeDirectory]) -> None:
+    rotation = rotation_at(nodes[0], nodes)
+    rotation.begin()
+    stolen = nodes[1].authorities()
+    new, filler = stolen.signer("members"), {"generation": 3, "predecessors_end_s": None}
+    stolen.sides["members"] = [Authority.make("members").model_copy(update=filler) for _ in range(AUTHORITIES_MAX)]
+    nodes[1].merge(stolen)
+    stolen.sides["members"] = [new.model_copy(update={"generation": 4, "predecessors_end_s": 0})]
+    nodes[1].merge(stolen)
+    with pytest.raises(ConfigError, match="somebody else has begun a rotation"):
+        rotation.finish(AT_ONCE)
+
+
+def test_previous_key_changes_nothing_between_the_steps(nodes: list[NodeDirectory]) -> None:
+    """With an end for the old clients' authority, the thief could renew its certificate by the new one."""
+    thief = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", nodes[0].certificate("members"))
+    rotation_at(nodes[0], nodes).begin()
+    forged = nodes[0].authorities()
+    forged.signer("clients").predecessors_end_s = 4e9
+    with pytest.raises(ConfigError, match="somebody else"):
+        port.ask(port.keeper_address(nodes[0].member().peer_urls[0]), thief, port.Merge(authorities=forged))
+    assert nodes[0].authorities().signer("clients").predecessors_end_s is None
+
+
+@pytest.mark.parametrize("side", SIDES)
+def test_request_is_refused_if_its_authority_has_ended_since_the_handshake(
+    nodes: list[NodeDirectory], side: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "STRANGER_S_MAX", WAIT_S)
+    node, planted = nodes[0], Authorities.make(HOUR_S)
+    planted.signer("members").generation = 9
+    request, certificate, name = {
+        "members": (port.Merge(authorities=planted), node.certificate("members"), port.MEMBERS_NAME),
+        "clients": (port.Renew(signing_request=signing_request(make_key())), node.root.certificate, "node"),
+    }[side]
+    address = port.keeper_address(node.member().peer_urls[0])
+    context = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", certificate)
+    plain = socket.create_connection((address.host, address.port), WAIT_S)
+    with context.wrap_socket(plain, server_hostname=name) as connection:
+        rotation = rotation_at(node, nodes)
+        rotation.begin()
+        rotation.finish(AT_ONCE)
+        port.send(connection, request)
+        assert b"was replaced" in port.receive(connection, port.MESSAGE_BYTES_MAX, WAIT_S)
+    assert node.authorities().generations == {"clients": 2, "members": 2}
+
+
+def test_wrong_token_is_logged_with_its_caller_and_without_its_text(nodes: list[NodeDirectory]) -> None:
+    expired = nodes[0].authorities().token(1)
+    address = port.keeper_address(nodes[0].member().peer_urls[0])
+    with capture_logs() as logs:
+        for text in (expired.text, expired._replace(end_s=2).text, "nonsense"):
+            with pytest.raises(ConfigError):
+                port.ask(address, port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b""), port.Join(token=text, peer_url=None))
+    assert [(each["event"], each["caller"]) for each in logs] == [("join_token_refused", "127.0.0.1")] * 3
+    assert expired.secret not in str(logs)
+
+
+def test_member_with_data_gets_the_keys_from_a_node_that_serves_nothing_without_it(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "CALL_S_MAX", 0.01)
+    token, own = nodes[0].authorities().token(int(time.time()) + HOUR_S).text, nodes[1].member()
+    address, context = (
+        port.keeper_address(nodes[0].member().peer_urls[0]),
+        port.tls_context(ssl.PROTOCOL_TLS_CLIENT, b""),
+    )
+    with pytest.raises(ConnectionError):
+        port.ask(address, context, port.Join(token=token, peer_url=own.peer_urls[0]))
+    reply = port.ask(address, context, port.Join(token=token, peer_url=None))
+    assert reply.authorities == nodes[0].authorities()
+    nodes[1].remember([node.member() for node in nodes])
+    before = files_of(nodes)
+    nodes[1].create(own, reply.members, reply.authorities)
+    assert files_of(nodes) == before
+
+
+def test_no_node_joins_one_that_has_missed_its_rotation(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rotation = rotation_at(nodes[0], nodes[:1])
+    rotation.begin()
+    rotation.finish(AT_ONCE)
+    monkeypatch.setattr(join.console, "check_ports", lambda _own: None)
+    token, before = nodes[1].authorities().token(int(time.time()) + HOUR_S), files_of(nodes)
+    address = port.keeper_address(nodes[1].member().peer_urls[0])
+    with pytest.raises(ConfigError, match="a rotation has replaced here"):
+        join.join(nodes[0], nodes[0].member(), address, token, nodes[0].authorities().certificates())
+    assert files_of(nodes) == before
+
+
+def test_damaged_authorities_keep_no_node_from_starting(nodes: list[NodeDirectory]) -> None:
+    nodes[0].authorities_file.write_text("damaged")
+    before = files_of(nodes)
+    keeper.Keeper(nodes[0].path, nodes[0].settings())
+    assert files_of(nodes) == before | {nodes[0].pki / DAMAGED_FILE: b""}
+
+
+@pytest.mark.parametrize(("size", "grace", "status"), [(1, "0s", 0), (1, "1h", 2), (2, "0s", 2)])
+def test_only_an_only_member_replaces_damaged_authorities(
+    nodes: list[NodeDirectory], monkeypatch: pytest.MonkeyPatch, size: int, grace: str, status: int
+) -> None:
+    node, old = nodes[0], nodes[0].ca("clients").read_bytes()
+    node.authorities_file.write_text("damaged")
+    keeper.Keeper(node.path, node.settings())
+    monkeypatch.setattr(rotate, "read_members", lambda _node: MEMBERS[:size])
+    monkeypatch.setattr(rotate, "TRUST_CHECK_S", 0)
+    result = CliRunner().invoke(rotate.app, ["--dir", str(node.path), "--grace", grace, "--to", "a"])
+    assert (old in node.ca("clients").read_bytes(), (node.pki / DAMAGED_FILE).exists()) == (bool(status),) * 2
+    assert result.exit_code if status else node.authorities().lifetime_s == HOUR_S
+
+
+MEMBERS = [
+    Member(id=1, name="a", peer_urls=("https://a:2380",)),
+    Member(id=2, name="b", peer_urls=("https://b:12380",)),
+    Member(id=3, name="\x1b[2Ka", peer_urls=("https://thief:2380", "https://a:2380"), is_learner=True),
+]
+
+
+def test_named_recipients_can_lack_only_learners(capsys: pytest.CaptureFixture[str]) -> None:
+    assert rotate.choose_recipients(MEMBERS, "a, b:12380") == MEMBERS[:2]
+    assert rotate.address_of(Member(id=4, name="", peer_urls=("http://a:2380",))) == "http://a:2380"
+    thief = "https://thief:2380+https://a:2380"
+    assert capsys.readouterr().out.splitlines()[-1].split() == [thief, "3", "learner", r"\x1b[2Ka"]
+    for named, reason in ((f"a,{thief}", "lacks the voter at b:12380"), ("a,b", "no member has the address 'b'")):
+        with pytest.raises(ConfigError, match=reason):
+            rotate.choose_recipients(MEMBERS, named)
+
+
+def test_list_is_confirmed_only_at_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    for is_terminal, answer in ((False, True), (True, False), (True, True)):
+        monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda is_terminal=is_terminal: is_terminal))
+        monkeypatch.setattr(typer, "confirm", lambda _question, answer=answer: answer)
+        recipients = None
+        with suppress(typer.Exit):
+            recipients = rotate.choose_recipients(MEMBERS, "")
+        assert recipients == (MEMBERS if is_terminal and answer else None)
+
+
+def test_copy_of_a_node_does_not_use_the_files_of_its_original(nodes: list[NodeDirectory], tmp_path: Path) -> None:
+    original = nodes[0]
+    copy = NodeDirectory(shutil.copytree(original.path, tmp_path / "copy"))
+    with pytest.raises(ConfigError, match=f"is a copy of {original.path}"):
+        copy.member()
+    copy.config.write_text(copy.config.read_text().replace(f"{original.path}/", f"{copy.path}/"))
+    assert copy.data == copy.path / "data"
+
+
+def test_credentials_of_a_deleted_user_are_not_renewed(nodes: list[NodeDirectory]) -> None:
+    node = nodes[0]
+    for name in ("kept", "deleted"):
+        node.credentials(name).path.mkdir()
+    assert node.retire_users(lambda: ["kept"]) == ["deleted"]
+    assert node.renew() == [node.credentials("kept").certificate]
+
+
+def test_node_that_joins_again_keeps_no_authority_of_its_own(nodes: list[NodeDirectory]) -> None:
+    node, real = nodes[0], nodes[1].authorities()
+    node.merge(Authorities.make(HOUR_S))
+    node.replace_authorities(real)
+    assert len(node.renew()) == 3
+    assert node.authorities() == real
+
+
+@pytest.mark.parametrize("years_ahead", [-40, 1])
+def test_authorities_from_a_wrong_clock_are_valid_when_it_is_right(tmp_path: Path, years_ahead: int) -> None:
+    with mock.patch.object(x509, "datetime") as clock:
+        clock.now.return_value = datetime.now(UTC) + timedelta(days=365 * years_ahead)
+        authorities = Authorities.make(HOUR_S)
+        first = authorities.signer("members")
+        authorities.sides["members"].append(Authority.make("members", first))
+    with kept_node(tmp_path, authorities) as node:
+        context = port.tls_context(ssl.PROTOCOL_TLS_CLIENT, first.certificate, node.certificate("members"))
+        assert port.ask(port.keeper_address(node.member().peer_urls[0]), context, port.Hello()).certificates
+
+
+def test_init_founds_no_cluster_where_a_member_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
+        monkeypatch.setattr(init, "listen", lambda _address: listener.dup())
+        socket.create_connection(listener.getsockname()).close()
+        init.check_uncalled("https://127.0.0.1:2380", 0.1)
+        stack.enter_context(socket.create_connection(listener.getsockname())).sendall(b"\x16\x03\x01")
+        with pytest.raises(ConfigError, match="calls this machine"):
+            init.check_uncalled("https://127.0.0.1:2380", WAIT_S)
+
+
+def test_renewal_keeps_the_files_if_the_new_certificate_is_not_valid_yet(nodes: list[NodeDirectory]) -> None:
+    node, before = nodes[0], files_of(nodes)
+    reply = port.Reply(certificates=[b"", node.root.certificate.read_bytes()])
+    with mock.patch.object(renew, "ask", return_value=reply), mock.patch.object(renew, "datetime") as clock:
+        clock.now.return_value = datetime.now(UTC) - timedelta(days=1)
+        assert "clocks is wrong" in CliRunner().invoke(renew.app, [str(node.root.path)]).output
+    assert files_of(nodes) == before
