@@ -28,7 +28,7 @@ from backup.succession import BEAT_MS, BEAT_NAMES
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
-from protocol.errors import ActdError, Corruption, DiskFailed
+from protocol.errors import Corruption, DiskFailed, NodeError
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
@@ -249,7 +249,7 @@ class BackupActor:
     def _run(self, task: str, call: Callable[[], Any]) -> Message:
         try:
             self._outcomes[task] = call(), None
-        except ActdError as error:
+        except NodeError as error:
             self._outcomes[task] = None, error
         return BackupJobEnded(task=task)
 
@@ -257,7 +257,7 @@ class BackupActor:
         """Return the result of a task, or None after a failure, which is reported until `what` succeeds."""
         try:
             result = yield from task
-        except ActdError as error:
+        except NodeError as error:
             self._fail(what, str(error))
             return None
         if what in self._failures:
@@ -385,7 +385,7 @@ class BackupActor:
         for number in cycle(range(1, BEAT_NAMES + 1)):
             yield from self._attempt("beat", _call(beat))
             if self._config.url.startswith("file:"):  # a mount can cache the times of files, so a name changes too
-                with suppress(ActdError):
+                with suppress(NodeError):
                     yield partial(self._archive.move_note, self._generation, number - 1 or BEAT_NAMES, number)
             yield BEAT_MS
 
@@ -573,14 +573,14 @@ class BackupActor:
             due = min(self._look_at, self._listed_at + self._pace.tidy_ms)
             if self._now >= due + BEAT_MS and self._stop_at is None:
                 self._quiet_since = self._listed_at = self._now
-                with suppress(ActdError):
+                with suppress(NodeError):
                     if not (yield from self._note_drills()):
                         self._on_overtaken()
 
     def _take_leave(self, read: LogRead) -> Task[None]:
         """List once more, because no leader may follow."""
         self._is_relieved = True
-        with suppress(ActdError):
+        with suppress(NodeError):
             is_own = yield from self._note_drills()
             self._has_met_clone |= not is_own and read.is_finishing and read.voters == (self._member,)
 
@@ -754,7 +754,7 @@ class BackupActor:
         self._copied, self._is_doubted = point.index, False
         self._about = self._about.model_copy(update={"served": tuple(note.number for note in requests)})
         for note in wanted:
-            with suppress(ActdError):  # the bucket may refuse deletions
+            with suppress(NodeError):  # the bucket may refuse deletions
                 yield partial(self._archive.delete, note)
         while self._end.index < point.index and "log" not in self._failures:
             yield SOON_MS  # or a listing would show a gap before the copy

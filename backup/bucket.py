@@ -18,7 +18,7 @@ from urllib.parse import unquote
 
 from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, parse
 from config.backup import url_problem
-from protocol.errors import ActdError, ConfigError, DiskFailed
+from protocol.errors import ConfigError, DiskFailed, NodeError
 from storage.engine.disk import PosixDisk
 
 Result = TypeVar("Result")
@@ -49,7 +49,7 @@ SPARED_BYTES_MAX: Final = 2 << 30
 """What a directory leaves free of its file system, which can be that of a member, also because a mount is missing."""
 
 
-class BucketFailed(ActdError):
+class BucketFailed(NodeError):
     """A request has failed, or its outcome is unknown. It can be repeated."""
 
 

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers
 from protocol.types import Count, Index, Term
 from storage.mvcc.stamps import JUMP_MS
@@ -28,7 +28,7 @@ ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
 
 
-class ArchiveError(ActdError):
+class ArchiveError(NodeError):
     """The archive cannot do what was asked; the text says why, and what it can do."""
 
 

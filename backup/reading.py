@@ -59,7 +59,7 @@ def read_range(
     With `may_be_rolled_back`, one before a gap is refused.
 
     Raises:
-        ActdError: the backup cannot be read, or does not have this moment.
+        NodeError: the backup cannot be read, or does not have this moment.
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
     catalog = archive.catalog(None if generation else cluster)

@@ -83,7 +83,7 @@ def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: C
         pause: waits for some seconds.
 
     Raises:
-        ActdError: the backup cannot be read, or does not tell what to restore.
+        NodeError: the backup cannot be read, or does not tell what to restore.
     """
     number = random.SystemRandom().getrandbits(62)
     history, before = _latest(archive, cluster, asked)

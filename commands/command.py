@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import typer
 
-from protocol.errors import ActdError, InvariantViolation
+from protocol.errors import InvariantViolation, NodeError
 
 EXIT_FAILED: Final = 2
 UNEXPECTED: Final = "unexpected"
@@ -23,7 +23,7 @@ def describe(error: Exception) -> str:
 
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
-    is_foreseen = isinstance(error, OSError | ActdError | actd.ActdError | subprocess.SubprocessError)
+    is_foreseen = isinstance(error, OSError | NodeError | actd.ActdError | subprocess.SubprocessError)
     if is_foreseen and not isinstance(error, InvariantViolation):
         return str(error)
     if isinstance(error, ModuleNotFoundError):

@@ -35,7 +35,7 @@ from config.flags.sources import CommandLineError, HelpRequested
 from config.flags.translation import plan
 from config.flags.values import data_dir_of
 from protocol.entries import LogMark, LogPosition
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.node import InitialCluster
 from protocol.protobuf.rpc_pb2 import MemberListResponse, StatusResponse
 from protocol.timeline import Origin, branched, unpack_lineage
@@ -83,7 +83,7 @@ def exclusive(node: LocalClient) -> Iterator[None]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise ActdError("another `actd migrate` or `actd standby` works on this member; end that first") from None
+            raise NodeError("another `actd migrate` or `actd standby` works on this member; end that first") from None
         yield
     finally:
         os.close(descriptor)

@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.progress import track
 
 from commands.command import Command
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 
 EXIT_DIFFERENT: Final = 1
 TIMEOUT_S: Final = 60
@@ -35,7 +35,7 @@ SHOWN_DIFFERENCES: Final = 20
 app = Command("import-v2", __doc__)
 
 
-class ImportFailed(ActdError):
+class ImportFailed(NodeError):
     """A server cannot be reached, or has refused a request; the text says which and why."""
 
 

@@ -13,7 +13,7 @@ from actors.supervisor import control
 from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from commands.pki.directory import NodeDirectory
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.message import Message
 from protocol.messages.peer import LogState
 from protocol.messages.recovery import Circumstances, SurveyMembers
@@ -57,7 +57,7 @@ class Node:
             try:
                 answers = self.link.receive()
             except SupervisorGone:
-                raise ActdError("the node has stopped, or another command has taken over; see its log") from None
+                raise NodeError("the node has stopped, or another command has taken over; see its log") from None
             for each in answers:
                 if isinstance(each, Circumstances):
                     self.circumstances = each
@@ -69,7 +69,7 @@ class Node:
         return states, False
 
     def _check_sender(self, state: LogState, earlier: LogState) -> None:
-        """Raise `ActdError` if a member runs twice, as a copy and its original do.
+        """Raise `NodeError` if a member runs twice, as a copy and its original do.
 
         It shows by two answers, or by one from the address that the member is said to have left.
         """
@@ -79,7 +79,7 @@ class Node:
             listed = record.peer_urls if record and moved_urls(record, state.peer_urls) == record.peer_urls else named
             elsewhere = named if set(named).isdisjoint(listed) else elsewhere
         if elsewhere != state.peer_urls:
-            raise ActdError(
+            raise NodeError(
                 f"{state.name} is at {elsewhere[0]}, but answers from {state.peer_urls[0]}, so one may be a copy; stop "
                 "the wrong one, or run `actd fork` on a drill"
             )
@@ -88,7 +88,7 @@ class Node:
         """Return the answers of all members, or of those that answer within `wait_s`."""
         states, _ = self.poll(wait_s, lambda states: set(table_of(states).members) <= set(states))
         if not states:
-            raise ActdError("the node does not answer: it reads its log, or waits for a repair; see its log")
+            raise NodeError("the node does not answer: it reads its log, or waits for a repair; see its log")
         return states
 
 
@@ -108,7 +108,7 @@ def connected(data_dir: Path | None, peer_urls: dict[str, tuple[str, ...]]) -> I
     """Return a context with the node that runs on `data_dir`. It also asks members at `peer_urls`, by their names.
 
     Raises:
-        ActdError: there is none.
+        NodeError: there is none.
     """
     data_dir = data_dir or default_directory()
     place = member_directory(data_dir)

@@ -33,7 +33,7 @@ from config.flags.sources import CONFIG_FILE_VARIABLE, CommandLineError, HelpReq
 from config.flags.table import FLAGS
 from config.flags.translation import LogPlan, NodePlan, advertise_own_address, plan
 from config.flags.values import Settings, data_dir_of
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 
 if TYPE_CHECKING:
     from commands.pki.directory import NodeDirectory
@@ -206,7 +206,7 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
     if node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists():
         try:
             force_new_cluster(node.data_dir, node.config, node.node.name, node.founding)
-        except ActdError as error:
+        except NodeError as error:
             log.error("node_failed", reason=f"--force-new-cluster: {error}")
             return EXIT_REFUSED
     ready_notifier = ReadyNotifier(node.node, systemd)

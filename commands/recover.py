@@ -15,7 +15,7 @@ from commands.command import Command
 from commands.local_node import DataDir, Node, States, connected, table_of
 from config.flags.translation import parse_initial_cluster
 from protocol.damage import Damage
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.messages.peer import DamagedLogState
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, NO_STORE, MemberId
@@ -216,7 +216,7 @@ def recover(
             timeout_s = SCRUB_TIMEOUT_S if has_others else APPLY_TIMEOUT_S
             _, is_done = node.poll(timeout_s, partial(has_restarted, node, plan, states))
         if not is_done:
-            raise ActdError("the members do not confirm the plan, so its outcome is unknown; see `actdctl status`")
+            raise NodeError("the members do not confirm the plan, so its outcome is unknown; see `actdctl status`")
     if isinstance(plan, Move):
         typer.echo("The member table has the new addresses.")
     else:

@@ -47,7 +47,7 @@ from config.flags.sources import read_settings
 from config.flags.translation import parse_initial_cluster, plan
 from config.loader import load_config
 from protocol.entries import HardState, LogMark, LogPosition
-from protocol.errors import ActdError, ConfigError, Corruption, StartRefused
+from protocol.errors import ConfigError, Corruption, NodeError, StartRefused
 from protocol.node import InitialCluster
 from protocol.timeline import LINEAGE_MAX, Origin, Timeline, Times, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
@@ -224,7 +224,7 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             with suppress(OSError):
                 if is_new:
                     target.rmdir()
-            if isinstance(error, ActdError):
+            if isinstance(error, NodeError):
                 error.args = tuple(str(each).replace(str(held), str(target)) for each in error.args)
             raise
         work.rmdir()

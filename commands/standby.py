@@ -43,7 +43,7 @@ from commands.local_node import DataDir
 from commands.pki import console
 from commands.pki.directory import CLIENT_PORT
 from commands.restore import NewNode, restoring
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
 from protocol.timeline import Origin
 from protocol.versions import NEWEST, V0_4, require_readable
@@ -70,7 +70,7 @@ app = _WithDefault("standby", __doc__)
 
 def _position(state: SourceState) -> Position:
     if (position := Position.of(state)).source != "backup":
-        raise ActdError("this cluster is no standby; `actd standby URL` makes one in a new directory")
+        raise NodeError("this cluster is no standby; `actd standby URL` makes one in a new directory")
     return position
 
 
@@ -99,7 +99,7 @@ def _copy(source: Source, position: Position, node: NewNode, settings: FeederSet
         store = source.replay(target / RESTORING_DIR)
         with closing(store.engine):
             if store.version < V0_4 or store.follows:
-                raise ActdError(
+                raise NodeError(
                     "a standby needs a source that takes writes at cluster version 0.4, also before its delay"
                 )
             require_readable(store.version, NEWEST)
@@ -118,7 +118,7 @@ def _attach(node: LocalClient, settings: FeederSettings, generation: int | None,
     state, feeds = node.state(), BackupFeeds(open_archive(settings.url, settings.identities))
     position = _position(state)
     if not state.is_following:
-        raise ActdError("this cluster was promoted, and has writes of its own; a standby needs new directories")
+        raise NodeError("this cluster was promoted, and has writes of its own; a standby needs new directories")
     feeds.look(position)
     if not feeds.history.files or generation not in (None, position.generation):
         raise ConfigError(f"this standby follows generation {position.generation}; another one needs new directories")
@@ -217,23 +217,23 @@ class Promotion:
             self._until_ms = round(moment.timestamp() * 1000)
 
     def look(self, state: SourceState, *, force: bool) -> list[str]:
-        """Return what may be lost, as lines of the plan. Raises `ActdError` if the source runs, or --to is not met."""
+        """Return what may be lost, as lines of the plan. Raises `NodeError` if the source runs, or --to is not met."""
         position, settings = Position.of(state), read_settings(self._node.data_dir)
         if position.unix_ms > self._until_ms:
-            raise ActdError(f"the standby has {_text(state)} already; `actd restore` gives an earlier moment")
+            raise NodeError(f"the standby has {_text(state)} already; `actd restore` gives an earlier moment")
         try:
             if settings is None:
-                raise ActdError(NO_FEEDER)
+                raise NodeError(NO_FEEDER)
             feeds = BackupFeeds(open_archive(settings.url, settings.identities))
             feeds.look(position)
             self._ends = ends_of(feeds.histories)
             time.sleep(0 if force else QUIET_S)
             self._feeds, problems = feeds, list(feeds.problems(state))
-        except (ActdError, OSError) as error:
+        except (NodeError, OSError) as error:
             problems = [f"the backup cannot be read: {error}"]
         reach = self._feeds.reach(state) if self._feeds else None
         if problems and self._to not in (HERE, READABLE) and not (reach and reach.unix_ms >= self._until_ms):
-            raise ActdError(f"{problems[0]}. Or take what there is with --to readable")
+            raise NodeError(f"{problems[0]}. Or take what there is with --to readable")
         self._check_quiet(state, force=force)
         self._promised = reach.index if reach and self._to != HERE else 0
         lines = [f"Later writes are LOST, since {each.partition(';')[0]}." for each in problems]
@@ -253,7 +253,7 @@ class Promotion:
         if self._feeds is not None:
             self._feeds.look(Position.of(state))
             if ends_of(self._feeds.histories) != self._ends and not force:
-                raise ActdError("the source still writes to its backup; stop it first, or add --force for a drill")
+                raise NodeError("the source still writes to its backup; stop it first, or add --force for a drill")
 
     def apply(self, planned: Position, *, force: bool) -> SourceState:
         node, feeds = self._node, self._feeds
@@ -262,7 +262,7 @@ class Promotion:
             position, histories = Position.of(state), feeds.histories if feeds else []
             has_moved = planned.is_paused and self._to == HERE and position.index != planned.index
             if has_moved or position.unix_ms > self._until_ms:
-                raise ActdError(f"the standby has gone on to {_text(state)}; `actd restore` gives an earlier moment")
+                raise NodeError(f"the standby has gone on to {_text(state)}; `actd restore` gives an earlier moment")
             feed = (
                 feeds.make(state, self._until_ms, is_exact=self._until_ms < math.inf)
                 if feeds and self._to != HERE
@@ -270,7 +270,7 @@ class Promotion:
             )
             if feed is None:
                 if position.index < self._promised and not (feeds and feeds.held_ms):
-                    raise ActdError(f"the backup leads only to {_text(state)}; repeat this command")
+                    raise NodeError(f"the backup leads only to {_text(state)}; repeat this command")
                 typer.echo(f"It has {_text(state)}.")
                 highest = max([state.revision, *(each.end.revision for each in histories)])
                 changes = {"ended_s": int(time.time()), "ends": ends_of(histories)}

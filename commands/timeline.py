@@ -13,7 +13,7 @@ import typer
 
 from commands.command import Command
 from commands.local_node import ASK_INTERVAL_S, DataDir, Node, States, connected, table_of
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.messages.recovery import JOINING, ChooseTimeline, Circumstances, RivalView
 from protocol.timeline import Origin, TimelineId, timeline_text
 
@@ -78,17 +78,17 @@ def rival_for(known: Circumstances, timeline: str) -> RivalView | None:
     """Return the timeline to join; None for the own one.
 
     Raises:
-        ActdError: it cannot be chosen.
+        NodeError: it cannot be chosen.
     """
     rival = next((each for each in known.rivals if each.timeline == timeline), None)
     if rival is None and timeline != timeline_text(known.lineage[-1].id):
         raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
     if rival is None and not known.is_withdrawn:
-        raise ActdError("this is the timeline of this member; run the command on a member of the other cluster")
+        raise NodeError("this is the timeline of this member; run the command on a member of the other cluster")
     if rival is not None and rival.foreign_cluster:
-        raise ActdError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
+        raise NodeError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
     if rival is not None and rival.state != "serving":
-        raise ActdError(f"timeline {timeline} has no leader, so nobody could join it; give it a quorum first")
+        raise NodeError(f"timeline {timeline} has no leader, so nobody could join it; give it a quorum first")
     return rival
 
 
@@ -115,7 +115,7 @@ def choose(node: Node, timeline: TimelineId, leaving: States) -> None:
     """Tell the members, and the node itself last. Each of `leaving` must be heard to ask for its repair.
 
     Raises:
-        ActdError: some do not follow.
+        NodeError: some do not follow.
     """
     node.confirmed = ChooseTimeline(timeline=timeline, here=False)
     awaited, until = dict(list(leaving.items())[1:]), time.monotonic() + CHOICE_TIMEOUT_S
@@ -127,13 +127,13 @@ def choose(node: Node, timeline: TimelineId, leaving: States) -> None:
             break
         if time.monotonic() > until:
             names = ", ".join(state.name for state in awaited.values())
-            raise ActdError(
+            raise NodeError(
                 f"nothing shows that {names} have left, so this member stays; see their logs, and repeat this"
             )
     node.confirmed = ChooseTimeline(timeline=timeline, here=True)
     while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaving or node.circumstances.is_withdrawn):
         if time.monotonic() > until + CHOICE_TIMEOUT_S:
-            raise ActdError("this member does not confirm the choice, so its outcome is unknown; see its log")
+            raise NodeError("this member does not confirm the choice, so its outcome is unknown; see its log")
 
 
 if __name__ == "__main__":

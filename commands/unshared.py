@@ -25,7 +25,7 @@ from commands.local_node import DataDir, member_directory
 from commands.snapshot import copy_store, whole_log
 from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind, time_of
-from protocol.errors import ActdError, Corruption, StartRefused
+from protocol.errors import Corruption, NodeError, StartRefused
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.disk import PosixDisk
@@ -65,10 +65,10 @@ def export_writes(folder: Path, file: Path, after: int, *, uses_log: bool = True
     log = whole_log(folder) if uses_log else None
     try:
         return _export(folder, file, after, log, uses_store=True)
-    except (ActdError, OSError) as error:
+    except (NodeError, OSError) as error:
         # A log that was never cut has everything, whatever is wrong with the store.
         if log is not None and log.entries and log.entries[0].index == 1:
-            with suppress(ActdError):
+            with suppress(NodeError):
                 return _export(folder, file, after, log, uses_store=False)
         if not isinstance(error, Corruption):
             raise

@@ -26,7 +26,7 @@ from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
 from protocol.checksum import CHECKSUM_BYTES, checksum_of, ends_with_checksum
-from protocol.errors import ActdError, Corruption
+from protocol.errors import Corruption, NodeError
 from protocol.packer import unpack_fields
 from protocol.types import NO_MEMBER, Index, LeaseId, MemberId, Term
 
@@ -147,7 +147,7 @@ def without_time(data: bytes) -> bytes:
     return data[_TIME_BYTES:-CHECKSUM_BYTES] if _flags(data) & _CHECKSUM_MASK else data[_TIME_BYTES:]
 
 
-def check_checksums(entries: Iterable[Entry], fault: type[ActdError]) -> None:
+def check_checksums(entries: Iterable[Entry], fault: type[NodeError]) -> None:
     """Raise `fault` if an entry has other data than its author has written."""
     for _, index, _, data in entries:
         if _flags(data) & _CHECKSUM_MASK and not ends_with_checksum(data):

@@ -280,11 +280,11 @@ WIRE_ERRORS: Final[dict[ErrorCode, WireError]] = {
 """gRPC code and text of every `ErrorCode` that a client can get; a test checks that none is missing."""
 
 
-class ActdError(Exception):
-    """Base of our exceptions; never raised itself."""
+class NodeError(Exception):
+    """Base of the errors of a node and its commands. A client raises `actd.ActdError`."""
 
 
-class ClientError(ActdError):
+class ClientError(NodeError):
     """A request fails with `code`; `WIRE_ERRORS` has the text."""
 
     def __init__(self, code: ErrorCode) -> None:
@@ -292,7 +292,7 @@ class ClientError(ActdError):
         self.code = code
 
 
-class PeerFault(ActdError):
+class PeerFault(NodeError):
     """Data from outside is malformed or impossible: drop it, count it, log it, continue."""
 
 
@@ -308,15 +308,15 @@ class MalformedMessage(ValueError):
     """The bytes are not a protobuf message of the expected type."""
 
 
-class EntriesLost(ActdError):
+class EntriesLost(NodeError):
     """This member lacks log entries that it has acknowledged: it must stop."""
 
 
-class ConfigError(ActdError):
+class ConfigError(NodeError):
     """The configuration is invalid; the text names the file, the key and the remedy."""
 
 
-class StartRefused(ActdError):
+class StartRefused(NodeError):
     """The node must not start; the text gives the reason and the remedy."""
 
 
@@ -324,11 +324,11 @@ class UnsupportedVersion(StartRefused):
     """The data or the cluster is too new or too old for this build. Nothing is damaged, and nothing is changed."""
 
 
-class InvariantViolation(ActdError):
+class InvariantViolation(NodeError):
     """Our code has a bug: the actor halts and logs its last events."""
 
 
-class Corruption(ActdError):
+class Corruption(NodeError):
     """Data on disk differs from what was written: halt, and name the file and offset."""
 
 
@@ -336,5 +336,5 @@ class StoreDamaged(Corruption):
     """The files of the store are damaged. Unlike an entry that cannot be applied, this concerns only one member."""
 
 
-class DiskFailed(ActdError):
+class DiskFailed(NodeError):
     """A write or sync failed: halt. It is never retried, because the page cache can then differ from the disk."""

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from protocol.entries import LogPosition
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.messages.peer import DamagedLogState, LogState
 from protocol.types import NO_MEMBER, MemberId
 from protocol.urls import parse_url
@@ -22,7 +22,7 @@ Moves = dict[MemberId, tuple[str, ...]]
 """New peer URLs of members."""
 
 
-class RecoveryRefused(ActdError):
+class RecoveryRefused(NodeError):
     """A recovery is needless or would do harm; the text says why, and what to do."""
 
 

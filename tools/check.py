@@ -33,7 +33,7 @@ from rich.console import Console
 from rich.table import Table
 
 from commands.command import Command
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from testing.launcher.process import send_signal
 
 Part = tuple[str, list[str]]
@@ -214,12 +214,12 @@ class Record:
         self._file = checkout / RECORD_FILE
 
     def read(self) -> defaultdict[str, Row]:
-        """Return the row of each part. Raise `ActdError` if the file is damaged."""
+        """Return the row of each part. Raise `NodeError` if the file is damaged."""
         try:
             rows = tomllib.loads(self._file.read_text()) if self._file.exists() else {}
             return defaultdict(Row, {name: Row(**row) for name, row in rows.items()})
         except (tomllib.TOMLDecodeError, TypeError) as error:
-            raise ActdError(f"{self._file}: {error}; correct that line, or delete it") from None
+            raise NodeError(f"{self._file}: {error}; correct that line, or delete it") from None
 
     def write(self, name: str, row: Row) -> None:
         """Replace the row of a part, and forget the parts that no longer exist."""

@@ -10,26 +10,26 @@ import msgpack
 from actors.feeder.position import feed_after
 from actors.supervisor.control import address_of, is_owner
 from protocol.documents.feeder import FeederReport
-from protocol.errors import WIRE_ERRORS, ActdError, ClientError, ErrorCode
+from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode, NodeError
 from protocol.feed import Feed, SourceState
 
 READ_BYTES: Final = 256 << 10
 
 
-class NodeUnreachable(ActdError):
+class NodeUnreachable(NodeError):
     """The member or its quorum does not answer. The outcome of a feed is unknown."""
 
 
-def _error_of(code: ErrorCode) -> ActdError:
+def _error_of(code: ErrorCode) -> NodeError:
     if WIRE_ERRORS[code].retryable:
         return NodeUnreachable(f"actd's cluster does not serve ({WIRE_ERRORS[code].text}); see `actdctl doctor`")
     if code is ErrorCode.NO_SPACE:
-        return ActdError("actd's cluster has the alarm NOSPACE; make room, and disarm that there")
+        return NodeError("actd's cluster has the alarm NOSPACE; make room, and disarm that there")
     return ClientError(code)
 
 
 class LocalClient:
-    """The member that runs on a data directory. Its methods raise `ActdError`."""
+    """The member that runs on a data directory. Its methods raise `NodeError`."""
 
     def __init__(self, data_dir: Path) -> None:
         self.data_dir = data_dir

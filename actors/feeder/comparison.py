@@ -42,7 +42,7 @@ class CompactionHashes:
         return self._own is not None
 
     def advance(self, members: Sequence[EtcdMember]) -> None:
-        """Take the cluster's hash, or compare it. Raises `ActdError` if either side has none."""
+        """Take the cluster's hash, or compare it. Raises `NodeError` if either side has none."""
         own, compacted = self._own, self._node.state().compacted
         if own is None and compacted:
             request = HashKVRequest(revision=compacted).SerializeToString()
@@ -68,7 +68,7 @@ def compare(node: LocalClient, settings: FeederSettings, members: Sequence[EtcdM
     """Return the position with a new `equal` or `mismatch`. It asks the first of `members` that answers.
 
     Raises:
-        ActdError: there is no result.
+        NodeError: there is no result.
     """
     differences = wanted = 0
     for _ in range(ATTEMPTS_MAX):

@@ -27,7 +27,7 @@ from actors.runtime.process import LOCKED_DIR, ProcessContext
 from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS
 from backup.reading import open_archive
 from protocol.documents.feeder import FeederReport
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.feed import SourceState
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk, mapped
@@ -77,7 +77,7 @@ class Feeder:
                     self.failures.pop(task.__name__, None)
                 except NodeUnreachable:
                     pass  # the node reports that itself
-                except ActdError as error:
+                except NodeError as error:
                     self.failures[task.__name__] = str(error)
                 except Exception:  # noqa: BLE001 - the supervisor starts the next feeder
                     self._log.exception("feeder_failed")
@@ -181,7 +181,7 @@ class EtcdFeeder(Feeder):
                 self._hashing_s = max(self._hashing_s, time.monotonic() - began)
                 if self._compactions.is_waiting or not state.compacted:
                     return LISTING_S
-        except ActdError as error:  # `status` shows the age of the last result, and `switch` compares by itself
+        except NodeError as error:  # `status` shows the age of the last result, and `switch` compares by itself
             self._log.warning("hashes_not_compared", reason=str(error))
         took_s, self._hashing_s = max(self._hashing_s, time.monotonic() - began), 0
         return max(COMPARISON_S, COMPARISON_SHARE * took_s)
@@ -197,7 +197,7 @@ class EtcdFeeder(Feeder):
             for member in members:
                 with suppress(SourceProblem):
                     peers.members_of(self.settings, [member])
-                    raise ActdError(f"etcd's member {member.title} runs again, with old data; stop and disable it")
+                    raise NodeError(f"etcd's member {member.title} runs again, with old data; stop and disable it")
             return 0
         # While a stream is open, the last entries can be unread.
         silent = [each for each in members if each.id not in self._transport.dialled]
@@ -251,7 +251,7 @@ class BackupFeeder(Feeder):
             return REFRESH_S
         if not state.is_following:
             self._found = [each for each in self._found if each == SOURCE_IS_BACK]
-            with suppress(ActdError):  # the bucket can be lost with its site
+            with suppress(NodeError):  # the bucket can be lost with its site
                 feeds.look(position)
                 since_ms = 0 if position.ends else position.ended_s * 1000  # the promotion could not read the ends
                 ends = ends_of([each for each in feeds.histories if each.end.unix_ms >= since_ms])
@@ -287,10 +287,10 @@ def run(context: ProcessContext) -> int:
         feeder: Feeder = (
             BackupFeeder(settings) if settings.url else EtcdFeeder(settings, AppliedRules.of(context.config))
         )
-    except (ActdError, OSError) as error:
+    except (NodeError, OSError) as error:
         feeder, retry_at = Feeder(settings), time.monotonic() + SILENT_S
         remedy = "if that lasts, repeat the command that has made it"
-        with suppress(ActdError):
+        with suppress(NodeError):
             if not feeder.read_state().is_following:
                 remedy = f"it would only watch the former source, so you can delete {FEEDER_SETTINGS}"
         feeder.failures["start"] = f"the feeder cannot start: {error}; {remedy}"

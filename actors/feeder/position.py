@@ -3,7 +3,7 @@
 from typing import Any, Final, Literal, Self
 
 from protocol.documents.rpc import Document
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.feed import Feed, SourceState
 
 FEED_BYTES: Final = 1 << 20
@@ -11,7 +11,7 @@ FEED_COMMANDS: Final = 1000
 """A feed ends with the entry that reaches one of these."""
 
 
-class SourceProblem(ActdError):
+class SourceProblem(NodeError):
     """The source cannot be followed; the text has the remedy."""
 
 

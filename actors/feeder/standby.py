@@ -29,7 +29,7 @@ _OF_MEMBERS: Final = (
 
 
 class BackupFeeds:
-    """The feeds from one archive. Its methods raise `ActdError` if the bucket or a file fails."""
+    """The feeds from one archive. Its methods raise `NodeError` if the bucket or a file fails."""
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive

@@ -14,7 +14,7 @@ from actors.raft.metrics import labels_text
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure, empty_directory
-from protocol.errors import ActdError, LeaderOutdated, LogsDiverged
+from protocol.errors import LeaderOutdated, LogsDiverged, NodeError
 from protocol.message import Message
 from protocol.messages.peer import (
     AppendEntries,
@@ -39,7 +39,7 @@ DIVERGED_MAX: Final = 16
 _ABOUT_MEMBERS: Final = (ClusterDescription, ConfirmMembership, PeerRefused, TimelineChosen)
 
 
-def halt_for_loss(core: Raft, proof: ActdError | None = None, departure: Departure | None = None) -> Halt:
+def halt_for_loss(core: Raft, proof: NodeError | None = None, departure: Departure | None = None) -> Halt:
     """Return the halt of a member with an empty log that has run before, or to which `proof` has shown the loss.
 
     It halts at once: the leader may be the only member that knows, and may fail in the next moment.

@@ -13,7 +13,7 @@ import structlog
 from actors.supervisor.data_dir import DataDirectory, read_store
 from config.backup import BackupConfig
 from config.cluster import StorageConfig
-from protocol.errors import ActdError, StartRefused
+from protocol.errors import NodeError, StartRefused
 from protocol.timeline import Origin, is_forked_from
 from protocol.types import ClusterId, MemberId
 from raft.configuration import Configuration
@@ -46,7 +46,7 @@ def reason_not_to_found(config: BackupConfig, cluster: ClusterId, *, can_be_repe
     limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None if config.restore_at_start else READ_TIMEOUT_S
     try:
         clusters = _read(config, clusters_of, limit_s)  # a new token changes the id
-    except (ActdError, OSError) as error:
+    except (NodeError, OSError) as error:
         if can_be_repeated and isinstance(error, TimeoutError):
             return NOT_CHECKED
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
@@ -87,7 +87,7 @@ def _open(config: BackupConfig) -> "Bucket":
     if config.restore_at_start and config.recipients and config.identity_file:
         keys = {str(each.to_public()) for each in read_identities([Path(config.identity_file)])}
         if keys.isdisjoint(config.recipients):
-            raise ActdError(f"{config.identity_file}: has no key for the recipients, so it could restore nothing")
+            raise NodeError(f"{config.identity_file}: has no key for the recipients, so it could restore nothing")
     return open_bucket(config.url, probes=config.restore_at_start, must_exist=True)
 
 
@@ -107,7 +107,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     logged = log.configuration
     is_alone = logged.all_voters() == (directory.member,)
     highest_ms = 0
-    with suppress(ActdError):  # the start reports a damaged store
+    with suppress(NodeError):  # the start reports a damaged store
         applied, of_store = read_store(directory.path, storage)
         highest_ms = max([of_store, *log.times_ms.values()]) if applied >= log.mark else 0
     own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_alone, log.times_ms, highest_ms)
@@ -117,7 +117,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
         try:
             successor = _read(config, lambda bucket: successor_of(Archive(bucket, threads=THREADS), own), limit_s)
             break
-        except (ActdError, OSError) as error:  # also a timeout
+        except (NodeError, OSError) as error:  # also a timeout
             waits |= isinstance(error, ArchiveError)  # it has shown a reason, whatever it answers later
             reason = f"the backup cannot be read, so it may have later data: {str(error) or 'no answer'}"
             structlog.get_logger().warning("backup_not_checked", reason=reason, waits=waits, remedy=KEEP_DATA)
@@ -130,7 +130,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     def is_led(bucket: "Bucket") -> bool:
         return has_leader(Archive(bucket, threads=THREADS), own, time.sleep)
 
-    with suppress(ActdError, OSError):
+    with suppress(NodeError, OSError):
         if not is_alone and _read(config, is_led, limit_s):
             return ""  # no drill is to stop a working quorum
     # At an empty URL the other members would found a cluster.

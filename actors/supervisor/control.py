@@ -14,7 +14,7 @@ from typing import Final
 from actors.supervisor.data_dir import LOCK_FILE, known_loss
 from actors.supervisor.link import Progress, SupervisorGone, SupervisorLink
 from actors.supervisor.ports import is_locked
-from protocol.errors import ActdError, PeerFault
+from protocol.errors import NodeError, PeerFault
 from protocol.message import Message
 from protocol.messages import recovery
 
@@ -42,7 +42,7 @@ def connect(data_dir: Path) -> SupervisorLink:
     """Return a link to the node that runs on `data_dir`.
 
     Raises:
-        ActdError: there is none.
+        NodeError: there is none.
     """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with suppress(ConnectionRefusedError, FileNotFoundError):
@@ -51,13 +51,13 @@ def connect(data_dir: Path) -> SupervisorLink:
             return SupervisorLink(connection, Progress())
     connection.close()
     if (loss := known_loss(data_dir)) is not None:
-        raise ActdError(f"{data_dir}: is not the directory that its cluster has last used, or lacks data: {loss}")
+        raise NodeError(f"{data_dir}: is not the directory that its cluster has last used, or lacks data: {loss}")
     if is_locked(data_dir):
-        raise ActdError(
+        raise NodeError(
             f"{data_dir}: its node waits for a repair, or runs in another container; run this beside a member with "
             "whole data. If there is none, see docs/operations.md: No member has whole data"
         )
-    raise ActdError(f"{data_dir}: no node runs on this directory; start it as usual, and leave it running")
+    raise NodeError(f"{data_dir}: no node runs on this directory; start it as usual, and leave it running")
 
 
 class ControlSocket:

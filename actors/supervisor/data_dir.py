@@ -120,7 +120,7 @@ def read_store(data_dir: Path, config: StorageConfig) -> tuple[int, int]:
     """Return the applied index and the highest time of a stopped node's store. Call it in a child process.
 
     Raises:
-        ActdError: the store is damaged, or cannot be read.
+        NodeError: the store is damaged, or cannot be read.
     """
     if not (data_dir / STORE_DIR / "CURRENT").exists():
         return 0, 0

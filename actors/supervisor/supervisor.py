@@ -68,7 +68,7 @@ from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
 from protocol.damage import Damage, Damaged, Departure, outlasts_restart
-from protocol.errors import ActdError, DiskFailed, PeerFault, StartRefused
+from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
@@ -232,7 +232,7 @@ class Supervisor:
         assert self.restore is not None, "this node restores"
         try:
             self.restore(self._config, self._node.name, self._directory.founding, self._directory.path)
-        except ActdError as error:
+        except NodeError as error:
             raise StartRefused(f"this node has no data, and cannot restore its backup: {error}") from error
         return b""
 

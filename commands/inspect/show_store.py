@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 from config.cluster import StorageConfig
-from protocol.errors import ActdError, StartRefused
+from protocol.errors import NodeError, StartRefused
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.dedup import BatchWindow
 from storage.engine.engine import Engine
@@ -68,14 +68,14 @@ def db(
     console = Console(highlight=False)
     try:
         engine = open_read_only(directory)
-    except ActdError as error:
+    except NodeError as error:
         console.print(f"[red]{error}[/red]")
         raise typer.Exit(1) from error
     try:
         console.print(summary(engine))
         console.print(key_table(engine, start_key.encode(), keys))
         console.print(revision_table(engine, start_revision, revisions))
-    except ActdError as error:
+    except NodeError as error:
         console.print(f"[red]damaged: {error}[/red]")
         raise typer.Exit(1) from error
     finally:

@@ -36,7 +36,7 @@ from commands.migrate.switch import POLL_S, SWITCHED, UNDO, Switch, blockers
 from commands.pki import console
 from commands.pki.directory import CLIENT_PORT
 from config.flags.values import split
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.protobuf.rpc_pb2 import MemberListResponse
 from protocol.urls import parse_peer_urls, parse_url
 
@@ -118,7 +118,7 @@ def start(
             position, report = following_position(node.state()), node.report()
             etcd = _etcd(settings, endpoints, user, cacert, cert, key, cluster=position.cluster)
             if report and (hopeless := [each for each in report.problems if each.endswith(COPY_ANEW)]):
-                raise ActdError(hopeless[0])
+                raise NodeError(hopeless[0])
             is_learner = any(each.id == position.learner and each.is_learner for each in etcd.members())
             if report is None or report.problems or not is_learner:
                 again = Start(etcd, position.learner)
@@ -232,12 +232,12 @@ def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object
     try:
         while None in [each.poll() for each in processes] and is_awaited():
             if time.monotonic() > until:
-                raise ActdError(f"etcd has not stopped within {duration_text(wait_s)}")
+                raise NodeError(f"etcd has not stopped within {duration_text(wait_s)}")
             time.sleep(POLL_S)
         for process in [each for each in processes if each.returncode]:
             _say(f"`{process.args!s}` has ended with status {process.returncode}.")
         if {each.returncode for each in processes} == {NOT_FOUND}:
-            raise ActdError("the command of --stop was not found")
+            raise NodeError("the command of --stop was not found")
     except BaseException:  # or one would stop etcd after the switch was taken back
         for process in [each for each in processes if each.poll() is None]:
             for each in [shell := psutil.Process(process.pid), *shell.children(recursive=True)]:
@@ -262,11 +262,11 @@ def cancel(
     """Leave etcd as it was: without the learner, and without the fence. With --endpoints it needs no node of actd."""
     place = member_directory(data_dir)
     node, state, known = place and LocalClient(place), None, read_settings(place) if place else None
-    with suppress(ActdError):
+    with suppress(NodeError):
         state = node and node.state()
     own = Position.of(state) if state and Position.of(state).learner else known or FeederSettings()
     if isinstance(own, Position) and own.ended_s:
-        raise ActdError(SWITCHED)
+        raise NodeError(SWITCHED)
     etcd = _etcd(known, endpoints, user, cacert, cert, key, cluster=own.cluster)
     members, fences = etcd.members(), set(etcd.fences())
     nameless = {each.id: each.peer_urls[0] for each in members if not each.name}
@@ -277,7 +277,7 @@ def cancel(
     if not learner and nameless:
         raise ConfigError(f"if the feeder is at {' or '.join(nameless.values())}, give that as --learner-url")
     if is_fence_raised and not isinstance(own, Position) and not force:
-        raise ActdError(
+        raise NodeError(
             "etcd has the fence of a switch, so actd may have taken writes. Run this on a member of actd; or add "
             "--force, if all of them are stopped for good"
         )

@@ -17,7 +17,7 @@ from actors.feeder.client import LocalClient
 from actors.feeder.position import EtcdMember, Position, feed_after
 from commands.follower import check_room, confirm
 from config.flags.translation import parse_initial_cluster
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
 from protocol.protobuf.rpc_pb2 import SnapshotResponse, StatusResponse
 from storage.engine.disk import PosixDisk
@@ -34,7 +34,7 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
     state = node.state()
     position, partial = Position.of(state), target.with_name(f"{target.name}.actd-partial")
     if state.is_following and not position.is_going_back:
-        raise ActdError("this cluster has taken no writes; `actd migrate cancel` ends a migration")
+        raise NodeError("this cluster has taken no writes; `actd migrate cancel` ends a migration")
     members = _members(position, initial_cluster)
     remedy = WHICH_IS_NEWER if state.is_following else "etcd will need that"
     _check_stopped([*members, *position.others] if state.is_following else members, remedy)
@@ -55,7 +55,7 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
             typer.echo("actd refuses writes. If this fails, repeat it, or run `actd migrate back --undo`.")
             _write_directories(node, partial, members, program)
             if not state.is_following or node.state() != state:
-                raise ActdError("another command has let actd take writes again; repeat this one")
+                raise NodeError("another command has let actd take writes again; repeat this one")
             (partial / NOTE_FILE).write_text(_note(state))
             os.sync()
             partial.rename(target)
@@ -78,14 +78,14 @@ def stay(node: LocalClient, gone: Sequence[str], *, yes: bool) -> None:
     if state.is_following:
         position = Position.of(state)
         if not position.is_going_back:
-            raise ActdError("this cluster is not on the way back; see `actd migrate status`")
+            raise NodeError("this cluster is not on the way back; see `actd migrate status`")
         lost = "If etcd has run on the new directories, its writes are lost. Delete those, so that it never does."
         confirm([f"Let actd take writes again after revision {state.revision}:", lost], yes=yes)
         for name in _check_stopped(position.others, WHICH_IS_NEWER):  # it can have started during the question
             if name not in gone:
-                raise ActdError(f"the machine of {name} does not answer; if no etcd runs there, add --gone {name}")
+                raise NodeError(f"the machine of {name} does not answer; if no etcd runs there, add --gone {name}")
         if node.feed(feed_after(state, {"is_going_back": False}, action="end")) is None:
-            raise ActdError("another command has changed the cluster meanwhile; see `actd migrate status`")
+            raise NodeError("another command has changed the cluster meanwhile; see `actd migrate status`")
     typer.echo("actd takes writes.")
 
 
@@ -108,7 +108,7 @@ def _check_stopped(members: Sequence[EtcdMember], remedy: str) -> list[str]:
     """Return the names of those of which it is unknown."""
     for member, is_running in (found := peers.running(members)).items():
         if is_running:
-            raise ActdError(f"something runs at {member.peer_urls[0]}, the address of etcd's {member.name}; {remedy}")
+            raise NodeError(f"something runs at {member.peer_urls[0]}, the address of etcd's {member.name}; {remedy}")
     return [each.name for each in members if found[each] is None]
 
 
@@ -144,5 +144,5 @@ def _write_directories(node: LocalClient, folder: Path, members: tuple[EtcdMembe
         done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
         if done.returncode or not (folder / member.name / "member").is_dir():
             reason = done.stderr.strip().rpartition("\n")[2]
-            raise ActdError(f"{program} has restored nothing: {reason}; give --etcdutl in the version of your etcd")
+            raise NodeError(f"{program} has restored nothing: {reason}; give --etcdutl in the version of your etcd")
     snapshot.unlink()

@@ -20,7 +20,7 @@ from actors.feeder.learner import COPY_ANEW
 from actors.feeder.position import EtcdMember, Position
 from actors.feeder.settings import FeederSettings
 from protocol.caller import ROOT
-from protocol.errors import ActdError, ClientError, ConfigError, ErrorCode
+from protocol.errors import ClientError, ConfigError, ErrorCode, NodeError
 from protocol.protobuf import rpc_pb2 as rpc
 
 CALL_S: Final = 10.0
@@ -92,13 +92,13 @@ class Etcd:
         return found
 
     def compare(self, node: LocalClient, position: Position) -> None:
-        """Compare the hashes or the pairs, and then users and roles. Raise `ActdError` if they differ."""
+        """Compare the hashes or the pairs, and then users and roles. Raise `NodeError` if they differ."""
         if is_small(node):
             position = compare(node, self.settings, position.others)
         elif mismatch := self._compare_pairs(node):
             position = Position.of(node.note(mismatch=mismatch))
         if position.mismatch:
-            raise ActdError(f"there is no switch: {position.mismatch}; {COPY_ANEW}")
+            raise NodeError(f"there is no switch: {position.mismatch}; {COPY_ANEW}")
         self.compare_users(node)
 
     def _compare_pairs(self, node: LocalClient) -> str:
@@ -142,7 +142,7 @@ class Etcd:
             ours[f"role {name}"] = {(at.key, at.range_end, at.Type.Name(at.permType).lower()) for at in granted}
         for name in sorted(ours.keys() | theirs.keys()):
             if ours.get(name) != theirs.get(name):
-                raise ActdError(f"the {name} differs between etcd and actd; if that lasts, check it, and make it anew")
+                raise NodeError(f"the {name} differs between etcd and actd; if that lasts, check it, and make it anew")
 
     def revision_and_leases(self) -> tuple[int, set[int]]:
         return self.client.range(b"\0", keys_only=True).revision, set(self.client.leases())

@@ -24,7 +24,7 @@ from commands.join import address_towards
 from commands.migrate.etcd import PROGRESS_S, Etcd
 from commands.migrate.switch import SWITCHED, UNDO
 from commands.restore import NewNode, restoring, summary
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
 from protocol.timeline import Origin
 from protocol.types import Index, Term
@@ -64,14 +64,14 @@ class Start:
             remedy = "give --peer-cert-file, --peer-key-file and --peer-trusted-ca-file as for a new member"
             raise ConfigError(f"etcd's members use TLS, so the feeder at {url} must too; {remedy}")
         if etcd.fences():
-            raise ActdError(f"etcd has the alarm CORRUPT; if that is of an unfinished switch, run {UNDO}")
+            raise NodeError(f"etcd has the alarm CORRUPT; if that is of an unfinished switch, run {UNDO}")
         try:
             peers.members_of(settings, started)
         except SourceProblem as problem:
             raise ConfigError(f"{problem}; this machine must reach etcd's peer ports as a member") from None
         is_listed = own_learner in (0, *(each.id for each in members))
         if not is_listed and not peers.has_removed(settings, own_learner, self._status.version):
-            raise ActdError(f"etcd has never had this cluster's feeder, so it was restored; {COPY_ANEW}")
+            raise NodeError(f"etcd has never had this cluster's feeder, so it was restored; {COPY_ANEW}")
 
     def plan(self, data_dir: Path, *, is_new: bool) -> list[str]:
         status, settings = self._status, self._settings
@@ -150,7 +150,7 @@ class Start:
                     )
             elif time.monotonic() > until:
                 reason = transport.failure or "it does not connect"
-                raise ActdError(
+                raise NodeError(
                     f"etcd sends nothing to {self._settings.learner_url} ({reason}); "
                     "open that port, with a peer certificate that is valid for its host, or give another --learner-url"
                 )
@@ -167,17 +167,17 @@ class Start:
 
 
 def following_position(state: SourceState) -> Position:
-    """Return the position of a cluster that follows etcd; for any other, raise `ActdError` with what it is."""
+    """Return the position of a cluster that follows etcd; for any other, raise `NodeError` with what it is."""
     position = Position.of(state)
     if state.is_following and position.source == "etcd":
         return position
     if position.is_going_back:
-        raise ActdError("this cluster has gone back to etcd; unless that has run since, repeat or --undo `back`")
+        raise NodeError("this cluster has gone back to etcd; unless that has run since, repeat or --undo `back`")
     if position.source == "backup":
-        raise ActdError("this cluster is from a backup; see `actd standby status`")
+        raise NodeError("this cluster is from a backup; see `actd standby status`")
     if state.is_following:
-        raise ActdError("this migration was cancelled; stop the nodes, and start again with empty directories")
-    raise ActdError(SWITCHED if position.ended_s else "this cluster has data of its own; a copy needs new directories")
+        raise NodeError("this migration was cancelled; stop the nodes, and start again with empty directories")
+    raise NodeError(SWITCHED if position.ended_s else "this cluster has data of its own; a copy needs new directories")
 
 
 def _progress(builder: StoreBuilder) -> Callable[[], None]:

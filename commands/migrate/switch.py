@@ -18,7 +18,7 @@ from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW
 from actors.feeder.position import EtcdMember, Position, feed_after
 from commands.follower import obstacles
 from commands.migrate.etcd import Etcd
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.feed import SourceState
 from protocol.protobuf import rpc_pb2 as rpc
 
@@ -48,7 +48,7 @@ def blockers(node: LocalClient, state: SourceState) -> Iterator[str]:
 
 
 class Switch:
-    """One run of a command. Its methods raise `ActdError`, or the errors of `Etcd`."""
+    """One run of a command. Its methods raise `NodeError`, or the errors of `Etcd`."""
 
     def __init__(self, node: LocalClient, etcd: Etcd, say: Callable[[str], None]) -> None:
         self._node, self._etcd, self._say = node, etcd, say
@@ -64,10 +64,10 @@ class Switch:
     def check(self, state: SourceState, gone: Collection[str] = ()) -> None:
         """Refuse a switch that something blocks. Hashes take long, so they are compared before the fence."""
         if found := list(blockers(self._node, state)):
-            raise ActdError(f"there is no switch: {found[0]}")
+            raise NodeError(f"there is no switch: {found[0]}")
         for member, runs in self._etcd.running(Position.of(state).others).items():
             if runs is None and member.title not in gone:
-                raise ActdError(f"a machine of etcd does not answer; if it is off, add --gone {member.title}")
+                raise NodeError(f"a machine of etcd does not answer; if it is off, add --gone {member.title}")
         if not is_fenced(state):
             self._say("Comparing keys, users and roles...")
             self._etcd.compare(self._node, Position.of(state))
@@ -80,13 +80,13 @@ class Switch:
             self._etcd.set_fence(learner, is_raised=True)
             while not is_fenced(state := self._node.state()):
                 if self.now() > began + FENCE_S_MAX:
-                    raise ActdError("actd does not get etcd's last entries; see `actd migrate status`")
+                    raise NodeError("actd does not get etcd's last entries; see `actd migrate status`")
                 self.pause(POLL_S / 2)
             revision, leases = self._etcd.revision_and_leases()
             ours = {each.ID for each in rpc.LeaseLeasesResponse.FromString(self._node.call("LeaseLeases")).leases}
             if revision != state.revision or not leases <= ours:
                 theirs = f"etcd has revision {revision} and {len(leases)} leases"
-                raise ActdError(f"there is no switch: {theirs}, and actd {state.revision} and {len(ours)}; try again")
+                raise NodeError(f"there is no switch: {theirs}, and actd {state.revision} and {len(ours)}; try again")
         except (Exception, KeyboardInterrupt):
             if not is_fenced(before):  # so no end of following can be on its way
                 self._try(lambda: self._lift(learner))
@@ -105,7 +105,7 @@ class Switch:
         until = self.now() + WITNESS_S_MAX
         while not self._end(gone, force=force):
             if self.now() > until:
-                raise ActdError(
+                raise NodeError(
                     "the feeder has not seen etcd stop behind the fence, so actd can lack its last changes. Start "
                     "etcd, which stays read-only, and repeat this. Or add --force, if you know that nobody has "
                     "disarmed its alarm or changed its users"
@@ -126,13 +126,13 @@ class Switch:
             if names != shown:
                 self._say(f"Waiting until etcd has stopped on {', '.join(names)}...")
             if self.now() > until:
-                raise ActdError(f"etcd has not stopped within {duration_text(wait_s)}")
+                raise NodeError(f"etcd has not stopped within {duration_text(wait_s)}")
             self.pause(POLL_S)
-            with suppress(ActdError):
+            with suppress(NodeError):
                 state = self._node.state()
             shown = names
             if not is_fenced(state) or Position.of(state).mismatch:
-                raise ActdError("somebody has changed etcd's alarms; find out who, and see `actd migrate status`")
+                raise NodeError("somebody has changed etcd's alarms; find out who, and see `actd migrate status`")
 
     def _end(self, gone: Collection[str], *, force: bool) -> bool:
         report, state = self._node.report(), self._node.state()
@@ -140,18 +140,18 @@ class Switch:
         if not state.is_following:
             return True
         if position.source != "etcd" or not is_fenced(state) or position.mismatch:
-            raise ActdError("etcd's fence was lifted, or its hash differs; start etcd, and see `actd migrate status`")
+            raise NodeError("etcd's fence was lifted, or its hash differs; start etcd, and see `actd migrate status`")
         if not (force or (report and report.has_seen_end)):
             return False
         if names := self.not_stopped(position.others, gone):
-            raise ActdError(f"etcd runs again on {', '.join(names)}; disable its restart, and repeat this")
+            raise NodeError(f"etcd runs again on {', '.join(names)}; disable its restart, and repeat this")
         return self._node.feed(feed_after(state, {"ended_s": int(time.time())}, action="end")) is not None
 
     def undo(self) -> None:
         """Lift the fence. The entry before that shows that actd follows, and ends any feed that is on its way."""
         position = Position.of(self._node.note())
         if position.ended_s:
-            raise ActdError(SWITCHED)
+            raise NodeError(SWITCHED)
         self._lift(position.learner)
 
     def cancel(self) -> None:
@@ -165,12 +165,12 @@ class Switch:
         self._say("etcd has no fence, and takes writes.")
         try:
             self._etcd.compare_users(self._node)
-        except (ActdError, actd.ActdError, ValueError) as error:
+        except (NodeError, actd.ActdError, ValueError) as error:
             self._say(f"Somebody may have changed its users meanwhile: {error}.")
 
     def _try(self, lift: Callable[[], object]) -> None:
         try:
             lift()
-        except (ActdError, actd.ActdError) as error:
+        except (NodeError, actd.ActdError) as error:
             self._say(f"etcd may still refuse writes ({error}). Repeat this command, or start etcd and run {UNDO}.")
             self._say("If actd is lost for good, run `actd migrate cancel --force`.")

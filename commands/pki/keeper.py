@@ -34,7 +34,7 @@ from commands.pki import port
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
 from commands.pki.directory import NodeDirectory, listen_address
 from config.flags.values import Settings
-from protocol.errors import ActdError, ConfigError, DiskFailed, StartRefused
+from protocol.errors import ConfigError, DiskFailed, NodeError, StartRefused
 from protocol.urls import Address, parse_url
 
 CONNECTIONS_MAX: Final = 64
@@ -216,7 +216,7 @@ class Keeper:
             return port.Reply(refusal="this request needs another certificate")
         except actd.ActdError as error:
             return port.Reply(refusal=str(error), is_temporary=True)
-        except (ActdError, OSError, ValueError) as error:
+        except (NodeError, OSError, ValueError) as error:
             return port.Reply(refusal=str(error))
 
     def _check_revocation(self, caller: Caller) -> None:

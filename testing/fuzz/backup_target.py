@@ -14,7 +14,7 @@ from backup import names
 from backup.archive import Archive, zstd
 from backup.catalog import Target, point_text
 from backup.replay import Replay
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.timeline import TimelineId
 from testing.fuzz.target_interface import FuzzedData, FuzzTarget, expect
 from testing.simulator.storage.faulty_bucket import MemoryBucket
@@ -56,7 +56,7 @@ def run(data: bytes) -> None:
     expect(all(catalog.title(each) and point_text(each.end) for _, each in catalog.tree()), "an empty title")
     try:
         Replay(archive, disk, partial(SimEngine, disk)).restore("store", catalog.choose(target).generation, target)
-    except ActdError as refused:
+    except NodeError as refused:
         expect(str(refused), "an error without a text")
     list(archive.tidy(archive.catalog(), GENERATION, START_MS + 10_000, 1000, 2))
 

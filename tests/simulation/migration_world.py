@@ -17,7 +17,7 @@ from actors.runtime.actor import Source
 from commands.migrate.etcd import Etcd
 from config.cluster import StorageConfig
 from protocol.documents.feeder import FeederReport
-from protocol.errors import ActdError, ClientError, ErrorCode
+from protocol.errors import ClientError, ErrorCode, NodeError
 from protocol.feed import Feed, SourceState
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LoggedRequest, PeerMessage
@@ -212,7 +212,7 @@ class ModelledEtcd(Etcd):
         world, entry = self._world, self._model.propose(request)
         world.reach(step)
         if not world.run_until(world.now_us + 4 * TICK_US, lambda: self._model.has_applied(entry)):
-            raise ActdError("etcd does not answer")
+            raise NodeError("etcd does not answer")
 
     def set_fence(self, learner: int, *, is_raised: bool) -> None:
         self._commit(fence_request(is_raised=is_raised), "fence" if is_raised else "lift")

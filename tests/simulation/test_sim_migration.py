@@ -12,7 +12,7 @@ from seeds import seeds
 from actors.feeder import learner
 from actors.feeder.etcd import EtcdFeeds
 from commands.migrate.switch import Switch
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.protobuf import rpc_pb2 as rpc
 
 STEPS = ("Source", "Report", "compare", "fence", "read", "LeaseLeases", "stop", "probe", "Feed", "lift")
@@ -45,7 +45,7 @@ def migrate(seed: int) -> Counter[str]:
     node, etcd = world.node, world.etcd
     world.pause(1)
     for switch in attempts(world):
-        with suppress(ActdError, Killed, KeyboardInterrupt):
+        with suppress(NodeError, Killed, KeyboardInterrupt):
             if world.kills and world.chance.random() < 0.4:
                 world.meddles = False
                 switch.undo()
@@ -64,7 +64,7 @@ def migrate(seed: int) -> Counter[str]:
             break
     etcd.running |= {each.id for each in MEMBERS}
     world.pause(1)
-    with suppress(ActdError):
+    with suppress(NodeError):
         switch.undo()
     world.pause(0.1)
     return world.counts

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from commands.command import Command
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 
 ROOT: Final = Path(__file__).parents[2]
 SETTINGS: Final = Path(__file__).with_name("site.yml")
@@ -59,7 +59,7 @@ class Pages:
         def follow(link: re.Match[str]) -> str:
             path = Path(os.path.normpath(page.parent / link[0]))
             if path.is_absolute() or path.parts[0] == ".." or not (self._root / path).is_file():
-                raise ActdError(f"{page}: the link to {link[0]} leads to no file of the repository")
+                raise NodeError(f"{page}: the link to {link[0]} leads to no file of the repository")
             self.add(path)
             return in_site(link[0])
 
@@ -81,7 +81,7 @@ def navigation(root: Path) -> list[Any]:
     """Return one section for each heading of the index. The `README.md` of a folder in `docs/` stands for all of it.
 
     Raises:
-        ActdError: a page of `docs/` is missing in it.
+        NodeError: a page of `docs/` is missing in it.
     """
     sections: list[Any] = [{"Home": ["README.md", {"All pages": str(INDEX)}]}]
     missing = {path.relative_to(root) for path in (root / INDEX.parent).rglob("*.md")} - {INDEX}
@@ -95,7 +95,7 @@ def navigation(root: Path) -> list[Any]:
             missing -= {page, *others}
         sections.append({section.partition("\n")[0]: entries})
     if missing:
-        raise ActdError(f"{min(missing)} is not in the navigation: add a row to a table of {INDEX}")
+        raise NodeError(f"{min(missing)} is not in the navigation: add a row to a table of {INDEX}")
     return sections
 
 
@@ -103,7 +103,7 @@ def build(root: Path, into: Path) -> None:
     """Build the site of the repository `root`, and replace the directory `into` with it.
 
     Raises:
-        ActdError: a link or an anchor is broken, or a page is not in the navigation.
+        NodeError: a link or an anchor is broken, or a page is not in the navigation.
     """
     with tempfile.TemporaryDirectory() as directory:
         project = Path(directory)
@@ -117,7 +117,7 @@ def build(root: Path, into: Path) -> None:
         command = [sys.executable, "-m", "zensical", "build", "--strict"]
         done = subprocess.run(command, cwd=project, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         if done.returncode:
-            raise ActdError(f"the site is not built:\n{NOISE.sub('', done.stdout).strip()}")
+            raise NodeError(f"the site is not built:\n{NOISE.sub('', done.stdout).strip()}")
         shutil.rmtree(into, ignore_errors=True)
         shutil.copytree(project / "site", into)
 

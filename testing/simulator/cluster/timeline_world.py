@@ -14,7 +14,7 @@ from actors.runtime.effects import Log
 from actors.supervisor.repair import Repair
 from config.cluster import ClusterConfig
 from protocol.damage import Damaged, Departure
-from protocol.errors import ActdError, ErrorCode
+from protocol.errors import ErrorCode, NodeError
 from protocol.message import Message
 from protocol.messages.raft_wal import LogRecovered, PersistEntries, RecoverLog
 from protocol.node import InitialCluster, InitialMember
@@ -164,7 +164,7 @@ class TimelineWorld(World):
         """Return the keys in the log and in the store of a site."""
         try:
             return set(KEY.findall(site.directory().contents())) if site.has_identity else set()
-        except ActdError:  # a repair was interrupted while it moved the files, and has been checked then
+        except NodeError:  # a repair was interrupted while it moved the files, and has been checked then
             return set()
 
     def check_ledger(self, member: Site, acknowledged: set[bytes]) -> None:

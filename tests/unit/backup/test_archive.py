@@ -23,7 +23,7 @@ from backup.names import Generation, Point
 from backup.replay import Replay, finish, store_hash_slices
 from config.cluster import StorageConfig
 from protocol.entries import EntryKind, GrantedLease, without_time
-from protocol.errors import ActdError, ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -427,7 +427,7 @@ def test_a_file_of_credentials_that_was_encoded_twice_is_not_repeated(
 ) -> None:
     (tmp_path / "key.json").write_text(json.dumps(json.dumps({"type": "authorized_user", "refresh_token": "hunter2"})))
     monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "key.json"))
-    with pytest.raises(ActdError, match="invalid type") as failure:
+    with pytest.raises(NodeError, match="invalid type") as failure:
         open_bucket("gs://bucket/prefix").list("")
     assert "hunter2" not in str(failure.value)
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from commands import timeline
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from protocol.messages.recovery import ChooseTimeline, Circumstances, RivalView
 from protocol.timeline import EMPTY_LINEAGE
 from protocol.types import MemberId
@@ -49,13 +49,13 @@ def test_node_leaves_when_the_others_are_heard_to_ask_for_their_repairs(monkeypa
 
 def test_silence_of_another_member_is_no_departure(monkeypatch: pytest.MonkeyPatch) -> None:
     node = ScriptedNode(HEARD, HEARD)
-    with pytest.raises(ActdError, match="nothing shows that n2 have left"):
+    with pytest.raises(NodeError, match="nothing shows that n2 have left"):
         keep(node, monkeypatch)
     assert not node.has_left
 
 
 def test_nobody_leaves_for_a_timeline_that_has_given_up_during_the_question(monkeypatch: pytest.MonkeyPatch) -> None:
     node = ScriptedNode(HEARD, HEARD.model_copy(update={"rivals": (RIVAL._replace(state="waiting"),)}))
-    with pytest.raises(ActdError, match="has no leader"):
+    with pytest.raises(NodeError, match="has no leader"):
         keep(node, monkeypatch)
     assert node.confirmed is None

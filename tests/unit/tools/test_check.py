@@ -13,7 +13,7 @@ import pytest
 import typer
 from programs import need
 
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from tools import check, newest_python
 
 
@@ -172,7 +172,7 @@ def test_time_limit_leaves_out_what_does_not_fit_and_ends_what_overruns(tmp_path
 
 def test_record_with_a_merge_conflict_names_its_line(tmp_path: Path) -> None:
     (tmp_path / check.RECORD_FILE).write_text("\n<<<<<<< HEAD\n")
-    with pytest.raises(ActdError, match=r"checks\.toml: .*line 2.*; correct that line, or delete it"):
+    with pytest.raises(NodeError, match=r"checks\.toml: .*line 2.*; correct that line, or delete it"):
         check.Record(tmp_path).read()
 
 

@@ -7,7 +7,7 @@ import pytest
 from clusters import ROOT
 from markdown_it import MarkdownIt
 
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 from tools.generate.site import build
 
 pytestmark = pytest.mark.slow
@@ -72,6 +72,6 @@ def test_broken_link_or_anchor_or_forgotten_page_fails_the_build(tmp_path: Path,
     (tmp_path / "README.md").write_text("# Home\n")
     (tmp_path / "docs" / "a.md").write_text("# A\n\n## Part\n")
     (tmp_path / "docs" / "README.md").write_text(f"# Index\n\n## Learn\n\n{index}\n")
-    with pytest.raises(ActdError, match=reason):
+    with pytest.raises(NodeError, match=reason):
         build(tmp_path, tmp_path / "site")
     assert not (tmp_path / "site").exists()

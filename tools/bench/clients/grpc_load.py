@@ -12,7 +12,7 @@ from typing import cast
 
 from hpack import Decoder, Encoder, HPACKError
 
-from protocol.errors import ActdError
+from protocol.errors import NodeError
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -24,7 +24,7 @@ TIMEOUT_S = 300.0
 _HEAD = struct.Struct(">IBI")
 
 
-class BenchFailed(ActdError):
+class BenchFailed(NodeError):
     """The measurement is invalid; the message contains the reason."""
 
 
