@@ -1,18 +1,13 @@
 """The identity of a running node, the versions that it reports, and what it knows of its cluster without its log."""
 
 import hashlib
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from protocol.damage import RepairStory
 from protocol.entries import validated_by_position
 from protocol.timeline import NO_TIMELINE, TimelineId
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import NEWEST, Version
-
-ETCD_VERSION: Final = "3.7.5"
-"""The version of etcd that actd behaves like; clients use it to decide which requests they can send."""
-STORAGE_VERSION: Final = "3.7.0"
-"""etcd's name for the format of its data."""
 
 
 class InitialMember(NamedTuple):

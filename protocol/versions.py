@@ -20,6 +20,10 @@ import msgpack
 from protocol.errors import Corruption, UnsupportedVersion
 
 RELEASE: Final = "0.4.0.dev0"
+ETCD_VERSION: Final = "3.7.5"
+"""The version of etcd that actd behaves like; clients use it to decide which requests they can send."""
+STORAGE_VERSION: Final = "3.7.0"
+"""etcd's name for the format of its data."""
 
 Version = NewType("Version", int)
 """A cluster version: 100 times the first number of the release that has introduced it, plus the second."""

@@ -4,9 +4,8 @@ import platform
 from typing import Final
 
 from config.flags.table import GROUPS, Flag, FlagSupport
-from protocol.node import ETCD_VERSION
 from protocol.release import commit
-from protocol.versions import RELEASE
+from protocol.versions import ETCD_VERSION, RELEASE
 
 USAGE: Final = """actd runs the nodes of a cluster. For keys, members, users and health, see `actdctl --help`.
 

@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.membership import MemberView
-from protocol.node import ETCD_VERSION, STORAGE_VERSION
 from protocol.protobuf.rpc_pb2 import StatusResponse
 from protocol.types import NO_MEMBER, MemberId, Term
+from protocol.versions import ETCD_VERSION, STORAGE_VERSION
 from storage.mvcc.store import MvccStore
 
 BASE_BYTES: Final = 16 * 1024

@@ -14,7 +14,7 @@ from google.protobuf.descriptor_pool import Default
 from actors.gateway.apis.json.paths import API_PREFIX
 from actors.gateway.services.table import JSON_PATHS
 from commands.command import Command
-from protocol.node import ETCD_VERSION
+from protocol.versions import ETCD_VERSION
 
 TARGET: Final = Path(__file__).parents[2] / "actors/gateway/apis/pages/openapi.json"
 _SCALARS: Final[dict[int, dict[str, Any]]] = {

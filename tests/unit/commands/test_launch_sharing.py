@@ -83,3 +83,10 @@ def test_first_http_requests_import_nothing() -> None:
     command = [sys.executable, "-c", FIRST_REQUESTS]
     done = subprocess.run(command, check=True, capture_output=True, text=True, env=environment)
     assert done.stderr.split() == []
+
+
+def test_version_loads_no_node() -> None:
+    script = "import sys, commands.main; commands.main.main(['--version']); print(*sys.modules)"
+    words = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert "Version:" in words
+    assert not {"actors", "pydantic", "typer"} & set(words)

@@ -24,10 +24,10 @@ from actors.runtime.actor import Sample
 from config.feature_gates import FEATURE_GATES, LOCAL_ADDRESS_GATE
 from protocol.messages.lifecycle import MetricsReported
 from protocol.messages.membership import MemberView
-from protocol.node import ETCD_VERSION, NodeIdentity
+from protocol.node import NodeIdentity
 from protocol.release import commit
 from protocol.types import NO_MEMBER, MemberId, Millis
-from protocol.versions import NEWEST, RELEASE, version_text
+from protocol.versions import ETCD_VERSION, NEWEST, RELEASE, version_text
 from storage.engine.engine import SLICE_S
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")

@@ -17,7 +17,7 @@ from starlette.datastructures import QueryParams
 from actors.gateway.apis.asgi import PLAIN_TEXT, AsgiApp, Fields, Receive, Routes, Send, respond, send_head
 from actors.gateway.apis.pages.health import probe_response
 from actors.gateway.apis.pages.node import NodeView
-from protocol.node import ETCD_VERSION, STORAGE_VERSION
+from protocol.versions import ETCD_VERSION, STORAGE_VERSION
 
 OPENAPI: Final = Path(__file__).with_name("openapi.json")
 """The OpenAPI description of the JSON gateway; created by `tools.generate.openapi`."""

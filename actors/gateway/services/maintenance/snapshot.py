@@ -16,9 +16,9 @@ from actors.runtime.scheduler import Timer
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import ContinueExport, DropExport, ExportFailed, ExportPiece, ExportSnapshot
 from protocol.messages.lifecycle import ActorStarted
-from protocol.node import STORAGE_VERSION
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
+from protocol.versions import STORAGE_VERSION
 from storage.snapshot_dirs import EXPORT_PREFIX
 
 SNAPSHOT: Final = StreamMethod(
