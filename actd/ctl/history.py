@@ -171,7 +171,7 @@ async def _read_backup(
             written_ms,
             may_be_rolled_back=is_doubted,
         )
-    except errors.ActdError as error:
+    except errors.NodeError as error:
         *tree, line = str(error).split("\n")
         for row in tree:
             note(row)
