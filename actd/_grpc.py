@@ -25,10 +25,10 @@ import grpc
 from actd import protobuf
 from actd._grpc_watches import SHARED_REQUEST_BYTES_MAX, WINDOW_BYTES, SharedWatches
 from actd._methods import GRPC_PATHS, needs_leader
-from actd._session import AUTHENTICATE_METHOD, Session
+from actd._session import Session
 from actd._tls import TlsFiles
-from actd.calls import WATCH_METHOD
 from actd.errors import code_of_text
+from protocol import rpcs
 from protocol.errors import ErrorCode
 from protocol.messages.client import (
     CLIENT_PROTOCOL_VERSION,
@@ -53,7 +53,6 @@ MESSAGE_BYTES_MAX: Final = 2**31 - 1
 """The limit of protobuf. The server has its own for requests."""
 DEADLINE_MARGIN_S: Final = 0.1
 """The session ends a call that is late, with the better text; gRPC's deadline only frees the server."""
-_KEEP_ALIVE_METHOD: Final = 11
 _MEMBER_LIST: Final = GRPC_PATHS[8]
 _HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 _HEADER: Final = {1: protobuf.IDENTITY[1]}
@@ -146,10 +145,10 @@ class _Connection:
         if isinstance(message, CallBatch):
             for call_id, method, timeout_ms, body in message.calls:
                 # etcd 3.4 refuses a password that comes with an expired token.
-                token = "" if method == AUTHENTICATE_METHOD else self._token
+                token = "" if method == rpcs.AUTHENTICATE else self._token
                 metadata = _metadata(token, needs_leader(method, body))
                 timeout_s = timeout_ms / 1000 + DEADLINE_MARGIN_S
-                if method == _KEEP_ALIVE_METHOD:
+                if method == rpcs.LEASE_KEEP_ALIVE:
                     self._keep_alive(call_id, body, metadata, timeout_s)
                 else:
                     self._call(_path(method), body, metadata, partial(self._on_reply, call_id, method), timeout_s)
@@ -190,7 +189,7 @@ class _Connection:
     def _open_stream(self, message: OpenStream) -> None:
         (request,) = message.messages
         metadata = _metadata(self._token, message.require_leader)
-        if message.method != WATCH_METHOD:
+        if message.method != rpcs.WATCH:
             call = self.channel.unary_stream(_path(message.method))(request, metadata=metadata)
             stream = self._streams[message.call_id] = _Stream(call)
             _start_thread(self._read, message.call_id, stream)
@@ -199,7 +198,7 @@ class _Connection:
         if name not in self._watch_calls or not self._watch_calls[name][1].add(message.call_id, request):
             watches = SharedWatches(self._receive)
             watches.add(message.call_id, request)
-            call = self.channel.stream_stream(_path(WATCH_METHOD))(watches.requests(), metadata=metadata)
+            call = self.channel.stream_stream(_path(rpcs.WATCH))(watches.requests(), metadata=metadata)
             self._watch_calls[name] = call, watches
             _start_thread(self._read_watches, call, watches)
 
@@ -211,7 +210,9 @@ class _Connection:
             yield request
             ended.wait()
 
-        call = self.channel.stream_stream(_path(_KEEP_ALIVE_METHOD))(requests(), timeout=timeout_s, metadata=metadata)
+        call = self.channel.stream_stream(_path(rpcs.LEASE_KEEP_ALIVE))(
+            requests(), timeout=timeout_s, metadata=metadata
+        )
         call.add_done_callback(lambda _call: ended.set())
         _start_thread(self._read_first, call_id, call, ended)
 
@@ -263,7 +264,7 @@ class _Connection:
             self._on_broken(call_id, call)
         elif code:
             self._receive(ReplyBatch.make(replies=((call_id, code, (call.details() or "").encode()),)))
-        elif method != AUTHENTICATE_METHOD or not self._is_other_cluster(_decoded(_HEADER, call).get("header", {})):
+        elif method != rpcs.AUTHENTICATE or not self._is_other_cluster(_decoded(_HEADER, call).get("header", {})):
             self._receive(ReplyBatch.make(replies=((call_id, code, call.result() or b""),)))
 
     def _read_first(self, call_id: int, call: Any, ended: threading.Event) -> None:
@@ -273,7 +274,7 @@ class _Connection:
                 ended.set()
         call.cancel()
         if call.code() is not grpc.StatusCode.OK:  # the session ignores this if it has the response
-            self._on_reply(call_id, _KEEP_ALIVE_METHOD, call)
+            self._on_reply(call_id, rpcs.LEASE_KEEP_ALIVE, call)
 
     def _read(self, call_id: int, stream: _Stream) -> None:
         received = 0

@@ -6,6 +6,7 @@ from typing import Final
 
 from actd import protobuf
 from actd.results import printable
+from protocol import rpcs
 from protocol.documents.history import CHANGES, REVISION_AT
 
 KEYS_SHOWN: Final = 5
@@ -19,47 +20,64 @@ _PARTS: Final = {
 }
 """The fields of messages that lead to keys."""
 _SERVICES: Final = {
-    "KV": {1: "Put", 2: "Range", 3: "DeleteRange", 4: "Txn", 5: "Compact", 150: "RangeStream"},
+    "KV": {
+        rpcs.PUT: "Put",
+        rpcs.RANGE: "Range",
+        rpcs.DELETE_RANGE: "DeleteRange",
+        rpcs.TXN: "Txn",
+        rpcs.COMPACT: "Compact",
+        rpcs.RANGE_STREAM: "RangeStream",
+    },
     "Maintenance": {
-        6: "Status",
-        7: "HashKV",
-        45: "MoveLeader",
-        60: "Alarm",
-        61: "Defragment",
-        62: "Hash",
-        63: "Downgrade",
-        160: "Snapshot",
+        rpcs.STATUS: "Status",
+        rpcs.HASH_KV: "HashKV",
+        rpcs.MOVE_LEADER: "MoveLeader",
+        rpcs.ALARM: "Alarm",
+        rpcs.DEFRAGMENT: "Defragment",
+        rpcs.HASH: "Hash",
+        rpcs.DOWNGRADE: "Downgrade",
+        rpcs.SNAPSHOT: "Snapshot",
     },
-    "Cluster": {8: "MemberList", 41: "MemberAdd", 42: "MemberRemove", 43: "MemberUpdate", 44: "MemberPromote"},
-    "Lease": {9: "LeaseGrant", 10: "LeaseRevoke", 11: "LeaseKeepAlive", 12: "LeaseTimeToLive", 13: "LeaseLeases"},
+    "Cluster": {
+        rpcs.MEMBER_LIST: "MemberList",
+        rpcs.MEMBER_ADD: "MemberAdd",
+        rpcs.MEMBER_REMOVE: "MemberRemove",
+        rpcs.MEMBER_UPDATE: "MemberUpdate",
+        rpcs.MEMBER_PROMOTE: "MemberPromote",
+    },
+    "Lease": {
+        rpcs.LEASE_GRANT: "LeaseGrant",
+        rpcs.LEASE_REVOKE: "LeaseRevoke",
+        rpcs.LEASE_KEEP_ALIVE: "LeaseKeepAlive",
+        rpcs.LEASE_TIME_TO_LIVE: "LeaseTimeToLive",
+        rpcs.LEASE_LEASES: "LeaseLeases",
+    },
     "Auth": {
-        20: "AuthEnable",
-        21: "AuthDisable",
-        22: "AuthStatus",
-        23: "Authenticate",
-        24: "UserAdd",
-        25: "UserGet",
-        26: "UserList",
-        27: "UserDelete",
-        28: "UserChangePassword",
-        29: "UserGrantRole",
-        30: "UserRevokeRole",
-        31: "RoleAdd",
-        32: "RoleGet",
-        33: "RoleList",
-        34: "RoleDelete",
-        35: "RoleGrantPermission",
-        36: "RoleRevokePermission",
+        rpcs.AUTH_ENABLE: "AuthEnable",
+        rpcs.AUTH_DISABLE: "AuthDisable",
+        rpcs.AUTH_STATUS: "AuthStatus",
+        rpcs.AUTHENTICATE: "Authenticate",
+        rpcs.USER_ADD: "UserAdd",
+        rpcs.USER_GET: "UserGet",
+        rpcs.USER_LIST: "UserList",
+        rpcs.USER_DELETE: "UserDelete",
+        rpcs.USER_CHANGE_PASSWORD: "UserChangePassword",
+        rpcs.USER_GRANT_ROLE: "UserGrantRole",
+        rpcs.USER_REVOKE_ROLE: "UserRevokeRole",
+        rpcs.ROLE_ADD: "RoleAdd",
+        rpcs.ROLE_GET: "RoleGet",
+        rpcs.ROLE_LIST: "RoleList",
+        rpcs.ROLE_DELETE: "RoleDelete",
+        rpcs.ROLE_GRANT_PERMISSION: "RoleGrantPermission",
+        rpcs.ROLE_REVOKE_PERMISSION: "RoleRevokePermission",
     },
-    "Watch": {102: "Watch"},
+    "Watch": {rpcs.WATCH: "Watch"},
 }
 GRPC_PATHS: Final = {
     number: f"/etcdserverpb.{service}/{name}" for service, names in _SERVICES.items() for number, name in names.items()
 } | {rpc.number: f"/{rpc.service}/{rpc.name}" for rpc in (REVISION_AT, CHANGES)}
 """By number. `actd.documents` adds each stream of actd's own when it is called."""
-_RANGE: Final = 2
-_LOCAL_METHODS: Final = frozenset({6, 7, 8, 61, 62})
-"""Status, HashKV, MemberList, Defragment and Hash."""
+_LOCAL_METHODS: Final = frozenset({rpcs.STATUS, rpcs.HASH_KV, rpcs.MEMBER_LIST, rpcs.DEFRAGMENT, rpcs.HASH})
 _SERIALIZABLE: Final[protobuf.Spec] = {7: protobuf.Field("serializable", "bool")}
 
 
@@ -68,7 +86,7 @@ def needs_leader(method: int, body: bytes) -> bool:
 
     Otherwise etcd keeps it until it times out, with an unknown outcome, although other members could serve it.
     """
-    return not protobuf.decode(_SERIALIZABLE, body) if method == _RANGE else method not in _LOCAL_METHODS
+    return not protobuf.decode(_SERIALIZABLE, body) if method == rpcs.RANGE else method not in _LOCAL_METHODS
 
 
 def describe(method: int, body: bytes) -> str:

@@ -34,7 +34,7 @@ from actd._failover import (
     Endpoints,
 )
 from actd._methods import describe
-from actd.calls import WATCH_METHOD, Call
+from actd.calls import Call
 from actd.endpoints import is_zmq
 from actd.errors import (
     ActdError,
@@ -46,7 +46,7 @@ from actd.errors import (
     code_of_text,
     error_of,
 )
-from protocol import codec
+from protocol import codec, rpcs
 from protocol.errors import WIRE_ERRORS, ErrorCode, PeerFault
 from protocol.message import Message
 from protocol.messages.client import (
@@ -72,7 +72,6 @@ from protocol.messages.client import (
 )
 from protocol.types import ClusterId
 
-AUTHENTICATE_METHOD: Final = 23
 LOGIN_TIMEOUT_S: Final = 10.0
 """Time limit for the response to a password."""
 LOGINS_PER_CALL_MAX: Final = 3
@@ -138,7 +137,7 @@ class Login:
         """Return the call that sends the password. It is not repeatable: `due` starts a new attempt instead."""
         self.is_logging_in = True
         body = protobuf.blob(1, self.user.encode()) + protobuf.blob(2, self._password.encode())
-        return Call(AUTHENTICATE_METHOD, body, _read_token, False)
+        return Call(rpcs.AUTHENTICATE, body, _read_token, False)
 
     def discard_token(self, token: str | None) -> None:
         """Forget `token` after a call was refused because of it, unless there is a newer token."""
@@ -169,7 +168,7 @@ def _read_token(body: bytes) -> str:
 
 def _watch_refusal(method: int, messages: Sequence[bytes]) -> int:
     """Return the code with which a watch was refused, or 0."""
-    if method != WATCH_METHOD or len(messages) != 1 or len(messages[0]) > _REFUSAL_BYTES_MAX:
+    if method != rpcs.WATCH or len(messages) != 1 or len(messages[0]) > _REFUSAL_BYTES_MAX:
         return 0
     try:
         fields = protobuf.decode(protobuf.WATCH, messages[0])

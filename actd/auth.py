@@ -6,6 +6,7 @@ from actd import protobuf
 from actd._driver import Asyncio, Blocking, Driver, shared
 from actd.calls import Call, Key, as_bytes, prefix_range, revision_of, without_header
 from actd.results import AuthStatusResult, Permission, Result
+from protocol import rpcs
 
 PermissionKind = Literal["read", "write", "readwrite"]
 KINDS: Final[tuple[PermissionKind, ...]] = ("read", "write", "readwrite")
@@ -44,7 +45,9 @@ def _done(number: int, body: bytes = b"") -> Call[Result]:
 
 def _grant(name: str, kind: PermissionKind, key: Key, range_end: Key) -> Call[Result]:
     keys = protobuf.blob(2, as_bytes(key)) + protobuf.blob(3, as_bytes(range_end))
-    return _done(35, _text(1, name) + protobuf.message(2, protobuf.integer(1, KINDS.index(kind)) + keys))
+    return _done(
+        rpcs.ROLE_GRANT_PERMISSION, _text(1, name) + protobuf.message(2, protobuf.integer(1, KINDS.index(kind)) + keys)
+    )
 
 
 class _Auth:
@@ -56,73 +59,73 @@ class _Auth:
     @shared
     async def enable(self) -> Result:
         """Enable authentication. The user `root` must have the role `root`."""
-        return await self._call(_done(20))
+        return await self._call(_done(rpcs.AUTH_ENABLE))
 
     @shared
     async def disable(self) -> Result:
         """Disable authentication: every client has all permissions."""
-        return await self._call(_done(21))
+        return await self._call(_done(rpcs.AUTH_DISABLE))
 
     @shared
     async def status(self) -> AuthStatusResult:
         """Return whether authentication is enabled, and the auth revision."""
-        return await self._call(Call(22, b"", _read_status, True))
+        return await self._call(Call(rpcs.AUTH_STATUS, b"", _read_status, True))
 
     @shared
     async def user_add(self, name: str, password: str = "", *, no_password: bool = False) -> Result:
         """Add a user. A user without a password authenticates with a client certificate."""
         options = protobuf.message(3, protobuf.integer(1, 1)) if no_password else b""
-        return await self._call(_done(24, _text(1, name) + _text(2, password) + options))
+        return await self._call(_done(rpcs.USER_ADD, _text(1, name) + _text(2, password) + options))
 
     @shared
     async def user_roles(self, name: str) -> tuple[str, ...]:
         """Return the roles of a user."""
-        return await self._call(Call(25, _text(1, name), _read_names, True))
+        return await self._call(Call(rpcs.USER_GET, _text(1, name), _read_names, True))
 
     @shared
     async def users(self) -> tuple[str, ...]:
         """Return the users."""
-        return await self._call(Call(26, b"", _read_names, True))
+        return await self._call(Call(rpcs.USER_LIST, b"", _read_names, True))
 
     @shared
     async def user_delete(self, name: str) -> Result:
         """Delete a user."""
-        return await self._call(_done(27, _text(1, name)))
+        return await self._call(_done(rpcs.USER_DELETE, _text(1, name)))
 
     @shared
     async def user_change_password(self, name: str, password: str) -> Result:
         """Change the password of a user. Its tokens become invalid."""
-        return await self._call(_done(28, _text(1, name) + _text(2, password)))
+        return await self._call(_done(rpcs.USER_CHANGE_PASSWORD, _text(1, name) + _text(2, password)))
 
     @shared
     async def user_grant_role(self, name: str, role: str) -> Result:
         """Grant a role to a user."""
-        return await self._call(_done(29, _text(1, name) + _text(2, role)))
+        return await self._call(_done(rpcs.USER_GRANT_ROLE, _text(1, name) + _text(2, role)))
 
     @shared
     async def user_revoke_role(self, name: str, role: str) -> Result:
         """Revoke a role from a user."""
-        return await self._call(_done(30, _text(1, name) + _text(2, role)))
+        return await self._call(_done(rpcs.USER_REVOKE_ROLE, _text(1, name) + _text(2, role)))
 
     @shared
     async def role_add(self, name: str) -> Result:
         """Add a role."""
-        return await self._call(_done(31, _text(1, name)))
+        return await self._call(_done(rpcs.ROLE_ADD, _text(1, name)))
 
     @shared
     async def role_permissions(self, name: str) -> tuple[Permission, ...]:
         """Return the permissions of a role."""
-        return await self._call(Call(32, _text(1, name), _read_role, True))
+        return await self._call(Call(rpcs.ROLE_GET, _text(1, name), _read_role, True))
 
     @shared
     async def roles(self) -> tuple[str, ...]:
         """Return the roles."""
-        return await self._call(Call(33, b"", _read_names, True))
+        return await self._call(Call(rpcs.ROLE_LIST, b"", _read_names, True))
 
     @shared
     async def role_delete(self, name: str) -> Result:
         """Delete a role and revoke it from all users."""
-        return await self._call(_done(34, _text(1, name)))
+        return await self._call(_done(rpcs.ROLE_DELETE, _text(1, name)))
 
     @shared
     async def role_grant(self, name: str, kind: PermissionKind, key: Key, range_end: Key = b"") -> Result:
@@ -138,7 +141,10 @@ class _Auth:
     async def role_revoke(self, name: str, key: Key, range_end: Key = b"") -> Result:
         """Revoke the permission of a role on exactly this key or range."""
         return await self._call(
-            _done(36, _text(1, name) + protobuf.blob(2, as_bytes(key)) + protobuf.blob(3, as_bytes(range_end)))
+            _done(
+                rpcs.ROLE_REVOKE_PERMISSION,
+                _text(1, name) + protobuf.blob(2, as_bytes(key)) + protobuf.blob(3, as_bytes(range_end)),
+            )
         )
 
 

@@ -13,10 +13,11 @@ from typing import Final, TypeVar, overload
 from actd import calls
 from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, shared, timed_out
 from actd._session import Session
-from actd.calls import WATCH_METHOD, Key, as_bytes, describe_range, prefix_range
+from actd.calls import Key, as_bytes, describe_range, prefix_range
 from actd.errors import ActdError, ClientClosed, WatchCompacted
 from actd.results import KeyValue, RangeResult
 from actd.watch import WatchQueue
+from protocol import rpcs
 from protocol.errors import ErrorCode
 
 T = TypeVar("T")
@@ -27,7 +28,7 @@ PAGE_TIMEOUT_S: Final = 30.0
 class CacheState:
     """The pairs of a prefix. Call the methods on the thread that owns the session."""
 
-    method = WATCH_METHOD
+    method = rpcs.WATCH
     requires_leader = True
 
     def __init__(self, prefix: Key, changed: Monitor) -> None:

@@ -24,6 +24,7 @@ from actd.results import (
     construct_unchecked,
     printable,
 )
+from protocol import rpcs
 from protocol.documents import history
 from protocol.documents.rpc import decode, encode
 
@@ -31,7 +32,6 @@ Key = str | bytes
 R = TypeVar("R")
 FROM_KEY: Final = b"\0"
 """As `range_end`: all keys from `key` on."""
-WATCH_METHOD: Final = 102
 
 ORDERS: Final = {"none": 0, "ascend": 1, "descend": 2}
 TARGETS: Final = {"key": 0, "version": 1, "create": 2, "mod": 3, "value": 4}
@@ -383,14 +383,14 @@ def put(
     """
     body = put_body(key, value, lease, prev_kv=prev_kv, ignore_value=ignore_value, ignore_lease=ignore_lease)
     if ttl_s is None:
-        return Call(1, body, read_put, False, timeout_s)
+        return Call(rpcs.PUT, body, read_put, False, timeout_s)
     if lease or ignore_lease:
         raise ValueError("ttl_s gives the key a new lease, so it cannot be combined with lease or ignore_lease")
 
     def put_with_lease(granted: bytes) -> Call[PutResult]:
-        return Call(1, body + protobuf.integer(3, _read_lease(granted).lease), read_put, False)
+        return Call(rpcs.PUT, body + protobuf.integer(3, _read_lease(granted).lease), read_put, False)
 
-    return Call(9, lease_grant(as_ttl(ttl_s, "ttl_s")).body, read_put, True, timeout_s, put_with_lease)
+    return Call(rpcs.LEASE_GRANT, lease_grant(as_ttl(ttl_s, "ttl_s")).body, read_put, True, timeout_s, put_with_lease)
 
 
 def get(
@@ -399,7 +399,7 @@ def get(
     """Return the key-value pair of `key`, or None. With `revision`, it is the pair at that revision or time."""
     if isinstance(revision, datetime):
         return _at(revision, lambda number: get(key, revision=number, serializable=serializable, timeout_s=timeout_s))
-    return Call(2, range_body(key, revision=revision, serializable=serializable), read_first, True, timeout_s)
+    return Call(rpcs.RANGE, range_body(key, revision=revision, serializable=serializable), read_first, True, timeout_s)
 
 
 def range_(
@@ -408,7 +408,7 @@ def range_(
     """Return the pairs in `[key, range_end)`. `RangeOptions` describes the options."""
     if isinstance(time := options.get("revision"), datetime):
         return _at(time, lambda number: range_(key, range_end, timeout_s=timeout_s, **options | {"revision": number}))
-    return Call(2, range_body(key, range_end, **options), read_range, True, timeout_s)
+    return Call(rpcs.RANGE, range_body(key, range_end, **options), read_range, True, timeout_s)
 
 
 def get_prefix(prefix: Key, *, timeout_s: float | None = None, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
@@ -420,7 +420,7 @@ def delete(
     key: Key, range_end: Key = b"", *, prev_kv: bool = False, timeout_s: float | None = None
 ) -> Call[DeleteResult]:
     """Delete a key or a range."""
-    return Call(3, delete_body(key, range_end, prev_kv=prev_kv), read_delete, False, timeout_s)
+    return Call(rpcs.DELETE_RANGE, delete_body(key, range_end, prev_kv=prev_kv), read_delete, False, timeout_s)
 
 
 def delete_prefix(prefix: Key, *, prev_kv: bool = False, timeout_s: float | None = None) -> Call[DeleteResult]:
@@ -433,7 +433,7 @@ def compact(revision: Moment, *, physical: bool = False, timeout_s: float | None
     if isinstance(revision, datetime):
         return _at(revision, lambda number: compact(number, physical=physical, timeout_s=timeout_s))
     body = protobuf.integer(1, as_int(revision, "revision")) + protobuf.integer(2, physical)
-    return Call(5, body, _read_compact, False, timeout_s)
+    return Call(rpcs.COMPACT, body, _read_compact, False, timeout_s)
 
 
 def _read_lease(body: bytes) -> LeaseResult:
@@ -456,30 +456,36 @@ def lease_grant(ttl_s: int, lease: int = 0, *, timeout_s: float | None = None) -
     Without an id the grant is repeated after an unknown outcome: at worst, a lease without keys remains for `ttl_s`.
     """
     body = protobuf.integer(1, as_int(ttl_s, "ttl_s")) + protobuf.integer(2, as_int(lease, "lease"))
-    return Call(9, body, _read_lease, not lease, timeout_s)
+    return Call(rpcs.LEASE_GRANT, body, _read_lease, not lease, timeout_s)
 
 
 def lease_revoke(lease: LeaseLike, *, timeout_s: float | None = None) -> Call[int]:
     """Revoke a lease and delete its keys. Return the revision."""
     read = lambda body: revision_of(protobuf.decode(protobuf.COMPACT, body))  # noqa: E731 - the response has only a header
-    return Call(10, protobuf.integer(1, lease_id(lease)), read, False, timeout_s)
+    return Call(rpcs.LEASE_REVOKE, protobuf.integer(1, lease_id(lease)), read, False, timeout_s)
 
 
 def lease_keep_alive(lease: LeaseLike, *, timeout_s: float | None = None) -> Call[LeaseResult]:
     """Renew a lease. `ttl_s` of the result is 0 if the lease does not exist."""
-    return Call(11, protobuf.integer(1, lease_id(lease)), _read_lease, True, timeout_s)
+    return Call(rpcs.LEASE_KEEP_ALIVE, protobuf.integer(1, lease_id(lease)), _read_lease, True, timeout_s)
 
 
 def lease_time_to_live(
     lease: LeaseLike, *, keys: bool = False, timeout_s: float | None = None
 ) -> Call[LeaseTimeResult]:
     """Return the remaining time of a lease and, with `keys`, the keys attached to it."""
-    return Call(12, protobuf.integer(1, lease_id(lease)) + protobuf.integer(2, keys), _read_lease_time, True, timeout_s)
+    return Call(
+        rpcs.LEASE_TIME_TO_LIVE,
+        protobuf.integer(1, lease_id(lease)) + protobuf.integer(2, keys),
+        _read_lease_time,
+        True,
+        timeout_s,
+    )
 
 
 def leases(*, timeout_s: float | None = None) -> Call[tuple[int, ...]]:
     """Return the ids of all leases."""
-    return Call(13, b"", _read_leases, True, timeout_s)
+    return Call(rpcs.LEASE_LEASES, b"", _read_leases, True, timeout_s)
 
 
 def _read_status(body: bytes) -> StatusResult:
@@ -507,31 +513,31 @@ def _read_hash(body: bytes) -> HashResult:
 
 def status(*, timeout_s: float | None = None) -> Call[StatusResult]:
     """Return the status of the connected member."""
-    return Call(6, b"", _read_status, True, timeout_s)
+    return Call(rpcs.STATUS, b"", _read_status, True, timeout_s)
 
 
 def hash_kv(revision: Moment = 0, *, timeout_s: float | None = None) -> Call[HashResult]:
     """Return the hash of the connected member's key-value data, now or at a revision or time."""
     if isinstance(revision, datetime):
         return _at(revision, lambda number: hash_kv(number, timeout_s=timeout_s))
-    return Call(7, protobuf.integer(1, as_int(revision, "revision")), _read_hash, True, timeout_s)
+    return Call(rpcs.HASH_KV, protobuf.integer(1, as_int(revision, "revision")), _read_hash, True, timeout_s)
 
 
 def alarms(*, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
     """Return the active alarms of the cluster."""
-    return Call(60, b"", _read_alarms, True, timeout_s)
+    return Call(rpcs.ALARM, b"", _read_alarms, True, timeout_s)
 
 
 def disarm(alarm: Alarm, *, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
     """Clear an alarm. Return it if it was active."""
     body = protobuf.integer(1, 2) + protobuf.integer(2, alarm.member_id) + protobuf.integer(3, alarm.kind)
-    return Call(60, body, _read_alarms, True, timeout_s)
+    return Call(rpcs.ALARM, body, _read_alarms, True, timeout_s)
 
 
 def arm(alarm: Alarm, *, timeout_s: float | None = None) -> Call[tuple[Alarm, ...]]:
     """Activate an alarm and return it. Members do the same when they are full or corrupt."""
     body = protobuf.integer(1, 1) + protobuf.integer(2, alarm.member_id) + protobuf.integer(3, alarm.kind)
-    return Call(60, body, _read_alarms, True, timeout_s)
+    return Call(rpcs.ALARM, body, _read_alarms, True, timeout_s)
 
 
 def downgrade(action: DowngradeAction, version: str = "", *, timeout_s: float | None = None) -> Call[str]:
@@ -541,22 +547,22 @@ def downgrade(action: DowngradeAction, version: str = "", *, timeout_s: float | 
         RequestRefused: `version` is malformed or not one minor version lower, or a downgrade is in progress.
     """
     body = protobuf.integer(1, as_choice(action, DOWNGRADE_ACTIONS, "action")) + protobuf.blob(2, version.encode())
-    return Call(63, body, _read_downgrade, action == "validate", timeout_s)
+    return Call(rpcs.DOWNGRADE, body, _read_downgrade, action == "validate", timeout_s)
 
 
 def defragment(*, timeout_s: float | None = None) -> Call[None]:
     """Release the space that compaction has freed on the connected member. Requests are served meanwhile."""
-    return Call(61, b"", lambda _body: None, True, timeout_s)
+    return Call(rpcs.DEFRAGMENT, b"", lambda _body: None, True, timeout_s)
 
 
 def hash_all(*, timeout_s: float | None = None) -> Call[int]:
     """Return the hash of all replicated data of the connected member, leases and users included."""
-    return Call(62, b"", lambda body: _read_hash(body).hash, True, timeout_s)
+    return Call(rpcs.HASH, b"", lambda body: _read_hash(body).hash, True, timeout_s)
 
 
 def move_leader(member: int, *, timeout_s: float | None = None) -> Call[None]:
     """Transfer leadership from the connected member, which must be the leader, to `member`."""
-    return Call(45, protobuf.integer(1, as_int(member, "member")), lambda _body: None, False, timeout_s)
+    return Call(rpcs.MOVE_LEADER, protobuf.integer(1, as_int(member, "member")), lambda _body: None, False, timeout_s)
 
 
 def _read_members(body: bytes) -> tuple[Member, ...]:
@@ -570,29 +576,33 @@ def _read_added(body: bytes) -> Member:
 
 def members(*, linearizable: bool = True, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
     """Return the members of the cluster."""
-    return Call(8, protobuf.integer(1, linearizable), _read_members, True, timeout_s)
+    return Call(rpcs.MEMBER_LIST, protobuf.integer(1, linearizable), _read_members, True, timeout_s)
 
 
 def member_add(peer_urls: Iterable[str], *, learner: bool = False, timeout_s: float | None = None) -> Call[Member]:
     """Add a member with its peer URLs and return it. Start its node afterwards."""
-    return Call(41, _texts(1, peer_urls) + protobuf.integer(2, learner), _read_added, False, timeout_s)
+    return Call(rpcs.MEMBER_ADD, _texts(1, peer_urls) + protobuf.integer(2, learner), _read_added, False, timeout_s)
 
 
 def member_remove(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
     """Remove a member permanently; its node stops. Return the remaining members."""
-    return Call(42, protobuf.integer(1, as_int(member, "member")), _read_members, False, timeout_s)
+    return Call(rpcs.MEMBER_REMOVE, protobuf.integer(1, as_int(member, "member")), _read_members, False, timeout_s)
 
 
 def member_update(member: int, peer_urls: Iterable[str], *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
     """Change the peer URLs of a member. Return the members."""
     return Call(
-        43, protobuf.integer(1, as_int(member, "member")) + _texts(2, peer_urls), _read_members, False, timeout_s
+        rpcs.MEMBER_UPDATE,
+        protobuf.integer(1, as_int(member, "member")) + _texts(2, peer_urls),
+        _read_members,
+        False,
+        timeout_s,
     )
 
 
 def member_promote(member: int, *, timeout_s: float | None = None) -> Call[tuple[Member, ...]]:
     """Make a learner a voting member, once its log is up to date. Return the members."""
-    return Call(44, protobuf.integer(1, as_int(member, "member")), _read_members, False, timeout_s)
+    return Call(rpcs.MEMBER_PROMOTE, protobuf.integer(1, as_int(member, "member")), _read_members, False, timeout_s)
 
 
 def _texts(number: int, values: Iterable[str]) -> bytes:

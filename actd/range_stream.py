@@ -12,8 +12,8 @@ from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
 from actd.calls import Call, Key, as_bytes, as_int, describe_range, range_body
 from actd.errors import ActdError, Unsupported
 from actd.results import KeyValue
+from protocol import rpcs
 
-RANGE_STREAM_METHOD: Final = 150
 PAGE_BYTES: Final = 4 * 1024 * 1024
 """The aim for the size of a page. A range can only be limited in keys, so that limit follows the previous page."""
 PAGE_KEYS_MAX: Final = 1000
@@ -22,7 +22,7 @@ PAGE_KEYS_MAX: Final = 1000
 class RangeQueue(ReceiveQueue[KeyValue]):
     """The pairs of one streamed range."""
 
-    method = RANGE_STREAM_METHOD
+    method = rpcs.RANGE_STREAM
 
     def __init__(self, key: Key, range_end: Key, *, revision: int, limit: int, keys_only: bool) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class RangeQueue(ReceiveQueue[KeyValue]):
     def next_page(self, timeout_s: float | None) -> Call[bytes]:
         """Return the call whose result `on_page` takes."""
         limit = min(self._page_keys, self._left) if self._limited else self._page_keys
-        return Call(2, self._range(limit), bytes, True, timeout_s)
+        return Call(rpcs.RANGE, self._range(limit), bytes, True, timeout_s)
 
     def on_page(self, page: bytes) -> None:
         """Decode a RangeResponse."""

@@ -22,8 +22,8 @@ from actd._driver import Driver
 from actd._streams import Reader, ReceiveQueue
 from actd.errors import ActdError, Unavailable
 from actd.results import SavedSnapshot
+from protocol import rpcs
 
-SNAPSHOT_METHOD: Final = 160
 SNAPSHOT_TIMEOUT_S: Final = 300.0
 """Default of the longest time without data. The member first writes its whole store to a file."""
 SNAPSHOT_ATTEMPTS_MAX: Final = 5
@@ -34,7 +34,7 @@ DIGEST_BYTES: Final = 32
 class SnapshotQueue(ReceiveQueue[bytes]):
     """The received parts of one snapshot."""
 
-    method = SNAPSHOT_METHOD
+    method = rpcs.SNAPSHOT
 
     def __init__(self) -> None:
         super().__init__()

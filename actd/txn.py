@@ -10,6 +10,7 @@ from typing import Any, Generic, NoReturn, TypeVar, Unpack
 from actd import calls, protobuf
 from actd.calls import Call, Key, LeaseLike, RangeOptions, as_bytes, as_int, lease_id
 from actd.results import TxnResult
+from protocol import rpcs
 from protocol.varint import varint
 
 R = TypeVar("R")
@@ -159,7 +160,7 @@ class TxnParts(_Unevaluated):
 
     def call(self, timeout_s: float | None = None) -> Call[TxnResult]:
         """Return the call. It is not repeatable, because a branch may write."""
-        return Call(4, self.body(), calls.read_txn, False, timeout_s)
+        return Call(rpcs.TXN, self.body(), calls.read_txn, False, timeout_s)
 
 
 def _all_of(kind: type[R], arguments: tuple[R, ...], expected: str) -> tuple[R, ...]:

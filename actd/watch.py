@@ -10,10 +10,11 @@ from typing import Any, Final, Literal
 from actd import protobuf
 from actd._driver import Driver, run, timed_out
 from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
-from actd.calls import WATCH_METHOD, Key, as_bytes, as_choice, as_int, describe_range, revision_at
+from actd.calls import Key, as_bytes, as_choice, as_int, describe_range, revision_at
 from actd.errors import ActdError, RequestRefused, WatchCompacted, code_of_text, error_of
 from actd.moments import Moment
 from actd.results import KeyValue, WatchEvent
+from protocol import rpcs
 from protocol.errors import ErrorCode
 from protocol.varint import varint
 
@@ -30,7 +31,7 @@ def _refusal(reason: str, subject: str) -> ActdError:
 class WatchQueue(ReceiveQueue[WatchEvent]):
     """The events of one watch."""
 
-    method = WATCH_METHOD
+    method = rpcs.WATCH
 
     def __init__(
         self,

@@ -17,6 +17,7 @@ from actors.gateway.core.methods import AtLearner, Method, RequiredAccess, inter
 from actors.gateway.core.router import BARRIER, Core
 from actors.gateway.core.streams import Stream
 from actors.gateway.services.server_stream import ServerStream, stream_method, with_request
+from protocol import rpcs
 from protocol.documents import cluster as documents
 from protocol.documents.rpc import encode
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
@@ -44,20 +45,42 @@ PEER_URLS_MAX: Final = 100
 _CLUSTER: Final = "etcdserverpb.Cluster"
 _ROOT: Final = RequiredAccess.ROOT
 LIST: Final = Method(
-    8, _CLUSTER, "MemberList", parsed(rpc.MemberListRequest, None), RequiredAccess.USER, ("/cluster/member/list",)
+    rpcs.MEMBER_LIST,
+    _CLUSTER,
+    "MemberList",
+    parsed(rpc.MemberListRequest, None),
+    RequiredAccess.USER,
+    ("/cluster/member/list",),
 )
-ADD: Final = Method(41, _CLUSTER, "MemberAdd", parsed(rpc.MemberAddRequest, None), _ROOT, ("/cluster/member/add",))
+ADD: Final = Method(
+    rpcs.MEMBER_ADD, _CLUSTER, "MemberAdd", parsed(rpc.MemberAddRequest, None), _ROOT, ("/cluster/member/add",)
+)
 REMOVE: Final = Method(
-    42, _CLUSTER, "MemberRemove", parsed(rpc.MemberRemoveRequest, None), _ROOT, ("/cluster/member/remove",)
+    rpcs.MEMBER_REMOVE,
+    _CLUSTER,
+    "MemberRemove",
+    parsed(rpc.MemberRemoveRequest, None),
+    _ROOT,
+    ("/cluster/member/remove",),
 )
 UPDATE: Final = Method(
-    43, _CLUSTER, "MemberUpdate", parsed(rpc.MemberUpdateRequest, None), _ROOT, ("/cluster/member/update",)
+    rpcs.MEMBER_UPDATE,
+    _CLUSTER,
+    "MemberUpdate",
+    parsed(rpc.MemberUpdateRequest, None),
+    _ROOT,
+    ("/cluster/member/update",),
 )
 PROMOTE: Final = Method(
-    44, _CLUSTER, "MemberPromote", parsed(rpc.MemberPromoteRequest, None), _ROOT, ("/cluster/member/promote",)
+    rpcs.MEMBER_PROMOTE,
+    _CLUSTER,
+    "MemberPromote",
+    parsed(rpc.MemberPromoteRequest, None),
+    _ROOT,
+    ("/cluster/member/promote",),
 )
 MOVE_LEADER: Final = Method(
-    45,
+    rpcs.MOVE_LEADER,
     "etcdserverpb.Maintenance",
     "MoveLeader",
     parsed(rpc.MoveLeaderRequest, None),

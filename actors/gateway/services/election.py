@@ -21,6 +21,7 @@ from actors.gateway.services.lock import (
     session_lease,
 )
 from actors.gateway.services.watch.responses import NO_DELETE
+from protocol import rpcs
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import election_pb2 as election
 from protocol.protobuf import mvcc_pb2 as mvcc
@@ -28,16 +29,24 @@ from protocol.protobuf import rpc_pb2 as rpc
 
 _ELECTION: Final = "v3electionpb.Election"
 CAMPAIGN: Final = Method(
-    82, _ELECTION, "Campaign", parsed(election.CampaignRequest, None), STORE, ("/election/campaign",)
+    rpcs.CAMPAIGN, _ELECTION, "Campaign", parsed(election.CampaignRequest, None), STORE, ("/election/campaign",)
 )
 PROCLAIM: Final = Method(
-    83, _ELECTION, "Proclaim", parsed(election.ProclaimRequest, None), STORE, ("/election/proclaim",)
+    rpcs.PROCLAIM, _ELECTION, "Proclaim", parsed(election.ProclaimRequest, None), STORE, ("/election/proclaim",)
 )
-LEADER: Final = Method(84, _ELECTION, "Leader", parsed(election.LeaderRequest, None), STORE, ("/election/leader",))
+LEADER: Final = Method(
+    rpcs.LEADER, _ELECTION, "Leader", parsed(election.LeaderRequest, None), STORE, ("/election/leader",)
+)
 RESIGN: Final = Method(
-    85, _ELECTION, "Resign", parsed(election.ResignRequest, None), STORE, ("/election/resign",), is_release=True
+    rpcs.RESIGN,
+    _ELECTION,
+    "Resign",
+    parsed(election.ResignRequest, None),
+    STORE,
+    ("/election/resign",),
+    is_release=True,
 )
-OBSERVE: Final = StreamMethod(120, _ELECTION, "Observe", ("/election/observe",))
+OBSERVE: Final = StreamMethod(rpcs.OBSERVE, _ELECTION, "Observe", ("/election/observe",))
 METHODS: Final = (CAMPAIGN, PROCLAIM, LEADER, RESIGN, OBSERVE)
 
 

@@ -10,11 +10,12 @@ from google.protobuf.message import DecodeError
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.streams import Stream, StreamHandler
 from actors.gateway.services.server_stream import ServerStream
+from protocol import rpcs
 from protocol.errors import ErrorCode
 from protocol.protobuf import health_pb2 as health
 from protocol.types import Millis
 
-HEALTH_WATCH: Final = StreamMethod(101, "grpc.health.v1.Health", "Watch", is_permitted_once=False)
+HEALTH_WATCH: Final = StreamMethod(rpcs.HEALTH_WATCH, "grpc.health.v1.Health", "Watch", is_permitted_once=False)
 METHODS: Final = (HEALTH_WATCH,)
 _Status = health.HealthCheckResponse
 

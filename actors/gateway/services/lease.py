@@ -16,6 +16,7 @@ from actors.gateway.core.methods import STORE, Method, StreamMethod, command, li
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Stream
+from protocol import rpcs
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_raft import LeaseRequestsAnswered, LeaseRequestsRefused, SendLeaseRequests
@@ -35,19 +36,23 @@ _ID_MASK: Final = (1 << 63) - 1
 _KEEP_ALIVE: Final = int(ReadKind.LEASE_KEEP_ALIVE)
 
 _LEASE: Final = "etcdserverpb.Lease"
-GRANT: Final = Method(9, _LEASE, "LeaseGrant", parsed(rpc.LeaseGrantRequest, None), STORE, ("/lease/grant",))
+GRANT: Final = Method(
+    rpcs.LEASE_GRANT, _LEASE, "LeaseGrant", parsed(rpc.LeaseGrantRequest, None), STORE, ("/lease/grant",)
+)
 REVOKE: Final = Method(
-    10,
+    rpcs.LEASE_REVOKE,
     _LEASE,
     "LeaseRevoke",
     parsed(rpc.LeaseRevokeRequest, command(CommandKind.LEASE_REVOKE)),
     STORE,
     ("/lease/revoke", "/kv/lease/revoke"),
 )
-KEEP_ALIVE: Final = Method(11, _LEASE, "LeaseKeepAlive", parsed(rpc.LeaseKeepAliveRequest, None), STORE)
+KEEP_ALIVE: Final = Method(
+    rpcs.LEASE_KEEP_ALIVE, _LEASE, "LeaseKeepAlive", parsed(rpc.LeaseKeepAliveRequest, None), STORE
+)
 """One keep-alive as a unary call: ZeroMQ clients use it, and each message of a gRPC keep-alive stream becomes one."""
 TIME_TO_LIVE: Final = Method(
-    12,
+    rpcs.LEASE_TIME_TO_LIVE,
     _LEASE,
     "LeaseTimeToLive",
     parsed(rpc.LeaseTimeToLiveRequest, None),
@@ -55,14 +60,16 @@ TIME_TO_LIVE: Final = Method(
     ("/lease/timetolive", "/kv/lease/timetolive"),
 )
 LEASES: Final = Method(
-    13,
+    rpcs.LEASE_LEASES,
     _LEASE,
     "LeaseLeases",
     parsed(rpc.LeaseLeasesRequest, linearizable(ReadKind.LEASES)),
     STORE,
     ("/lease/leases", "/kv/lease/leases"),
 )
-KEEP_ALIVE_STREAM: Final = StreamMethod(103, _LEASE, "LeaseKeepAlive", ("/lease/keepalive",), is_permitted_once=False)
+KEEP_ALIVE_STREAM: Final = StreamMethod(
+    rpcs.LEASE_KEEP_ALIVE_STREAM, _LEASE, "LeaseKeepAlive", ("/lease/keepalive",), is_permitted_once=False
+)
 METHODS: Final = (GRANT, REVOKE, KEEP_ALIVE, TIME_TO_LIVE, LEASES, KEEP_ALIVE_STREAM)
 
 

@@ -13,6 +13,7 @@ from actors.gateway.services.flows import CallEnded, Flow, Flows, Respond, Steps
 from actors.gateway.services.kv.methods import DELETE, RANGE, TXN
 from actors.gateway.services.lease import GRANT, REVOKE
 from actors.gateway.services.watch.responses import NO_PUT
+from protocol import rpcs
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import mvcc_pb2 as mvcc
@@ -21,9 +22,9 @@ from protocol.protobuf import rpc_pb2 as rpc
 SESSION_TTL_S: Final = 60
 """TTL of the lease for a client without one; it gets no keep-alives."""
 
-LOCK: Final = Method(80, "v3lockpb.Lock", "Lock", parsed(lock.LockRequest, None), STORE, ("/lock/lock",))
+LOCK: Final = Method(rpcs.LOCK, "v3lockpb.Lock", "Lock", parsed(lock.LockRequest, None), STORE, ("/lock/lock",))
 UNLOCK: Final = Method(
-    81, "v3lockpb.Lock", "Unlock", parsed(lock.UnlockRequest, None), STORE, ("/lock/unlock",), is_release=True
+    rpcs.UNLOCK, "v3lockpb.Lock", "Unlock", parsed(lock.UnlockRequest, None), STORE, ("/lock/unlock",), is_release=True
 )
 METHODS: Final = (LOCK, UNLOCK)
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 
 from actd import AsyncClient, CallTimedOut, Client, RequestRefused, calls
-from actd.range_stream import RANGE_STREAM_METHOD
+from protocol import rpcs
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.client import OpenStream, StreamEnded, StreamMessages, StreamTaken
 from protocol.protobuf import rpc_pb2 as rpc
@@ -47,7 +47,7 @@ class Reader:
         """Return all parts of a response, and its final code."""
         call_id = next(self._call_ids)
         opening = (request.SerializeToString(),)
-        self.peer.send(OpenStream(call_id=call_id, method=RANGE_STREAM_METHOD, require_leader=False, messages=opening))
+        self.peer.send(OpenStream(call_id=call_id, method=rpcs.RANGE_STREAM, require_leader=False, messages=opening))
         pieces: list[rpc.RangeResponse] = []
         taken = 0
         while True:

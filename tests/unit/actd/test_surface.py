@@ -1,6 +1,5 @@
 """The client package covers every RPC of etcd, also the rarely used ones."""
 
-import ast
 import inspect
 import pydoc
 import re
@@ -15,6 +14,7 @@ from actd import Alarm, AsyncClient, Client, RequestRefused, calls
 from actd.calls import DowngradeAction
 from actd.recipes import AsyncLock, Lock
 from actors.gateway.services.table import METHODS_BY_NUMBER, STREAM_METHODS_BY_NUMBER
+from protocol import rpcs
 from protocol.protobuf import rpc_pb2 as rpc
 
 REPLACEMENTS = {
@@ -50,17 +50,9 @@ def test_example_in_readme_runs(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def numbers_in_use() -> set[int]:
-    found: set[int] = set()
-    for path in Path(actd.__file__).parent.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
-            value: ast.expr | None = None
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in ("Call", "_done"):
-                value = node.args[0]
-            elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-                value = node.value if node.target.id.endswith("_METHOD") else None
-            if isinstance(value, ast.Constant) and isinstance(value.value, int):
-                found.add(value.value)
-    return found
+    code = "".join(path.read_text() for path in Path(actd.__file__).parent.rglob("*.py") if path.stem != "_methods")
+    assert not re.findall(r"\bCall\(\s*\d", code), "name the method by `protocol.rpcs`"
+    return {getattr(rpcs, name) for name in re.findall(r"\brpcs\.(\w+)", code)}
 
 
 def test_package_covers_all_rpcs() -> None:

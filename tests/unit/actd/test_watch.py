@@ -9,9 +9,9 @@ from clusters import wait_until
 from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 
 from actd import AsyncClient, Client, ClientClosed, RequestRefused, WatchCompacted, WatchEvent, calls
-from actd.calls import WATCH_METHOD
 from actd.watch import WatchQueue
 from actors.gateway.core.streams import HIGH_WATER_BYTES
+from protocol import rpcs
 from protocol.errors import ErrorCode
 from protocol.messages.client import (
     STREAM_TAKEN_STEP_BYTES,
@@ -347,7 +347,7 @@ def peer(node: SingleNode) -> Iterator[RawZmqClient]:
 
 
 def test_watch_stream_uses_etcds_messages(peer: RawZmqClient, client: Client) -> None:
-    peer.send(OpenStream(call_id=5, method=WATCH_METHOD, require_leader=True, messages=(created(),)))
+    peer.send(OpenStream(call_id=5, method=rpcs.WATCH, require_leader=True, messages=(created(),)))
     first = peer.receive()
     assert isinstance(first, StreamMessages)
     assert rpc.WatchResponse.FromString(first.messages[0]).created
@@ -375,14 +375,14 @@ def test_invalid_streams_end_immediately(peer: RawZmqClient) -> None:
     assert isinstance(unknown, StreamEnded)
     assert unknown.code == ErrorCode.UNIMPLEMENTED
     for _ in range(2):
-        peer.send(OpenStream(call_id=2, method=WATCH_METHOD, require_leader=False, messages=()))
+        peer.send(OpenStream(call_id=2, method=rpcs.WATCH, require_leader=False, messages=()))
     twice = peer.receive()
     assert isinstance(twice, StreamEnded)
     assert twice.code == ErrorCode.TOO_MANY_REQUESTS
 
 
 def test_report_of_more_bytes_than_sent_is_refused(peer: RawZmqClient) -> None:
-    peer.send(OpenStream(call_id=1, method=WATCH_METHOD, require_leader=False, messages=(created(),)))
+    peer.send(OpenStream(call_id=1, method=rpcs.WATCH, require_leader=False, messages=(created(),)))
     assert isinstance(peer.receive(), StreamMessages)
     peer.send(StreamTaken(call_id=1, bytes_taken=10**9))
 
@@ -393,7 +393,7 @@ def test_report_of_more_bytes_than_sent_is_refused(peer: RawZmqClient) -> None:
 
 def test_stopping_server_ends_streams(node: SingleNode, peer: RawZmqClient) -> None:
     """Clients must switch to another endpoint."""
-    peer.send(OpenStream(call_id=1, method=WATCH_METHOD, require_leader=False, messages=(created(),)))
+    peer.send(OpenStream(call_id=1, method=rpcs.WATCH, require_leader=False, messages=(created(),)))
     assert isinstance(peer.receive(), StreamMessages)
     node.drain()
 

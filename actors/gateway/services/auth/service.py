@@ -38,6 +38,7 @@ from actors.runtime.effects import RunInBackground
 from actors.runtime.scheduler import TurnHook
 from config.auth import SIMPLE
 from config.cluster import AuthConfig
+from protocol import rpcs
 from protocol.caller import TokenAssignment, encode_token_assignment, hash_prefix
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
@@ -126,36 +127,50 @@ def _method(number: int, name: str, request: type[Message], route: Route | None,
     return Method(number, "etcdserverpb.Auth", name, parsed(request, route), STORE, (f"/auth/{json_path}",))
 
 
-AUTHENTICATE: Final = _method(23, "Authenticate", rpc.AuthenticateRequest, None, "authenticate")._replace(
-    access=RequiredAccess.NOTHING
+AUTHENTICATE: Final = _method(
+    rpcs.AUTHENTICATE, "Authenticate", rpc.AuthenticateRequest, None, "authenticate"
+)._replace(access=RequiredAccess.NOTHING)
+USER_ADD: Final = _method(rpcs.USER_ADD, "UserAdd", rpc.AuthUserAddRequest, None, "user/add")
+CHANGE_PASSWORD: Final = _method(
+    rpcs.USER_CHANGE_PASSWORD, "UserChangePassword", rpc.AuthUserChangePasswordRequest, None, "user/changepw"
 )
-USER_ADD: Final = _method(24, "UserAdd", rpc.AuthUserAddRequest, None, "user/add")
-CHANGE_PASSWORD: Final = _method(28, "UserChangePassword", rpc.AuthUserChangePasswordRequest, None, "user/changepw")
 METHODS: Final = (
     AUTHENTICATE,
     USER_ADD,
     CHANGE_PASSWORD,
-    _method(20, "AuthEnable", rpc.AuthEnableRequest, command(CommandKind.AUTH_ENABLE), "enable"),
-    _method(21, "AuthDisable", rpc.AuthDisableRequest, command(CommandKind.AUTH_DISABLE), "disable"),
-    _method(22, "AuthStatus", rpc.AuthStatusRequest, linearizable(ReadKind.AUTH_STATUS), "status"),
-    _method(25, "UserGet", rpc.AuthUserGetRequest, linearizable(ReadKind.USER_GET), "user/get"),
-    _method(26, "UserList", rpc.AuthUserListRequest, linearizable(ReadKind.USER_LIST), "user/list"),
-    _method(27, "UserDelete", rpc.AuthUserDeleteRequest, command(CommandKind.USER_DELETE), "user/delete"),
-    _method(29, "UserGrantRole", rpc.AuthUserGrantRoleRequest, command(CommandKind.USER_GRANT_ROLE), "user/grant"),
-    _method(30, "UserRevokeRole", rpc.AuthUserRevokeRoleRequest, command(CommandKind.USER_REVOKE_ROLE), "user/revoke"),
-    _method(31, "RoleAdd", rpc.AuthRoleAddRequest, command(CommandKind.ROLE_ADD), "role/add"),
-    _method(32, "RoleGet", rpc.AuthRoleGetRequest, linearizable(ReadKind.ROLE_GET), "role/get"),
-    _method(33, "RoleList", rpc.AuthRoleListRequest, linearizable(ReadKind.ROLE_LIST), "role/list"),
-    _method(34, "RoleDelete", rpc.AuthRoleDeleteRequest, command(CommandKind.ROLE_DELETE), "role/delete"),
+    _method(rpcs.AUTH_ENABLE, "AuthEnable", rpc.AuthEnableRequest, command(CommandKind.AUTH_ENABLE), "enable"),
+    _method(rpcs.AUTH_DISABLE, "AuthDisable", rpc.AuthDisableRequest, command(CommandKind.AUTH_DISABLE), "disable"),
+    _method(rpcs.AUTH_STATUS, "AuthStatus", rpc.AuthStatusRequest, linearizable(ReadKind.AUTH_STATUS), "status"),
+    _method(rpcs.USER_GET, "UserGet", rpc.AuthUserGetRequest, linearizable(ReadKind.USER_GET), "user/get"),
+    _method(rpcs.USER_LIST, "UserList", rpc.AuthUserListRequest, linearizable(ReadKind.USER_LIST), "user/list"),
+    _method(rpcs.USER_DELETE, "UserDelete", rpc.AuthUserDeleteRequest, command(CommandKind.USER_DELETE), "user/delete"),
     _method(
-        35,
+        rpcs.USER_GRANT_ROLE,
+        "UserGrantRole",
+        rpc.AuthUserGrantRoleRequest,
+        command(CommandKind.USER_GRANT_ROLE),
+        "user/grant",
+    ),
+    _method(
+        rpcs.USER_REVOKE_ROLE,
+        "UserRevokeRole",
+        rpc.AuthUserRevokeRoleRequest,
+        command(CommandKind.USER_REVOKE_ROLE),
+        "user/revoke",
+    ),
+    _method(rpcs.ROLE_ADD, "RoleAdd", rpc.AuthRoleAddRequest, command(CommandKind.ROLE_ADD), "role/add"),
+    _method(rpcs.ROLE_GET, "RoleGet", rpc.AuthRoleGetRequest, linearizable(ReadKind.ROLE_GET), "role/get"),
+    _method(rpcs.ROLE_LIST, "RoleList", rpc.AuthRoleListRequest, linearizable(ReadKind.ROLE_LIST), "role/list"),
+    _method(rpcs.ROLE_DELETE, "RoleDelete", rpc.AuthRoleDeleteRequest, command(CommandKind.ROLE_DELETE), "role/delete"),
+    _method(
+        rpcs.ROLE_GRANT_PERMISSION,
         "RoleGrantPermission",
         rpc.AuthRoleGrantPermissionRequest,
         command(CommandKind.ROLE_GRANT_PERMISSION),
         "role/grant",
     ),
     _method(
-        36,
+        rpcs.ROLE_REVOKE_PERMISSION,
         "RoleRevokePermission",
         rpc.AuthRoleRevokePermissionRequest,
         command(CommandKind.ROLE_REVOKE_PERMISSION),

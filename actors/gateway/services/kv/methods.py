@@ -15,6 +15,7 @@ from actors.gateway.core.methods import (
     with_key,
 )
 from actors.gateway.services.kv import validation
+from protocol import rpcs
 from protocol.commands import CommandKind, ReadKind, plain_put
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
@@ -88,12 +89,12 @@ def _check_txn(body: bytes, operations_max: int) -> Route | None:
 
 
 _KV: Final = "etcdserverpb.KV"
-PUT: Final = Method(1, _KV, "Put", _check_put, STORE, ("/kv/put",))
-RANGE: Final = Method(2, _KV, "Range", _check_range, STORE, ("/kv/range",), at_learner=AtLearner.SERIALIZABLE)
-DELETE: Final = Method(3, _KV, "DeleteRange", _check_delete, STORE, ("/kv/deleterange",))
-TXN: Final = Method(4, _KV, "Txn", _check_txn, STORE, ("/kv/txn",))
+PUT: Final = Method(rpcs.PUT, _KV, "Put", _check_put, STORE, ("/kv/put",))
+RANGE: Final = Method(rpcs.RANGE, _KV, "Range", _check_range, STORE, ("/kv/range",), at_learner=AtLearner.SERIALIZABLE)
+DELETE: Final = Method(rpcs.DELETE_RANGE, _KV, "DeleteRange", _check_delete, STORE, ("/kv/deleterange",))
+TXN: Final = Method(rpcs.TXN, _KV, "Txn", _check_txn, STORE, ("/kv/txn",))
 COMPACT: Final = Method(
-    5,
+    rpcs.COMPACT,
     _KV,
     "Compact",
     parsed(rpc.CompactionRequest, command(CommandKind.COMPACT)),
@@ -101,7 +102,7 @@ COMPACT: Final = Method(
     ("/kv/compaction",),
     is_release=True,
 )
-RANGE_STREAM: Final = StreamMethod(150, _KV, "RangeStream", ("/kv/rangestream",))
+RANGE_STREAM: Final = StreamMethod(rpcs.RANGE_STREAM, _KV, "RangeStream", ("/kv/rangestream",))
 RANGE_PAGE: Final = Method(None, _KV, "RangePage", _check_page, STORE)
 """One page of a RangeStream."""
 METHODS: Final = (PUT, RANGE, DELETE, TXN, COMPACT, RANGE_STREAM)

@@ -16,6 +16,7 @@ from actors.gateway.core.methods import (
 )
 from actors.gateway.core.router import Core
 from actors.gateway.services.maintenance.snapshot import SNAPSHOT
+from protocol import rpcs
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
@@ -43,14 +44,16 @@ def _method(number: int, name: str, check: Check, at_learner: AtLearner = AtLear
     )
 
 
-STATUS: Final = _method(6, "Status", parsed(rpc.StatusRequest, None), AtLearner.ALWAYS)
+STATUS: Final = _method(rpcs.STATUS, "Status", parsed(rpc.StatusRequest, None), AtLearner.ALWAYS)
 METHODS: Final = (
     STATUS,
-    _method(7, "HashKV", parsed(rpc.HashKVRequest, serializable(ReadKind.HASH_KV, is_long=True))),
-    _method(60, "Alarm", _check_alarm),
-    _method(61, "Defragment", parsed(rpc.DefragmentRequest, serializable(ReadKind.DEFRAGMENT, is_long=True))),
-    _method(62, "Hash", parsed(rpc.HashRequest, serializable(ReadKind.HASH, is_long=True))),
-    _method(63, "Downgrade", _check_downgrade),
+    _method(rpcs.HASH_KV, "HashKV", parsed(rpc.HashKVRequest, serializable(ReadKind.HASH_KV, is_long=True))),
+    _method(rpcs.ALARM, "Alarm", _check_alarm),
+    _method(
+        rpcs.DEFRAGMENT, "Defragment", parsed(rpc.DefragmentRequest, serializable(ReadKind.DEFRAGMENT, is_long=True))
+    ),
+    _method(rpcs.HASH, "Hash", parsed(rpc.HashRequest, serializable(ReadKind.HASH, is_long=True))),
+    _method(rpcs.DOWNGRADE, "Downgrade", _check_downgrade),
     SNAPSHOT,
 )
 

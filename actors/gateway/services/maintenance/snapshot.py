@@ -13,6 +13,7 @@ from actors.gateway.core.router import Core
 from actors.gateway.core.streams import Stream
 from actors.gateway.services.server_stream import ServerStream, root_only
 from actors.runtime.scheduler import Timer
+from protocol import rpcs
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import ContinueExport, DropExport, ExportFailed, ExportPiece, ExportSnapshot
 from protocol.messages.lifecycle import ActorStarted
@@ -22,7 +23,7 @@ from protocol.versions import STORAGE_VERSION
 from storage.snapshot_dirs import EXPORT_PREFIX
 
 SNAPSHOT: Final = StreamMethod(
-    160, "etcdserverpb.Maintenance", "Snapshot", ("/maintenance/snapshot",), AtLearner.ALWAYS
+    rpcs.SNAPSHOT, "etcdserverpb.Maintenance", "Snapshot", ("/maintenance/snapshot",), AtLearner.ALWAYS
 )
 STREAMS_MAX: Final = 4
 """Limit of snapshots at the same time, because each keeps files that the store has replaced."""

@@ -33,6 +33,7 @@ from actors.gateway.services.watch.responses import (
 )
 from actors.runtime.actor import earlier
 from actors.runtime.scheduler import Task, Timer, TurnHook
+from protocol import rpcs
 from protocol.commands import ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.gateway_applier import EventsApplied, EventsRead, EventsSubscribed, EventsUnreadable
@@ -45,7 +46,7 @@ PROGRESS: Final = 16
 SENT_SINCE_CHECK: Final = 32
 """Set when events are sent, and cleared at each progress notification, which is then left out."""
 
-WATCH: Final = StreamMethod(102, "etcdserverpb.Watch", "Watch", ("/watch",))
+WATCH: Final = StreamMethod(rpcs.WATCH, "etcdserverpb.Watch", "Watch", ("/watch",))
 METHODS: Final = (WATCH,)
 _PERMIT: Final = internal("Watch.Permit", serializable(ReadKind.PERMIT_RANGE), at_learner=AtLearner.ALWAYS)
 FRAGMENT: Final = 8
