@@ -4,16 +4,13 @@ import re
 from datetime import datetime, time, timedelta, tzinfo
 from typing import Final
 
+from protocol.durations import SECOND_NS, UNITS_NS, duration_ns
+
 Moment = int | datetime
 """A revision or a time. A `datetime` without a time zone is local time."""
 
-_UNITS_S: Final = {
-    **dict.fromkeys(("s", "sec", "second", "seconds"), 1),
-    **dict.fromkeys(("m", "min", "minute", "minutes"), 60),
-    **dict.fromkeys(("h", "hour", "hours"), 3600),
-    **dict.fromkeys(("d", "day", "days"), 86400),
-    **dict.fromkeys(("w", "week", "weeks"), 604800),
-}
+_WORDS: Final = "s sec second seconds m min minute minutes h hour hours d day days w week weeks"
+_UNITS_NS: Final = {word: UNITS_NS[word[0]] for word in _WORDS.split()}
 _DATE: Final = r"\d{4}-\d\d-\d\d"
 _TIME: Final = r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)? ?(?:Z|[+-]\d\d(?::?\d\d)?)?"
 _AMOUNT: Final = r"(\d+(?:\.\d+)?) *([a-z]+) *"
@@ -39,8 +36,8 @@ def parse_moment(text: str, now: datetime | None = None, zone: tzinfo | None = N
         if text == "now":
             return now
         if re.fullmatch(f"(?:{_AMOUNT})+ago", text):
-            amounts = re.findall(_AMOUNT, text.removesuffix("ago"))
-            return now - timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in amounts))
+            ago_ns = duration_ns(text.removesuffix("ago").replace(" ", ""), _UNITS_NS)
+            return now - timedelta(seconds=ago_ns / SECOND_NS)
         if not re.fullmatch(f"{_TIME}|{_DATE}(?:[T ]{_TIME})?", text):
             raise ValueError(text)
         if re.match(r"\d\d?:", text):
@@ -51,7 +48,7 @@ def parse_moment(text: str, now: datetime | None = None, zone: tzinfo | None = N
         else:
             moment = datetime.fromisoformat(text)
             moment.astimezone()  # the years 1 and 9999 overflow
-    except (ValueError, KeyError, OverflowError, IndexError):
+    except (ValueError, OverflowError, IndexError):
         examples = '42, "10 minutes ago", 14:05:30 or 2030-05-02T14:05:30Z'
         raise ValueError(f"{text!r} is neither a revision nor a time; write it like {examples}") from None
     return aware(moment, zone)

@@ -2,12 +2,15 @@
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-_UNITS_MS: Final = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
+from protocol.durations import duration_s
+
+_TIME_S_MAX: Final = 10**12
 
 
 def url_problem(url: str) -> str:
@@ -20,10 +23,10 @@ def url_problem(url: str) -> str:
 
 
 def _milliseconds(text: str) -> int:
-    found = re.fullmatch(r"([1-9][0-9]{0,5})([smhdw])", text)
-    if found is None:
-        raise ValueError("must be a time such as 30d, in s, m, h, d or w")
-    return int(found[1]) * _UNITS_MS[found[2]]
+    with suppress(ValueError):
+        if 1 <= (seconds := duration_s(text)) <= _TIME_S_MAX:
+            return round(1000 * seconds)
+    raise ValueError("must be a time such as 30d, in s, m, h, d or w")
 
 
 class BackupConfig(BaseModel):
@@ -57,7 +60,7 @@ class BackupConfig(BaseModel):
     @field_validator("interval")
     @classmethod
     def _short_time(cls, value: str) -> str:
-        if _milliseconds(value) > _UNITS_MS["h"]:
+        if _milliseconds(value) > _milliseconds("1h"):
             raise ValueError("must be an hour at most")
         return value
 

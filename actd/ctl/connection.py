@@ -4,9 +4,9 @@ import functools
 import getpass
 import inspect
 import os
-import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
@@ -15,18 +15,17 @@ import typer
 
 from actd import AsyncClient, Client, CurveKeys
 from actd.endpoints import ENDPOINTS_VARIABLE, default_directory, endpoints_in
+from protocol.durations import duration_s
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 DURATION_S_MAX: Final = 365 * 86400
-_UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
-_DURATION_PART: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h|$)"
 
 
 def seconds(text: str | float) -> float:
     """Return a duration in seconds. It is written as for etcdctl, such as `1m30s`, or as a number of seconds."""
-    if re.fullmatch(f"(?:{_DURATION_PART})+", str(text)):
-        total = sum(float(number) * _UNITS_S[unit or "s"] for number, unit in re.findall(_DURATION_PART, str(text)))
+    with suppress(ValueError):
+        total = duration_s(f"{text}s" if str(text)[-1:].isdigit() else str(text))
         if total <= DURATION_S_MAX:
             return total
     raise typer.BadParameter(f"{text!r} is no duration of up to a year: write 500ms, 5s or 1m30s")

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import sysconfig
 import time
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Final
@@ -25,12 +26,12 @@ from commands.pki.directory import (
 )
 from commands.pki.keeper import listen
 from commands.pki.port import ABOVE_CLIENT_PORT, keeper_address
+from protocol.durations import duration_s
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
 
 PORT_MAX: Final = 65_535 - ABOVE_CLIENT_PORT
 TOKEN_TTL_S: Final = 3600
-UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 DURATION_DAYS_MAX: Final = 3650
 UNIT: Final = """\
 [Unit]
@@ -74,10 +75,10 @@ def open_directory(directory: Path | None) -> NodeDirectory:
 
 def seconds(option: str, text: str, least_s: int) -> int:
     """Return a duration such as `90d` in seconds."""
-    parts = re.fullmatch(r"([0-9]{1,9})([smhd])", text)
-    if parts is None or not least_s <= int(parts[1]) * UNITS_S[parts[2]] <= DURATION_DAYS_MAX * UNITS_S["d"]:
-        raise ConfigError(f"{option} {text}: give a number with s, m, h or d, from {least_s}s to {DURATION_DAYS_MAX}d")
-    return int(parts[1]) * UNITS_S[parts[2]]
+    with suppress(ValueError):
+        if least_s <= (total := duration_s(text)) <= DURATION_DAYS_MAX * 86_400 and total.is_integer():
+            return int(total)
+    raise ConfigError(f"{option} {text}: give a number with s, m, h or d, from {least_s}s to {DURATION_DAYS_MAX}d")
 
 
 def checked_host(host: str) -> str:

@@ -10,16 +10,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from config.flags.table import FLAGS, Flag, Kind
+from protocol.durations import GO_UNITS_NS, duration_ns
 from protocol.errors import ConfigError
 
 TRUE: Final = frozenset({"1", "t", "T", "true", "TRUE", "True"})
 FALSE: Final = frozenset({"0", "f", "F", "false", "FALSE", "False"})
 INT64_MAX: Final = 2**63 - 1
 UINT64_MAX: Final = 2**64 - 1
-_NANOSECONDS: Final = {
-    "ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9,
-}  # fmt: skip
-_PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|µs|μs|ms|s|m|h)")
 
 NO_LIMIT: Final = 1 << 62
 
@@ -57,15 +54,12 @@ def count(text: str) -> int:
 def nanoseconds(text: str) -> int:
     """Return a duration, such as 1h30m or 1.5s, in nanoseconds."""
     sign, rest = (-1, text[1:]) if text.startswith("-") else (1, text.removeprefix("+"))
-    if rest == "0":
-        return 0
-    parts = _PART.findall(rest)
-    if not parts or "".join(amount + unit for amount, unit in parts) != rest:
-        raise ValueError("parse error")
-    exact = sum(float(amount) * _NANOSECONDS[unit] for amount, unit in parts)
-    if exact > INT64_MAX:
+    try:
+        total = duration_ns(rest, GO_UNITS_NS)
+    except ValueError:
+        raise ValueError("parse error") from None
+    if total > INT64_MAX:
         raise ValueError("value out of range")
-    total = sum(round(float(amount) * _NANOSECONDS[unit]) for amount, unit in parts)
     return sign * total
 
 
