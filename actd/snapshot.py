@@ -23,6 +23,7 @@ from actd._streams import Reader, ReceiveQueue
 from actd.errors import ActdError, Unavailable
 from actd.results import SavedSnapshot
 from protocol import rpcs
+from protocol.files import publish
 
 SNAPSHOT_TIMEOUT_S: Final = 300.0
 """Default of the longest time without data. The member first writes its whole store to a file."""
@@ -92,15 +93,7 @@ class SnapshotFile:
         """
         if self._size_bytes <= DIGEST_BYTES or self._digest.digest() != self._tail:
             raise ActdError(f"the digest of a snapshot of {self._size_bytes} bytes does not match", retryable=True)
-        self._file.flush()
-        os.fsync(self._file.fileno())
-        self._file.close()
-        self._part.replace(self._path)
-        directory = os.open(self._path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        publish(self._file, self._part, self._path)
         return SavedSnapshot(
             path=self._path, size_bytes=self._size_bytes, sha256=self._tail, storage_version=storage_version
         )

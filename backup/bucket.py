@@ -19,6 +19,7 @@ from urllib.parse import unquote
 from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, parse
 from config.backup import url_problem
 from protocol.errors import ConfigError, DiskFailed, NodeError
+from protocol.files import publish
 from storage.engine.disk import PosixDisk
 
 Result = TypeVar("Result")
@@ -312,13 +313,10 @@ class Directory:
             try:
                 with os.fdopen(descriptor, "wb") as file:
                     file.write(data)
-                    file.flush()
-                    os.fsync(descriptor)
-                _inherit_owner(Path(unfinished))
-                Path(unfinished).rename(path)
+                    _inherit_owner(Path(unfinished))
+                    publish(file, Path(unfinished), path)
             finally:
                 Path(unfinished).unlink(missing_ok=True)
-            PosixDisk(path.parent).sync_dir(".")
 
     def delete(self, name: str) -> None:
         with _failing(self.root):

@@ -12,11 +12,12 @@ from typing import Annotated, Final
 import typer
 from cryptography.x509 import load_pem_x509_certificate
 
-from actors.tls.x509 import key_pem, make_key, signing_request, write_file
+from actors.tls.x509 import key_pem, make_key, signing_request
 from commands.command import Command
 from commands.pki.directory import Credentials, endpoints_of
 from commands.pki.port import ABOVE_CLIENT_PORT, Renew, ask, keeper_address, tls_context
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 
 COPY_AGAIN: Final = "if the certificate has ended or its authority is replaced, copy DIR/users/NAME from a member again"
 
@@ -44,8 +45,8 @@ def main(directory: Annotated[Path, typer.Argument(help="a copy of the directory
         if not issued.not_valid_before_utc <= datetime.now(UTC) < issued.not_valid_after_utc:
             failures.append(f"{keeper.host_port}: its new certificate is not valid now, so one of the clocks is wrong")
             continue
-        write_file(credentials.ca, cas, 0o644)
-        write_file(credentials.certificate, chain + key_pem(key), 0o600)
+        replace_file(credentials.ca, cas, 0o644)
+        replace_file(credentials.certificate, chain + key_pem(key), 0o600)
         credentials.write_variables(endpoints_of(reply.members))
         typer.echo(f"{credentials.certificate} is valid until {issued.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}")
         return

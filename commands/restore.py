@@ -48,6 +48,7 @@ from config.flags.translation import parse_initial_cluster, plan
 from config.loader import load_config
 from protocol.entries import HardState, LogMark, LogPosition
 from protocol.errors import ConfigError, Corruption, NodeError, StartRefused
+from protocol.files import publish
 from protocol.node import InitialCluster
 from protocol.timeline import LINEAGE_MAX, Origin, Timeline, Times, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
@@ -344,11 +345,8 @@ def write_snapshot(engine: RocksEngine, work: Path, file: Path, commit: Commit |
             digest.update(piece)
             output.write(piece)
         output.write(digest.digest())
-        output.flush()
-        os.fsync(output.fileno())
-    partial.chmod(0o600)
-    partial.rename(file)
-    PosixDisk(file.parent).sync_dir(".")
+        partial.chmod(0o600)
+        publish(output, partial, file)
 
 
 def write_restored(

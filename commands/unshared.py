@@ -26,6 +26,7 @@ from commands.snapshot import copy_store, whole_log
 from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind, time_of
 from protocol.errors import Corruption, NodeError, StartRefused
+from protocol.files import sync_file
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.disk import PosixDisk
@@ -156,8 +157,7 @@ def _write(path: Path, revision: int, changes: Iterable[tuple[bytes, bytes | Non
             print(json.dumps({**json_field("key", key), **fields}), file=file)
             show(count)
         print(json.dumps({"keys": count}), file=file)
-        file.flush()
-        os.fsync(file.fileno())  # the folder may be deleted next
+        sync_file(file)  # the folder may be deleted next
     return count - deleted, deleted
 
 

@@ -6,8 +6,9 @@ from typing import Any
 
 import grpc
 
-from actors.tls.x509 import CertificateAndKey, issue, make_ca, revoke, write_file, write_pair
+from actors.tls.x509 import CertificateAndKey, issue, make_ca, revoke, write_pair
 from config.tls import TlsConfig
+from protocol.files import replace_file
 
 HOSTS = ("127.0.0.1", "localhost")
 
@@ -20,7 +21,7 @@ class CertificateFiles:
         directory.mkdir(parents=True, exist_ok=True)
         self.ca = make_ca(ca_name, days)
         self.ca_file = directory / "ca.pem"
-        write_file(self.ca_file, self.ca.certificate_pem, 0o644)
+        replace_file(self.ca_file, self.ca.certificate_pem, 0o644)
         self.cert_file, self.key_file = self.write("server", issue(self.ca, "server", HOSTS, days, server=True))
 
     def write(self, name: str, pair: CertificateAndKey) -> tuple[Path, Path]:
@@ -40,7 +41,7 @@ class CertificateFiles:
     def revoke(self, *pairs: CertificateAndKey, days: float = 10) -> Path:
         """Write the CA's revocation list; return its path."""
         path = self.directory / "revoked.pem"
-        write_file(path, revoke(self.ca, [pair.certificate.serial_number for pair in pairs], days), 0o644)
+        replace_file(path, revoke(self.ca, [pair.certificate.serial_number for pair in pairs], days), 0o644)
         return path
 
     def config(self, **settings: Any) -> TlsConfig:

@@ -95,6 +95,12 @@ def test_banned_patterns_are_not_used() -> None:
     assert not found, "\n".join(found)
 
 
+def test_one_module_syncs_files() -> None:
+    """Besides `Disk`, which the simulator replaces."""
+    names = [str(path.relative_to(ROOT)) for path in modules() if re.search(r"\bos\.f(data)?sync", path.read_text())]
+    assert [name for name in names if not name.startswith(("testing/", "tools/"))] == ["protocol/files.py"]
+
+
 def test_only_commands_print() -> None:
     """Nodes and clients write to the log instead."""
     printing = [

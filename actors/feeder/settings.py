@@ -4,9 +4,9 @@ from pathlib import Path
 
 from actors.feeder.position import EtcdMember
 from actors.supervisor.data_dir import FEEDER_SETTINGS
-from actors.tls.x509 import write_file
 from protocol.documents.rpc import Document
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 
 
 class TlsFiles(Document):
@@ -35,7 +35,7 @@ class FeederSettings(Document):
     identities: tuple[Path, ...] = ()
 
     def write(self, data_dir: Path) -> None:
-        write_file(data_dir / FEEDER_SETTINGS, self.model_dump_json(indent=2, exclude_defaults=True).encode(), 0o600)
+        replace_file(data_dir / FEEDER_SETTINGS, self.model_dump_json(indent=2, exclude_defaults=True).encode(), 0o600)
 
 
 def read_settings(data_dir: Path) -> FeederSettings | None:

@@ -8,7 +8,6 @@ a wrong one would stop its writes; versions are etcd's own, which it parses with
 """
 
 import json
-import os
 import queue
 import re
 import socket
@@ -33,6 +32,7 @@ from actors.feeder.settings import FeederSettings
 from actors.links.sockets import bind_tcp
 from actors.tls.contexts import common_name_of
 from protocol.errors import ConfigError
+from protocol.files import publish, sync_file
 from protocol.protobuf.etcd_log_pb2 import PeerMessage
 from protocol.urls import parse_listen_url, parse_url
 
@@ -208,18 +208,15 @@ class EtcdTransport:
                     for piece in pieces:
                         self.snapshot_bytes += file.write(piece)
                         if self.snapshot_bytes > synced + SYNC_BYTES:
-                            os.fsync(file)
+                            sync_file(file)
                             synced = self.snapshot_bytes
                             if disk.free_bytes() < FREE_BYTES_MIN:
                                 self._silent_until = time.monotonic() + RETRY_SNAPSHOT_S
                                 raise ValueError("the disk has no room for its snapshot")
-                    file.flush()
-                    os.fsync(file)
-                partial_file.rename(self.directory / snapshot_file(message.snapshot.metadata.index))
+                    publish(file, partial_file, self.directory / snapshot_file(index))
             finally:
                 partial_file.unlink(missing_ok=True)
                 self.snapshot_bytes = 0
-        disk.sync_dir("")
         self._step(message)
         return True
 

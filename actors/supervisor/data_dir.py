@@ -40,6 +40,7 @@ from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
+from protocol.files import sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
@@ -250,8 +251,7 @@ def _replace_file(directory: Path, name: str, text: str) -> None:
     try:
         with fresh.open("w") as file:
             file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
+            sync_file(file)
         fresh.rename(directory / name)
         PosixDisk(directory).sync_dir(".")
     except (OSError, DiskFailed) as error:

@@ -7,7 +7,6 @@ Invariants:
 * a private key is never readable by others, and files are written atomically.
 """
 
-import os
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -19,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from storage.engine.disk import PosixDisk
+from protocol.files import replace_file
 
 ORGANIZATION: Final = "actd"
 CLOCK_SKEW: Final = timedelta(minutes=5)
@@ -166,21 +165,8 @@ def load_pair(cert_file: Path, key_file: Path) -> CertificateAndKey:
 
 def write_pair(pair: CertificateAndKey, cert_file: Path, key_file: Path) -> None:
     """Write a pair to disk: first the key, readable by its owner only."""
-    write_file(key_file, pair.key_pem, 0o600)
-    write_file(cert_file, pair.certificate_pem, 0o644)
-
-
-def write_file(path: Path, data: bytes, mode: int) -> None:
-    """Write `data` to `path` atomically, with the permissions `mode`."""
-    temporary = path.with_name(f".{path.name}.new")
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(descriptor)
-    temporary.rename(path)
-    PosixDisk(path.parent).sync_dir(".")
+    replace_file(key_file, pair.key_pem, 0o600)
+    replace_file(cert_file, pair.certificate_pem, 0o644)
 
 
 def _name(common_name: str) -> x509.Name:

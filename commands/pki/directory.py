@@ -27,12 +27,13 @@ from actd import ActdError, Client, Member
 from actd.endpoints import endpoints_in
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
-from actors.tls.x509 import alternative_names, issue, time_with_life_left, write_file
+from actors.tls.x509 import alternative_names, issue, time_with_life_left
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
 from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 from protocol.timeline import NO_TIMELINE, may_be_same
 from protocol.urls import Address, parse_listen_url, parse_url
 
@@ -70,7 +71,7 @@ peer-transport-security:
 def write_if_changed(path: Path, content: bytes, mode: int = 0o644) -> None:
     """Leave an equal file alone, because its readers reload it when it is replaced."""
     if not path.exists() or path.read_bytes() != content:
-        write_file(path, content, mode)
+        replace_file(path, content, mode)
 
 
 def new_member(host: str, client_port: int) -> Member:
@@ -136,7 +137,7 @@ class _Holder(NamedTuple):
         signer, days = authorities.signer(self.side).pair, authorities.lifetime_s / DAY_S
         connects = self.side == "members" or not self.hosts
         new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects)
-        write_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
+        replace_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
         return self.path
 
 
@@ -277,7 +278,7 @@ class NodeDirectory:
         if not self.config.exists():
             quoted = {key: json.dumps(str(value), ensure_ascii=False) for key, value in values.items()}
             more = [f"{flag}: {json.dumps(value)}\n" for flag, value in (shared or {}).items() if flag in SHARED_FLAGS]
-            write_file(self.config, "".join([CONFIG.format_map(quoted), *more]).encode(), 0o644)
+            replace_file(self.config, "".join([CONFIG.format_map(quoted), *more]).encode(), 0o644)
         self.merge(authorities)
         self.remember(members)
         self.note_place()
@@ -340,7 +341,7 @@ class NodeDirectory:
         """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
         self.check_renewable()
         with self._locked():
-            write_file(self.authorities_file, authorities.to_file(), 0o600)  # first: a start renews from it
+            replace_file(self.authorities_file, authorities.to_file(), 0o600)  # first: a start renews from it
             for path in (*map(self.certificate, SIDES), *(user.certificate for user in self._users())):
                 path.unlink(missing_ok=True)
 
@@ -426,11 +427,11 @@ class NodeDirectory:
         """Make authorities of its own, because whatever those of its original sign is valid there."""
         # A removed member has none. The old certificates stay until they are replaced, so that this can be repeated.
         new = Authorities.make(self.authorities().lifetime_s if self.authorities_file.exists() else YEAR_S)
-        write_file(self.authorities_file, new.to_file(), 0o600)
+        replace_file(self.authorities_file, new.to_file(), 0o600)
         shutil.rmtree(self.retired, ignore_errors=True)
         self.renew()
         self.remember([self.member()])
-        write_file(self.pki / "forked", b"", 0o644)
+        replace_file(self.pki / "forked", b"", 0o644)
 
     def check_forked(self, data_dir: Path) -> None:
         """Raise `ConfigError` for data that was forked without this directory."""

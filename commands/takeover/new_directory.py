@@ -7,7 +7,6 @@ If etcd's log is in `D/wal`, where a node has its own, all this happens in `D/ac
 """
 
 import json
-import os
 import shutil
 import time
 from collections.abc import Callable
@@ -34,6 +33,7 @@ from commands.takeover.etcd_directory import (
 from config.cluster import ClusterConfig
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import StartRefused
+from protocol.files import sync_file
 from protocol.node import InitialCluster
 from protocol.timeline import Origin, Timeline, TimelineId, unnamed_id
 from protocol.types import MemberId, Term
@@ -191,8 +191,7 @@ def write_log_end(target: Path, source: EtcdMember) -> None:
     """Store where etcd's log ends, so that the node detects later changes by etcd."""
     with (target / LOG_END_FILE).open("w") as file:
         json.dump(source.log_end._asdict(), file)
-        file.flush()
-        os.fsync(file.fileno())
+        sync_file(file)
 
 
 def write_node(

@@ -27,13 +27,14 @@ from typer.testing import CliRunner
 import actd
 from actors.supervisor.systemd import READY_EVENT
 from actors.tls.expiry import DAY_S
-from actors.tls.x509 import issue, make_key, signing_request, write_file
+from actors.tls.x509 import issue, make_key, signing_request
 from commands import init, join, join_token, renew, restore, rotate, snapshot, start, user
 from commands.command import Command
 from commands.pki import keeper, port
 from commands.pki.authorities import SIDES, Authorities
 from commands.pki.directory import Credentials, NodeDirectory, new_member
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 from testing.launcher.machine import cluster_slot
 from testing.launcher.process import Process
 
@@ -197,7 +198,7 @@ def plant_certificates(node: NodeDirectory, begin_s: float, end_s: float) -> Non
         for side, signer in signers.items():
             pairs[node.certificate(side)] = issue(signer, "node", [host], days, server=True, client=side == "members")
     for path, pair in pairs.items():
-        write_file(path.with_suffix(".planted"), pair.certificate_pem + pair.key_pem, 0o600)
+        replace_file(path.with_suffix(".planted"), pair.certificate_pem + pair.key_pem, 0o600)
         path.with_suffix(".planted").rename(path)
 
 

@@ -25,10 +25,11 @@ from actors.runtime.actor import ActorMetrics
 from actors.tls import peers
 from actors.tls.certificates import check_tls
 from actors.tls.peers import PeerTls, TlsSocket, names_host
-from actors.tls.x509 import CertificateAndKey, issue, make_ca, write_file
+from actors.tls.x509 import CertificateAndKey, issue, make_ca
 from config.node import NodeConfig
 from config.tls import PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 
@@ -276,7 +277,7 @@ def test_open_link_ends_when_one_side_removes_the_ca(
     removing = other.model_copy(update={"trusted_ca_file": str(ca_file)})
     pair = make_pair(other, removing) if direction == "in" else make_pair(removing, other)
     wait_until(pair.exchange, WAIT_S)
-    write_file(ca_file, make_ca("new", 10).certificate_pem, 0o644)
+    replace_file(ca_file, make_ca("new", 10).certificate_pem, 0o644)
     wait_until(lambda: not pair.exchange() and not pair.links.is_connected(TWO), WAIT_S)
     pair.await_failure(direction, "bad_certificate")
 

@@ -20,7 +20,7 @@ from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.certificates import _shake_hands
 from actors.tls.contexts import Reloaded, RevocationLists, make_context
 from actors.tls.trust import cas_of, is_still_trusted, trusted_part
-from actors.tls.x509 import issue, write_file
+from actors.tls.x509 import issue
 from commands import init, join, start, user
 from commands.command import Command
 from commands.node import directory_of, keeper_of
@@ -31,6 +31,7 @@ from commands.pki.keeper import Keeper
 from commands.pki.port import MESSAGE_BYTES_MAX, Renew, tls_context
 from config.tls import TlsConfig
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 
 HOUR_S = 3600
 
@@ -192,7 +193,7 @@ def test_only_certificates_that_are_old_damaged_or_for_another_host_are_renewed(
     node = make_node(tmp_path, Authorities.make(HOUR_S))
     assert node.renew() == []
     ended = issue(node.authorities().signer("clients").pair, "root", [], -1, client=True)
-    write_file(node.root.certificate, ended.certificate_pem + ended.key_pem, 0o600)
+    replace_file(node.root.certificate, ended.certificate_pem + ended.key_pem, 0o600)
     node.certificate("members").write_text("damaged")
     assert node.renew() == [node.certificate("members"), node.root.certificate]
     assert ended.key_pem not in node.root.certificate.read_bytes()

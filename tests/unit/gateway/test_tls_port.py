@@ -29,9 +29,10 @@ from actors.gateway.transports.listener.http2 import Http2Socket
 from actors.runtime.actor import ActorMetrics
 from actors.tls.contexts import Reloaded, ServerTls
 from actors.tls.transport import HANDSHAKE_MS_MAX, Handshakes, TlsConnection
-from actors.tls.x509 import CertificateAndKey, cross_sign, issue, make_ca, write_file
+from actors.tls.x509 import CertificateAndKey, cross_sign, issue, make_ca
 from config.tls import TlsConfig
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 from protocol.protobuf import rpc_pb2 as rpc
 
 PUT = "/etcdserverpb.KV/Put"
@@ -267,10 +268,10 @@ def test_new_certificate_is_used_only_with_its_key(files: CertificateFiles) -> N
     """Until the new key is written, connections get the old certificate."""
     with echo_gateway(tls=files.config()) as gateway:
         renewed = issue(files.ca, "server", ("127.0.0.1", "localhost"), 10, server=True)
-        write_file(files.cert_file, renewed.certificate_pem, 0o644)
+        replace_file(files.cert_file, renewed.certificate_pem, 0o644)
         assert page(gateway, files.context()) == 200
         assert gateway.core.metrics.counters["actd_tls_reloads_failed_total"] == 1
-        write_file(files.key_file, renewed.key_pem, 0o600)
+        replace_file(files.key_file, renewed.key_pem, 0o600)
         with tls_connection(gateway, files.context()) as connection:
             shown = connection.getpeercert()
         assert shown is not None
@@ -287,9 +288,9 @@ def test_new_client_ca_is_used_without_restart(files: CertificateFiles) -> None:
         clients_ca = files.directory / "ca.pem"
         assert page(gateway, alice) == 200
         assert "unknown ca" in refusal(gateway, carol).lower()
-        write_file(clients_ca, old_ca.certificate_pem + new_ca.certificate_pem, 0o644)
+        replace_file(clients_ca, old_ca.certificate_pem + new_ca.certificate_pem, 0o644)
         assert (page(gateway, alice), page(gateway, carol)) == (200, 200)
-        write_file(clients_ca, new_ca.certificate_pem, 0o644)
+        replace_file(clients_ca, new_ca.certificate_pem, 0o644)
         assert "unknown ca" in refusal(gateway, alice).lower()
         assert page(gateway, carol) == 200
 
@@ -324,7 +325,7 @@ def test_connections_of_a_removed_ca_are_closed_and_others_stay(
             for name in ("alice", "mallory", "carol")
         )
         assert [status(each) for each in (*removed, kept)] == [200] * 3
-        write_file(clients_ca, new_ca.certificate_pem, 0o644)
+        replace_file(clients_ca, new_ca.certificate_pem, 0o644)
         for each in removed:
             with suppress(ConnectionResetError):
                 assert each.sock.recv(1) == b""
@@ -347,7 +348,7 @@ def test_handshake_is_refused_if_its_ca_is_removed_before_its_end(files: Certifi
             except ssl.SSLWantReadError:
                 plain.sendall(outgoing.read())
                 incoming.write(plain.recv(65_536))
-        write_file(files.ca_file, make_ca("new", 10).certificate_pem, 0o644)
+        replace_file(files.ca_file, make_ca("new", 10).certificate_pem, 0o644)
         plain.sendall(outgoing.read())
         while plain.recv(65_536):
             pass
