@@ -19,12 +19,12 @@ from actors.tls.x509 import (
     load_revocation_list,
     make_ca,
     revoke,
-    write_file,
     write_pair,
 )
 from commands.command import Command
 from protocol.curve import key_file_text
 from protocol.errors import ConfigError
+from protocol.files import replace_file
 
 CA_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 365
@@ -153,7 +153,7 @@ def revoke_clients(
         except (OSError, ValueError) as error:
             raise ConfigError(str(error)) from error
         serials.add(pair.certificate.serial_number)
-    write_file(path, revoke(issuer, sorted(serials), days), 0o644)
+    replace_file(path, revoke(issuer, sorted(serials), days), 0o644)
     print_written(path, f"{len(serials)} revoked; renew this list within {days:g} days")
 
 
@@ -173,8 +173,8 @@ def curve(
     keys = make_keys()
     public, secret = directory / f"{valid_name(name)}.key", directory / f"{name}.key_secret"
     check_writable([public, secret], force=force)
-    write_file(secret, key_file_text(keys, secret=True), 0o600)
-    write_file(public, key_file_text(keys, secret=False), 0o644)
+    replace_file(secret, key_file_text(keys, secret=True), 0o600)
+    replace_file(public, key_file_text(keys, secret=False), 0o644)
     print_written(public, "public key, for client_keys_dir of the nodes, or for CurveKeys.load of the clients")
     print_written(secret, "key pair, for secret_key_file or CurveKeys.load (mode 600)")
 
