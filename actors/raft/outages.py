@@ -33,7 +33,7 @@ class Outages:
     def after_round(
         self, heard_at: Mapping[MemberId, Millis], table: Configuration, leader: MemberId, now: Millis
     ) -> list[Log]:
-        """Return the new lines. `heard_at` has the other members, with the time of their last ping or reply."""
+        """Return the new lines. `heard_at` has the other members, with the time of their last reply to a ping."""
         lines: list[Log] = []
         earlier, self._silences = self._silences, {}
         down: dict[MemberId, str] = {}

@@ -41,7 +41,7 @@ CLOCK_OFFSET: Final = "actd_peer_clock_offset_seconds"
 class _Link:
     def __init__(self, member: MemberId, now: Millis) -> None:
         self.labels = f'{{member="{member:x}"}}'
-        self.heard_at = now
+        self.heard_at = self.replied_at = now
         self.is_damaged = False
         self.full_until = 0
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
@@ -162,7 +162,7 @@ class PeerProbes:
     def _on_timer(self, core: Raft, now: Millis) -> None:
         self._ping(core, now)
         self._after_round(core, now)
-        heard_at = {member: link.heard_at for member, link in self._links.items()}
+        heard_at = {member: link.replied_at for member, link in self._links.items()}
         for line in self.outages.after_round(heard_at, core.configuration, core.leader, now):
             self._actor.emit(line)
 
@@ -201,7 +201,7 @@ class PeerProbes:
         if isinstance(message, peer.Ping):
             self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self.unix_ms()))
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
-            round_trip_ms = now - message.sent_at
+            link.replied_at, round_trip_ms = now, now - message.sent_at
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))
