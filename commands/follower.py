@@ -151,10 +151,11 @@ class Follower:
             return self._settings.given.get(name, "")
         return self._directory.settings().given.get(name, "") if self.has_data else ""
 
-    def prepare(self, backup_url: str, backup_recipients: str) -> NewNode:
+    def prepare(self, backup_url: str, backup_recipients: str, history: str) -> NewNode:
         """Return the new node, after the checks of its start. One of `actd init` gets all its files but the data."""
         shared = init.backup_flags(backup_url, backup_recipients)
         if self._directory is not None:
+            shared |= init.history_flags(history)
             init.prepare(self._directory, self._host, self._port, YEAR_S, shared, backup_url)
             self._settings = self._directory.settings()
         elif shared:

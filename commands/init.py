@@ -25,7 +25,7 @@ from commands.command import Command
 from commands.node import resolve
 from commands.pki import console
 from commands.pki.authorities import Authorities
-from commands.pki.directory import CLIENT_PORT, NodeDirectory, listen_address
+from commands.pki.directory import CLIENT_PORT, HISTORY_FLAG, NodeDirectory, listen_address
 from commands.pki.keeper import listen
 from commands.restore import FIRST_POSITION, NewNode, restore_from_file, restore_moment, write_directory
 from config.backup import BackupConfig
@@ -44,6 +44,7 @@ LIFETIME_S_MIN: Final = 10
 HELLO_S_MAX: Final = 0.5
 TLS_HANDSHAKE: Final = b"\x16"
 BACKUP_FLAGS: Final = ("backup-url", "backup-recipients")
+HISTORY: Final = "24h"
 FOUNDING_FILE: Final = "founding"
 """Exists until the data directory is complete. Without it, missing data is lost data."""
 
@@ -92,6 +93,14 @@ def backup_flags(url: str, recipients: str) -> dict[str, str]:
     return {flag: value for flag, value in zip(BACKUP_FLAGS, (url, recipients), strict=True) if value}
 
 
+def history_flags(history: str) -> dict[str, str]:
+    """Return the line for the automatic compaction, in etcd's units; none for `all`."""
+    if history == "all":
+        return {}
+    kept_s = console.seconds("--history", history, 1)
+    return {HISTORY_FLAG: f"{kept_s}s" if kept_s % 3600 else f"{kept_s // 3600}h"}
+
+
 def check_unused(backup_url: str, remedy: str = "--restore that URL, or give another one") -> None:
     """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
     try:
@@ -122,16 +131,16 @@ def check_uncalled(peer_url: str, listens_s: float) -> None:
 def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: dict[str, str], restore: str) -> bool:
     """Write the files of a cluster's first node but its data; return whether that is to be written before `finish`.
 
-    `shared` are its `backup_flags`. Their URL may have a cluster only if it is the one to `restore`.
+    `shared` are its `backup_flags` and `history_flags`. The URL may have a cluster only if it is the one to `restore`.
     """
     own, founding = console.own_member(node, host, port), node.path / FOUNDING_FILE
     lacks_data = not node.has_data or (node.data / RESTORING_DIR).exists()
     if node.config.exists():
         has_failed, noted = founding.exists() and lacks_data, node.shared_flags()
-        if has_failed and shared != {flag: noted[flag] for flag in BACKUP_FLAGS if flag in noted}:
+        if has_failed and shared != {flag: noted[flag] for flag in (*BACKUP_FLAGS, HISTORY_FLAG) if flag in noted}:
             node.config.unlink()  # such as a restore without its key
-        elif not shared.items() <= noted.items():
-            raise ConfigError(f"{node.config}: exists; set backup-url and backup-recipients there, on every member")
+        elif others := dict(shared.items() - noted.items() - history_flags(HISTORY).items()):
+            raise ConfigError(f"{node.config}: exists; set {' and '.join(sorted(others))} there, on every member")
     if not node.config.exists():
         if node.data.exists() and not (founding.exists() and lacks_data):
             raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
@@ -155,6 +164,13 @@ def finish(node: NodeDirectory) -> None:
     """Note that the node has its data, and say how to use it."""
     (node.path / FOUNDING_FILE).unlink(missing_ok=True)
     PosixDisk(node.path).sync_dir(".")
+    given = node.settings().given
+    if history := given.get(HISTORY_FLAG):
+        older = "a restore from the backup reaches further" if given.get("backup-url") else "there is no backup"
+        typer.echo(f"History is compacted after {history}, so `actdctl undo` reaches that far; {older}.")
+    if metrics := given.get("listen-metrics-urls"):
+        typer.echo(f"Metrics and health, without a certificate: {metrics}/metrics and /readyz")
+    typer.echo(f"The settings are in {node.config}.\n")
     join = console.join_command(node, console.TOKEN_TTL_S)
     typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
     typer.echo(f"To use actdctl or etcdctl as root:\n\n    . {node.root.variables}\n")
@@ -168,6 +184,7 @@ def main(
     lifetime: Annotated[
         str, typer.Option(help="of the certificates, which are renewed after two thirds of it")
     ] = "365d",
+    history: Annotated[str, typer.Option(help="how long old versions stay, for watches and undo; or all")] = HISTORY,
     systemd: console.Systemd = False,
     backup_url: BackupUrl = "",
     backup_recipients: BackupRecipients = "",
@@ -184,7 +201,7 @@ def main(
         raise ConfigError("--to, --identity and --generation need --restore URL")
     if restore and node.config.exists() and not founding.exists():
         raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")
-    shared = backup_flags(backup_url, backup_recipients)
+    shared = backup_flags(backup_url, backup_recipients) | history_flags(history)
     if "://" in restore and not backup_url:
         typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")
     elif identity and not backup_recipients:

@@ -38,7 +38,7 @@ from commands.follower import (
     obstacles,
     write_follower,
 )
-from commands.init import BACKUP_FLAGS, BackupRecipients, BackupUrl
+from commands.init import BACKUP_FLAGS, HISTORY, BackupRecipients, BackupUrl
 from commands.local_node import DataDir
 from commands.pki import console
 from commands.pki.directory import CLIENT_PORT
@@ -172,7 +172,11 @@ def start(
         with exclusive(node := LocalClient(follower.data_dir)):
             return _attach(node, settings, generation, delay_s)
     if not follower.has_data:
-        _copy(*_source(settings, generation, delay_s or 0), follower.prepare(backup_url, backup_recipients), settings)
+        _copy(
+            *_source(settings, generation, delay_s or 0),
+            follower.prepare(backup_url, backup_recipients, HISTORY),
+            settings,
+        )
     else:
         typer.echo(f"{follower.data_dir} has its data and its settings. To change those, repeat this while it runs.")
     typer.echo(f"When the node runs: actd standby status {follower.data_dir}")

@@ -112,6 +112,10 @@ class StorageConfig(BaseModel):
     model_config = _STRICT
 
     quota_bytes: int = Field(2 << 30, ge=0, description="logical size above which writes are refused; 0: no quota")
+    auto_disarm_nospace: bool = Field(
+        False,
+        description="what a compaction frees is usable without a defragmentation, and NOSPACE ends when there is room",
+    )
     hash_check_interval_ms: int = Field(
         60_000, ge=0, description="interval at which members compare the hashes of a part of their stores; 0: never"
     )

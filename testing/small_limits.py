@@ -32,7 +32,7 @@ COUNT_MIN: Final = 50
 COUNT_FLOOR: Final = 4
 """No count becomes smaller, so that a batch or a slice still has a first, a middle and a last item."""
 EXEMPT: Final = {
-    "*_METHOD": "the number of a method",
+    "protocol.rpcs.*": "the number of a method",
     "*MASK": "bits, no amount",
     "*.MAGIC": "bits, no amount",
     "*_AT": "an offset in a format",

@@ -264,7 +264,9 @@ class ApplierActor:
         self._spools = SpoolDirectory(disk, f"applier-{identity.incarnation}")
         self._reads = ReadQueue(self._spools, config.limits.max_response_bytes, self._errors)
         self._held_for_job: deque[tuple[Message, Source]] = deque()
-        self._reports = AppliedReports(config.raft, has_backup=config.backup is not None)
+        self._reports = AppliedReports(
+            config.raft, has_backup=config.backup is not None, reuses_space=config.storage.auto_disarm_nospace
+        )
         self._stopped = False
         self._held_until_applied: deque[tuple[Message, Source]] = deque()
         """Gateway messages that follow an early reply whose entry is not applied yet."""
@@ -760,6 +762,8 @@ class ApplierActor:
                 raise
             self._is_walk_blocked = True  # a slice reads before it writes, so the store is still good for the rest
             return self._on_unreadable(str(self._classify(error)))
+        if self._config.storage.auto_disarm_nospace and not store.compacting:
+            effects.append(self._reports.update_gateway(store, self._scheduler.now))
         for wait in ended:
             ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
             effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))

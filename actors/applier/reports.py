@@ -31,7 +31,8 @@ its limits, and one wake-up of raft per entry would be the largest cost of a sin
 class AppliedReports:
     """What was reported last, and when the next report is due."""
 
-    def __init__(self, raft: RaftConfig, *, has_backup: bool) -> None:
+    def __init__(self, raft: RaftConfig, *, has_backup: bool, reuses_space: bool) -> None:
+        self._reuses_space = reuses_space
         self._has_backup = has_backup
         # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
         self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
@@ -75,6 +76,8 @@ class AppliedReports:
 
     def update_gateway(self, store: MvccStore, now: Millis) -> Effect:
         """Return the store's progress for the gateway."""
+        if self._reuses_space:
+            store.defragmented()  # RocksDB gives the space back by itself; only etcd's way of counting keeps it
         self._gateway_knows = store.applied
         self._gateway_due = Millis(now + GATEWAY_INTERVAL_MS)
         self._alarm_changes_reported = store.alarms.change_count

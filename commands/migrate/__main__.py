@@ -128,7 +128,7 @@ def start(
     if not follower.has_data:
         first = Start(_etcd(settings, endpoints, user, cacert, cert, key))
         confirm(first.plan(follower.data_dir, is_new=True), yes=yes)
-        first.copy(follower.prepare(backup_url, backup_recipients))
+        first.copy(follower.prepare(backup_url, backup_recipients, "all"))  # etcd's clients may need it
     typer.echo(f"When the node runs: actd migrate status {follower.data_dir}")
     return follower.run(no_run=no_run)
 

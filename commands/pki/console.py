@@ -21,6 +21,7 @@ from commands.pki.directory import (
     CLIENT_PORT,
     NodeDirectory,
     listen_address,
+    metrics_url,
     new_member,
     write_if_changed,
 )
@@ -58,7 +59,7 @@ Directory = Annotated[
     typer.Option("--dir", envvar="ACTD_DIR", help="the node's directory; /var/lib/actd, or ~/.local/state/actd"),
 ]
 Port = Annotated[
-    int, typer.Option(min=1, max=PORT_MAX, help="the client port; members use the next one, the keeper PORT + 4")
+    int, typer.Option(min=1, max=PORT_MAX, help="the client port; members use PORT + 1, metrics + 2, the keeper + 4")
 ]
 Systemd = Annotated[
     bool, typer.Option("--systemd", help="install and start a unit, instead of running in this terminal")
@@ -101,7 +102,7 @@ def own_member(node: NodeDirectory, host: str, port: int) -> Member:
 
 
 def check_ports(own: Member) -> None:
-    for url in (own.client_urls[0], own.peer_urls[0], keeper_address(own.peer_urls[0]).url):
+    for url in (own.client_urls[0], own.peer_urls[0], metrics_url(own), keeper_address(own.peer_urls[0]).url):
         listen(listen_address(url)).close()
 
 

@@ -41,7 +41,16 @@ CLIENT_PORT: Final = 2379
 YEAR_S: Final = 365 * DAY_S
 ASKING_S: Final = 5.0
 RENEWAL_LIFE_LEFT: Final = 1 / 3
-SHARED_FLAGS: Final = ("backup-url", "backup-keep", "backup-interval", "backup-recipients")
+METRICS_ABOVE_CLIENT_PORT: Final = 2
+HISTORY_FLAG: Final = "auto-compaction-retention"
+SHARED_FLAGS: Final = (
+    HISTORY_FLAG,
+    "auto-compaction-mode",
+    "backup-url",
+    "backup-keep",
+    "backup-interval",
+    "backup-recipients",
+)
 CONFIG: Final = """\
 # One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help-flags`.
 name: {name}
@@ -51,6 +60,9 @@ listen-client-urls: {listen_client}
 advertise-client-urls: {client}
 listen-peer-urls: {listen_peer}
 initial-advertise-peer-urls: {peer}
+# Metrics and health, for anybody who reaches this port. They have no keys and no users.
+listen-metrics-urls: {listen_metrics}
+auto-disarm-nospace: true
 # The node keeps this list up to date, so that it finds the members after a loss of its data.
 initial-cluster: {members}
 initial-cluster-state: existing
@@ -81,12 +93,17 @@ def new_member(host: str, client_port: int) -> Member:
     return Member(name=name, client_urls=(client.url,), peer_urls=(client._replace(port=client_port + 1).url,))
 
 
+def metrics_url(member: Member) -> str:
+    client = parse_url(member.client_urls[0])
+    return client._replace(scheme="http", port=client.port + METRICS_ABOVE_CLIENT_PORT).url
+
+
 def listen_address(url: str) -> Address:
     """Return where to listen for connections to `url`: on all addresses if it has a host name."""
     try:
         return parse_listen_url(url)
     except ValueError:
-        return parse_url(url)._replace(host="0.0.0.0")  # noqa: S104 - the ports demand certificates
+        return parse_url(url)._replace(host="0.0.0.0")  # noqa: S104 - the name may not resolve to this machine here
 
 
 def endpoints_of(members: Sequence[Member]) -> list[str]:
@@ -272,6 +289,7 @@ class NodeDirectory:
             "name": own.name, "data": self.data, "members": f"{own.name}={peer}",
             "client": client, "listen_client": listen_address(client).url,
             "peer": peer, "listen_peer": listen_address(peer).url,
+            "listen_metrics": listen_address(metrics_url(own)).url,
             "server": self.certificate("clients"), "clients_ca": self.ca("clients"),
             "member": self.certificate("members"), "members_ca": self.ca("members"),
         }  # fmt: skip

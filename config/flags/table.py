@@ -290,6 +290,14 @@ MEMBER_FLAGS: Final = (
         _S,
         "logical size above which writes are refused; 0: 2 GiB; negative: no quota",
     ),
+    Flag(
+        "auto-disarm-nospace",
+        Kind.BOOLEAN,
+        "false",
+        _S,
+        "what a compaction frees is usable without a defragmentation, and NOSPACE ends when there is room",
+        is_actd_only=True,
+    ),
     Flag("backend-bbolt-freelist-type", Kind.TEXT, "map", _I, "the database is RocksDB, which has no free list"),
     Flag(
         "backend-batch-interval",

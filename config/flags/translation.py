@@ -501,6 +501,8 @@ def storage_table(settings: Settings) -> dict[str, int]:
     table = {}
     if settings.is_non_default("quota-backend-bytes"):
         table["quota_bytes"] = max(0, settings.number("quota-backend-bytes"))
+    if settings.boolean("auto-disarm-nospace"):
+        table["auto_disarm_nospace"] = True
     if (
         settings.is_non_default("corrupt-check-time")
         and (interval_ms := settings.milliseconds("corrupt-check-time")) > 0

@@ -126,7 +126,34 @@ def test_nodes_that_join_take_over_the_backup(machines: Machines) -> None:
     assert "has the backup of a cluster" in command(init.app, *again, status=2)
     with patch.object(init.console, "run_node"):
         command(init.app, *again[:-1])
-    assert not node.shared_flags()
+    assert "backup-url" not in node.shared_flags()
+
+
+def test_nodes_compact_and_serve_metrics_without_a_certificate(machines: Machines) -> None:
+    assert "`actdctl undo` reaches that far" in machines.nodes[0].path.with_suffix(".log").read_text()
+    for node in machines.nodes:
+        assert node.settings().text("auto-compaction-retention") == "24h"
+        url = node.settings().text("listen-metrics-urls")
+        assert b"etcd_server_has_leader" in subprocess.check_output(["curl", "-sf", f"{url}/metrics"])
+        assert subprocess.run(["curl", "-sf", f"{url}/v3/kv/range", "-d", '{"key":"YQ=="}']).returncode
+
+
+def test_full_store_takes_writes_again_without_an_operator(tmp_path: Path) -> None:
+    machines = Machines(tmp_path)
+    node = machines.nodes[0]
+    with patch.object(init.console, "run_node"):
+        command(init.app, *machines.address(0), f"--dir={node.path}", "--history=5s")
+    node.config.write_text(node.config.read_text() + "quota-backend-bytes: 1000000\n")
+    try:
+        process = machines.run(0, "start")
+        machines.wait_until_ready()
+        with node.client(WAIT_S) as client:
+            with pytest.raises(actd.NoSpace):
+                [client.put("k", bytes(100_000)) for _ in range(1000)]
+            wait_until(lambda: "nospace_disarmed" in process.log and not client.alarms(), WAIT_S)
+            client.put("k", "v")
+    finally:
+        machines.kill()
 
 
 def command(app: Command, *arguments: str, status: int = 0) -> str:

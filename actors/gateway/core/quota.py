@@ -65,6 +65,10 @@ class Quota:
             self._measure_volume()  # somebody may have made room
         return self._limit_bytes <= needed
 
+    def has_room(self) -> bool:
+        """Whether the store can grow by a twentieth in quota and volume, so that an alarm would not return at once."""
+        return min(self._quota_bytes - self._used_bytes, self._measure_volume()) > self._used_bytes // 20
+
     def _measure_volume(self) -> int:
         spare_bytes = self.spare_bytes()
         self._limit_bytes = min(

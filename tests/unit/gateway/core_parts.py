@@ -29,6 +29,7 @@ TIMEOUT_MS = 7000
 def make_core(
     *,
     quota_bytes: int = 0,
+    auto_disarm_nospace: bool = False,
     compaction: CompactionConfig | None = None,
     watch: WatchConfig | None = None,
     authenticator: Authenticator | None = None,
@@ -42,7 +43,7 @@ def make_core(
         nodes=(node,),
         raft=RaftConfig(election_timeout_ms=1000),
         limits=LimitsConfig(**limits),
-        storage=StorageConfig(quota_bytes=quota_bytes),
+        storage=StorageConfig(quota_bytes=quota_bytes, auto_disarm_nospace=auto_disarm_nospace),
         watch=watch or WatchConfig(),
         compaction=compaction or CompactionConfig(),
     )

@@ -1,5 +1,7 @@
 """The alarm NOSPACE and auto-compaction, in virtual time."""
 
+from unittest.mock import patch
+
 import pytest
 from core_parts import ME, OTHER, applied, ask, commands_of, lead, make_core, only_turn, put, tell, view
 from hypothesis import given
@@ -92,6 +94,32 @@ def test_cancelled_put_over_the_quota_gets_no_answer(full: Gateway) -> None:
     assert proposed(batch) == [(CommandKind.AS_NODE, RAISE)]
     tell(full, "applier", applied(batch.batch_number, 0))
     assert full.answers == []
+
+
+@pytest.mark.sources
+@pytest.mark.parametrize(
+    ("is_on", "size", "spare_bytes", "alarm", "is_disarmed"),
+    [
+        (True, 100, QUOTA, (rpc.NOSPACE, ME), True),
+        (False, 100, QUOTA, (rpc.NOSPACE, ME), False),
+        (True, QUOTA - 100, QUOTA, (rpc.NOSPACE, ME), False),
+        (True, 100, -1, (rpc.NOSPACE, ME), False),
+        (True, 100, QUOTA, (rpc.NOSPACE, OTHER), False),
+        (True, 100, QUOTA, (rpc.CORRUPT, ME), False),
+    ],
+)
+def test_member_with_room_disarms_only_its_own_nospace(
+    is_on: bool, size: int, spare_bytes: int, alarm: tuple[int, MemberId], is_disarmed: bool
+) -> None:
+    gateway = make_core(quota_bytes=QUOTA, auto_disarm_nospace=is_on)
+    lead(gateway, 1)
+    gateway.quota.spare_bytes = lambda: spare_bytes
+    stands(gateway, size, alarm)
+    with patch.object(gateway, "propose") as propose:
+        gateway.wake(Millis(1000))
+        gateway.wake(Millis(2000))
+    disarm = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=ME, alarm=rpc.NOSPACE).SerializeToString()
+    assert [each.args[1] for each in propose.mock_calls] == [disarm] * is_disarmed
 
 
 def test_full_volume_raises_the_alarm_without_a_request() -> None:
