@@ -277,6 +277,15 @@ def update_member(state: MemberState, member: MemberId, record: MemberRecord) ->
     _propose(state, state.configuration.with_member(member, record))
 
 
+def hold_awaited(state: MemberState) -> None:
+    """Let the awaited members need a person to return without data, if this member can change the configuration now."""
+    changed = state.configuration
+    for member, record in changed.awaited().items():
+        changed = changed.with_awaited(member, record._replace(is_held=True))
+    if changed != state.configuration and can_change(state):
+        _propose(state, changed)
+
+
 def begin_generation(state: MemberState, generation: int) -> None:
     """Log a new generation of the backup, if this member can change the configuration now."""
     if can_change(state) and generation > state.configuration.generation:

@@ -35,7 +35,8 @@ def disk_verdict(
     An older directory counts as an empty one: below a mount point there can be either.
     Only voters count, and spares, because a voter that waits becomes one, and another takes its place. No quorum rests
     on a learner, and an operator has asked for the return of an awaited member.
-    But a recovery at another address holds all of those, because it can be a drill.
+    But a recovery at another address holds all of those, because it can be a drill; and so does one
+    beside which the old timeline has served.
     """
     damage = request.damage
     is_predecessor = damage == Damage.REMOVED.value and request.member in configuration.returning

@@ -162,8 +162,9 @@ class Repairs:
         record = core.configuration.members.get(member)
         if record is None:
             return (
-                "a person, because this cluster was recovered at another address, and may be a drill. If it is the "
-                f"right one, run `actdctl repair allow {member:x}` there"
+                "a person, because this cluster was recovered at another address, or its old timeline has served "
+                "beside it. If a volume is not mounted, mount it. If that cluster is the right one, run "
+                f"`actdctl repair allow {member:x}` there"
             )
         if not record.is_held:
             self._actor.log("repair_held", {"member": f"{member:x}"})

@@ -267,6 +267,8 @@ class Timelines:
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
+            if rival.is_vouched and rival.comparison.ours and rival.report.has_leader and core.changes.is_idle():
+                membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
         self._judge(core, now)
         self.echo.wake(core, now, self.is_elsewhere(core))
         is_old = self._reported(core)[0] == BEFORE_UPGRADE.id

@@ -199,6 +199,10 @@ def test_empty_node_is_not_taken_from_a_timeline_that_still_has_members(*, other
         world.pass_time(2 * ELECTION_MS)
     reply = ask_for_repair(node, "http://n2:2380", 0, "empty")
     assert (reply.verdict, "have not left" in reply.reason) == ("wait" if others_run else "replaced", others_run)
+    if others_run:
+        world.node("n3").crash()
+        world.pass_time(12 * ELECTION_MS)
+        assert "repair allow" in ask_for_repair(node, "http://n2:2380", 0, "empty").reason, "silence is no choice"
 
 
 def test_member_whose_removal_was_half_done_stays_out() -> None:
