@@ -77,6 +77,7 @@ from protocol.messages.raft_applier import (
     StoreFlushed,
     StoreJobFailed,
     StoreOpened,
+    StoreScrubbed,
     UpkeepRefused,
 )
 from protocol.node import NodeIdentity
@@ -618,8 +619,11 @@ class ApplierActor:
         return [Send("raft", compared), self._reports.update_gateway(store, self._scheduler.now), log]
 
     def _advance_scrub(self) -> None:
+        before = self._scrub.finished_unix_ms
         try:
             self._emit(self._scrub.advance(self._scheduler.now))
+            if self._scrub.finished_unix_ms != before and self._require_store().version >= V0_4:
+                self._emit([Send("gateway", StoreScrubbed(has_failed=False))])
         except Corruption as error:
             self._emit(self._on_unreadable(str(error)))
 

@@ -19,7 +19,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.scheduler import Scheduler
-from protocol.entries import LogPosition, MemberHash
+from protocol.entries import INCONSISTENT_STORE, LogPosition, MemberHash
 from protocol.errors import DiskFailed, StoreDamaged
 from protocol.message import Message
 from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, TableDefragmented
@@ -201,6 +201,15 @@ class Checkpoints:
         return [Send("raft", answer(name=name, index=index, term=message.term)), log]
 
 
+def _after_recount(
+    recount: Generator[None, None, bool], rest: Generator[None, None, int]
+) -> Generator[None, None, int]:
+    """Members divide their keys into different blocks, so each must check its own counts."""
+    if not (yield from recount):
+        return INCONSISTENT_STORE
+    return (yield from rest)
+
+
 class HashChecks:
     """The hash check in progress."""
 
@@ -227,6 +236,8 @@ class HashChecks:
         if check is not None and not (self.busy and self._check is not None and self._check.is_complete):
             self.cancel()
             self._check, self._slices = check, self._walk.slices(store.engine, check)
+            if check.is_complete:
+                self._slices = _after_recount(store.keys.are_right(store.engine), self._slices)
         return [Send("gateway", MemberHashLogged(hash=each)) for each in member_hashes]
 
     def advance(self, store: MvccStore) -> list[Effect]:

@@ -10,13 +10,14 @@ Example: with boundaries ``"", "m"`` and counts ``3, 2``, the count of ``[a, z)`
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
 import msgpack
 
 from protocol.errors import Corruption
+from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc.records import (
     COUNTS_END,
     COUNTS_KEY,
@@ -243,6 +244,11 @@ class KeyCount:
         self.total = sum(self._counts)
         return int(revisions[0])
 
+    def are_right(self, engine: Engine) -> Generator[None, None, bool]:
+        """Count each block in slices, as it is at this call. All writes must have reached `engine`."""
+        keys = engine.scan_keys(KV, KV_END)
+        return _recount(keys, list(self._boundaries), list(self._counts), SliceBudget(engine.timings))
+
     def check(self, reader: Reader) -> None:
         """Assert that every count is right; scans all keys, so only for tests."""
         assert self._boundaries[0] == b"", "the first block begins at the empty key"
@@ -268,6 +274,16 @@ class KeyCount:
         assert 0 < counts[-1] <= BLOCK_KEYS_SPLIT, f"a split left {counts[-1]} keys: counts and keys disagree"
         self._boundaries[index : index + 1] = boundaries
         self._counts[index : index + 1] = counts
+
+
+def _recount(
+    keys: Iterator[bytes], boundaries: list[bytes], counts: list[int], budget: SliceBudget
+) -> Generator[None, None, bool]:
+    for key in keys:
+        counts[bisect_right(boundaries, key[1:]) - 1] -= 1
+        if budget.is_spent_by(key):
+            yield
+    return not any(counts) and boundaries == sorted(boundaries)
 
 
 def _joined(boundaries: list[bytes], counts: list[int]) -> tuple[list[bytes], list[int]]:

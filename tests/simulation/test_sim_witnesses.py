@@ -5,9 +5,12 @@ from collections.abc import Callable
 import pytest
 from test_sim_repair import run, started, wipe
 
+from actors.gateway.services.maintenance.corruption import DISPUTE_METRIC
+from protocol.protobuf.auth_pb2 import Role
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.types import NO_MEMBER
-from storage.mvcc.records import KV, log_key, trailer
+from storage.dedup import window_key
+from storage.mvcc.records import KV, ROLE, log_key, trailer
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import store_of
@@ -105,6 +108,36 @@ def test_copy_does_not_wait_for_a_witness_whose_store_is_damaged() -> None:
     wiped.boot()
     run(world, 40)
     assert (len(voters(world)), damaged.disk.exists("store/UNREADABLE")) == (3, True)
+
+
+def shift_count(node: SimNode) -> None:
+    keys = store_of(node).keys
+    keys._boundaries, keys._counts = [b"", b"z"], [keys.total - 1, 1]
+    keys.check = lambda _reader: None
+    keys.rows_to_save = lambda _revision: {}  # that would join the two blocks
+
+
+def add_role(node: SimNode) -> None:
+    store_of(node).engine.write([(ROLE + b"thief", Role(name=b"thief").SerializeToString())])
+
+
+@pytest.mark.parametrize("change", [shift_count, add_role])
+def test_what_no_partial_check_covers_is_compared_after_a_scrub(change: Callable[[SimNode], None]) -> None:
+    world, _, wrong, _ = cluster()
+    change(wrong)
+    wrong.processes["applier"].actor._scrub.hurry(0)
+    put(world, b"wakes the applier")
+    run(world, 20)
+    assert [node for node in world.nodes if node.disk.exists("damaged.1")] == [wrong]
+
+
+def test_store_that_skips_the_leaders_batches_is_a_finding() -> None:
+    world, leader, wrong, _ = cluster()
+    store_of(wrong)._windows._windows[window_key(leader.member)].incarnation += 1 << 40
+    world.states.on_store = lambda *_: None  # the simulator would see it first
+    put(world, b"skipped")
+    run(world, 190)
+    assert any(key.startswith(DISPUTE_METRIC) for key in wrong.processes["gateway"].actor.metrics.gauges)
 
 
 def test_verified_copy_is_a_witness() -> None:

@@ -1,4 +1,4 @@
-"""Compares the hashes of the members' stores: periodically in parts, and completely for each copy of a store.
+"""Compares the hashes of the members' stores: periodically in parts, and completely for a copy and after a scrub.
 
 Every member compares the hashes in the log, and `actors.store_verdict` says what it does about its own store. A copy
 has the faults of its source, so both are one witness until the copy is verified: it has agreed with another witness on
@@ -20,6 +20,7 @@ from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_
 from protocol.commands import CommandKind
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
 from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, StoreCompared, StoreProgressed
+from protocol.messages.raft_applier import StoreScrubbed
 from protocol.messages.raft_backup import CompareStores
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
@@ -32,6 +33,8 @@ WANTED_MS: Final = 500
 REPEAT_MS_MAX: Final = 60_000
 REPEAT_FACTOR_MAX: Final = 20
 """The pause between the complete checks of a copy doubles, up to the longer of a minute and this many times a check."""
+MISSED_CHECKS_MAX: Final = 3
+"""Then a follower starts one itself: a store that wrongly skips the leader's batches skips its checks too."""
 COMPUTING_MS_MAX: Final = 3_600_000
 DISPUTE_METRIC: Final = "actd_store_dispute_info"
 
@@ -139,6 +142,9 @@ class HashChecks:
         self._interval_ms = core.config.storage.hash_check_interval_ms
         self._alarms: tuple[tuple[int, MemberId], ...] = ()
         self._size = HashCheckSize()
+        self._missed = 0
+        self._compared_at: Millis | None = None
+        """When this member has last hashed its whole store."""
         self._partial, self._complete = HashComparison(Index(0)), HashComparison(Index(0))
         self._timer = Timer(core.scheduler, self._begin)
         self._copied_at: Index | None = None
@@ -153,6 +159,7 @@ class HashChecks:
         core.handlers.add(HashFailed, lambda _message: self._repeat_for_copy(is_complete=False))
         core.handlers.add(MemberHashLogged, self._on_logged)
         core.handlers.add(CompareStores, self._on_compare)
+        core.handlers.add(StoreScrubbed, self._on_scrubbed)
         core.on_progress.append(self._on_progress)
         core.on_restart.append(lambda _message: self._on_copy(self._copied_at))
 
@@ -168,16 +175,26 @@ class HashChecks:
     def _begin(self) -> None:
         core, now = self._core, self._core.scheduler.now
         self._timer.set(Millis(now + self._interval_ms))
-        if core.is_leader:
+        self._missed += 1
+        if core.is_leader or (self._missed % MISSED_CHECKS_MAX == 0 and core.has_leader()):
             core.propose(CommandKind.HASH_CHECK, encode_hash_check(self._size.begin(now)), _ignore)
 
     def _on_compare(self, _message: CompareStores) -> None:
         if self._interval_ms:
             self._core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), _ignore)
 
+    def _on_scrubbed(self, _message: StoreScrubbed) -> None:
+        """Compare everything about as often: the parts have no rights and leases, and can fall behind the writes."""
+        core, last = self._core, self._compared_at
+        is_due = last is None or core.scheduler.now - last > core.config.storage.scrub_interval_ms // 2
+        if is_due and len(core.members) > 1:
+            self._on_compare(CompareStores())
+
     def _on_computed(self, message: HashComputed) -> None:
         core, now = self._core, self._core.scheduler.now
+        self._missed = 0
         if message.hash.is_complete:
+            self._compared_at = now
             self._size.forget()
         self._size.ended(now)
         self._size.spans_ahead = message.spans_ahead
