@@ -17,6 +17,16 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} has an alarm, so writes are refused."}
+      - alert: ActdStoreFills
+        expr: etcd_mvcc_db_total_size_in_bytes > 0.8 * (etcd_server_quota_backend_bytes > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has used most of its quota."}
+      - alert: ActdDiskFills
+        expr: actd_disk_free_bytes < 0.15 * actd_disk_size_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has little room on its disk."}
       - alert: ActdBackupBehind
         expr: actd_backup_lag_seconds > 60 unless actd_backup_lag_seconds < 60 + actd_backup_interval_seconds
         for: 1m

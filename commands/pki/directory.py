@@ -46,6 +46,7 @@ HISTORY_FLAG: Final = "auto-compaction-retention"
 SHARED_FLAGS: Final = (
     HISTORY_FLAG,
     "auto-compaction-mode",
+    "quota-backend-bytes",
     "backup-url",
     "backup-keep",
     "backup-interval",

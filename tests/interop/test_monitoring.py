@@ -26,6 +26,8 @@ CASES = [
     ("MemberDown", "up=1", "up=0"),
     ("NoLeader", "etcd_server_has_leader=1", "etcd_server_has_leader=0"),
     ("Alarm", "etcd_debugging_server_alarms=0", "etcd_debugging_server_alarms=1"),
+    ("StoreFills", *(f"etcd_mvcc_db_total_size_in_bytes=9 etcd_server_quota_backend_bytes={n}" for n in (0, 10))),
+    ("DiskFills", *(f"actd_disk_size_bytes=10 actd_disk_free_bytes={n}" for n in (2, 1))),
     ("BackupBehind", "actd_backup_lag_seconds=90 actd_backup_interval_seconds=60", "actd_backup_lag_seconds=90"),
     ("BackupFailing", "actd_backup_failing=0", "actd_backup_failing=1"),
     ("BackupDamaged", "actd_backup_vanished_timestamp_seconds=0", "actd_backup_vanished_timestamp_seconds=6000"),
