@@ -10,6 +10,7 @@ from pathlib import Path
 
 from actors.links.peers import PeerLinks
 from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
+from storage.volumes import Volumes
 
 
 def run_raft(context: ProcessContext) -> int:
@@ -74,6 +75,7 @@ def run_snapshot_receiver(context: ProcessContext) -> int:
     from actors.snapshot_transfer import SnapshotReceiver
 
     actor = SnapshotReceiver(context.identity, context.disk(), context.open_checkpoint, context.arguments)
+    actor.spare_bytes = Volumes(context.disk().root, context.config.storage).spare_bytes
     return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
 
 

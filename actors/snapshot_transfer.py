@@ -21,6 +21,7 @@ from typing import Final, cast
 
 import google_crc32c
 
+from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
@@ -285,6 +286,8 @@ class SnapshotReceiver:
         self.metrics = ActorMetrics()
         self.deadline: Millis | None = None
         self._disk = disk
+        self.spare_bytes: Callable[[], int] = disk.free_bytes
+        """As `Volumes.spare_bytes`; set by the process."""
         self._sender = cast("MemberId", arguments["sender"])
         self._transfer = cast("int", arguments["transfer"])
         self._snapshot = str(arguments["name"])
@@ -334,6 +337,8 @@ class SnapshotReceiver:
         self._delete_partial()
         self._disk.remove_tree(stage_path(self._snapshot))
         needed, free = sum(size for _, size, _ in self._files), self._disk.free_bytes()
+        if self._disk.exists(UNREADABLE_FILE):  # that store is kept, so the alarm NOSPACE would follow and last
+            free = max(0, min(free, self.spare_bytes()))
         if needed > free:
             raise DiskFailed(f"the snapshot has {needed} bytes, and the disk only {free} free ones: make room")
         self._disk.make_dir(partial_path(self._snapshot))

@@ -44,6 +44,7 @@ from storage.mvcc.records import (
     LEASE_END,
     LOG,
     META,
+    PUT,
     ROLE,
     ROLE_END,
     STUB,
@@ -61,6 +62,7 @@ from storage.mvcc.records import (
     main_and_sub,
     next_to_walk,
     old_key,
+    pack_old_version,
     parse_log_key,
     record_key,
     trailer,
@@ -283,11 +285,13 @@ class CheckWalk:
     def _hash(self, engine: Engine, check: HashCheck, crc: int) -> Generator[None, None, int]:
         parts: list[bytes] = []
         budget = SliceBudget(engine.timings)
-        for _, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
+        for key, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
             self._rows += 1
             version = trailer(row)
             superseded = 0
             counts = version.main > check.compacted
+            if counts and check.is_complete and not _is_indexed(engine, key, row):
+                return INCONSISTENT_STORE
             if version.kind != TOMBSTONE:
                 superseded = _superseded_by(engine, row)
                 counts = counts or not 0 < superseded <= check.revision
@@ -330,6 +334,16 @@ class CheckWalk:
             if budget.is_spent_by(row):
                 yield
         self.spans_ahead = (*spans, revision - checked) if count < ROWS_AHEAD_MAX else tuple(spans)
+
+
+def _is_indexed(engine: Engine, row_key: bytes, row: bytes) -> bool:
+    """Return whether reads of the past find a change that is not compacted, and the version that it has ended."""
+    key, (kind, main, sub, previous_main, previous_sub) = record_key(row), trailer(row)
+    if kind == TOMBSTONE and engine.get(old_key(key, main, sub)) != pack_old_version(TOMBSTONE, 0):
+        return False
+    if previous_main and engine.get(old_key(key, previous_main, previous_sub)) != pack_old_version(PUT, main):
+        return False
+    return row_key == log_key(main, sub)
 
 
 def _is_stray(engine: Engine, attachment: bytes) -> bool:

@@ -10,7 +10,7 @@ from protocol.protobuf.auth_pb2 import Role
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.types import NO_MEMBER
 from storage.dedup import window_key
-from storage.mvcc.records import KV, ROLE, log_key, trailer
+from storage.mvcc.records import KV, PUT, ROLE, log_key, old_key, pack_old_version, trailer
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import store_of
@@ -121,9 +121,15 @@ def add_role(node: SimNode) -> None:
     store_of(node).engine.write([(ROLE + b"thief", Role(name=b"thief").SerializeToString())])
 
 
-@pytest.mark.parametrize("change", [shift_count, add_role])
+def misdate_version(node: SimNode) -> None:
+    engine = store_of(node).engine
+    engine.write([(old_key(b"a", trailer(engine.rows[KV + b"a"]).previous_main, 0), pack_old_version(PUT, 99))])
+
+
+@pytest.mark.parametrize("change", [shift_count, add_role, misdate_version])
 def test_what_no_partial_check_covers_is_compared_after_a_scrub(change: Callable[[SimNode], None]) -> None:
     world, _, wrong, _ = cluster()
+    put(world, b"a")
     change(wrong)
     wrong.processes["applier"].actor._scrub.hurry(0)
     put(world, b"wakes the applier")

@@ -297,6 +297,8 @@ class HashChecks:
             self._show_dispute(comparison.sides() if verdict is StoreVerdict.DISPUTE else [])
             if (rpc.CORRUPT, member) not in self._alarms:
                 core.raise_alarm(rpc.CORRUPT, member, _ignore)
+                if verdict is StoreVerdict.QUARANTINE:
+                    self._on_outvoted()
 
     def _tell_applier(self, comparison: HashComparison, result: Literal["differs", "verified"]) -> None:
         self._core.scheduler.send("applier", StoreCompared(number=comparison.number, result=result))
