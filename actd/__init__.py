@@ -48,6 +48,7 @@ from actd.results import (
 from actd.txn import Delete, Get, Nested, Put, create_revision, lease, mod_revision, value, version
 from actd.watch import AsyncWatch, Watch
 from protocol.documents.history import Change, Changes
+from protocol.documents.status import MemberStatus
 
 __all__ = [
     "ActdError",
@@ -82,6 +83,7 @@ __all__ = [
     "LeaseResult",
     "LeaseTimeResult",
     "Member",
+    "MemberStatus",
     "Metrics",
     "Nested",
     "NoSpace",

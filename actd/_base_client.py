@@ -24,13 +24,14 @@ from actd.curve import CurveKeys
 from actd.endpoints import etcdctl_credentials, etcdctl_variable, initial_endpoints, is_zmq
 from actd.errors import ActdError, Unsupported
 from actd.leases import AsyncLease, Lease
-from actd.metrics import Metrics, fetch_metrics
+from actd.metrics import Metrics, fetch_metrics, fetch_status
 from actd.moments import Moment
 from actd.range_stream import AsyncRangeStream, RangeQueue, RangeStream
 from actd.results import Member, SavedSnapshot
 from actd.snapshot import SNAPSHOT_TIMEOUT_S, save_snapshot
 from actd.txn import Txn
 from actd.watch import AsyncWatch, Filter, Watch, WatchQueue
+from protocol.documents.status import MemberStatus
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -226,6 +227,17 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             Unavailable: the page did not arrive in time; the text has the reason.
             Unsupported: the member has no such page.
         """
+        url, left_s = await self._client_url(timeout_s)
+        return await self._driver.run_blocking(lambda: fetch_metrics(url, self._tls, left_s))
+
+    @shared
+    async def member_status(self, *, timeout_s: float | None = None) -> MemberStatus:
+        """Return the state of the member in use: repairs, backup, links and more. Otherwise as `metrics`."""
+        url, left_s = await self._client_url(timeout_s)
+        return await self._driver.run_blocking(lambda: fetch_status(url, self._tls, left_s))
+
+    async def _client_url(self, timeout_s: float | None) -> tuple[str, float]:
+        """Return the client URL of the member in use, and the time that is left."""
         timeout_s = self._driver.timeout_s if timeout_s is None else timeout_s
         until = time.monotonic() + timeout_s
         self._driver.open()
@@ -241,8 +253,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             with contextlib.suppress(ActdError):  # it makes the session leave a member that is down
                 await self._driver.call(calls.status(timeout_s=timeout_s / 2))
             _, url = self._connected_member()
-        left_s = max(0.001, until - time.monotonic())
-        return await self._driver.run_blocking(lambda: fetch_metrics(url, self._tls, left_s))
+        return url, max(0.001, until - time.monotonic())
 
     put = call_method(calls.put)
     get = call_method(calls.get)

@@ -314,6 +314,20 @@ def _metadata(token: str, requires_leader: bool) -> list[tuple[str, str]]:
     return [pair for pair in (("token", token), ("hasleader", "true" if requires_leader else "")) if pair[1]]
 
 
+def _channel(endpoint: str, tls: TlsFiles) -> Any:
+    scheme, _, address = endpoint.partition("://")
+    if scheme == "https":
+        return grpc.secure_channel(f"dns:///{address}", _credentials(tls), _OPTIONS)
+    return grpc.insecure_channel(f"dns:///{address}", _OPTIONS)
+
+
+def call_once(endpoint: str, tls: TlsFiles, path: str, timeout_s: float) -> bytes | None:
+    """Return the response to an empty request, or None. It has no session, whose hello and login need a store."""
+    with suppress(grpc.RpcError, OSError), _channel(endpoint, tls) as channel:
+        return bytes(channel.unary_unary(path)(b"", timeout=timeout_s))
+    return None
+
+
 class GrpcTransport:
     """A `Transport` on grpcio."""
 
@@ -327,12 +341,8 @@ class GrpcTransport:
 
     def connect(self, endpoint: str) -> None:
         self._disconnect()
-        scheme, _, address = endpoint.partition("://")
         try:
-            if scheme == "https":
-                channel = grpc.secure_channel(f"dns:///{address}", _credentials(self._tls), _OPTIONS)
-            else:
-                channel = grpc.insecure_channel(f"dns:///{address}", _OPTIONS)
+            channel = _channel(endpoint, self._tls)
         except OSError as error:
             text = str(error)
             self._post(None, lambda session, now: session.on_broken(0, False, text, now))

@@ -1,15 +1,24 @@
-"""A member's metrics, parsed from its page /metrics (Prometheus' text format)."""
+"""A member's metrics, parsed from its page /metrics (Prometheus' text format), and its status."""
 
 import math
+import os
 import re
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
 from typing import Final, NamedTuple
+
+from pydantic import ValidationError
 
 from actd._diagnosis import explain
 from actd._tls import TlsFiles, http_get
 from actd._tls import last_addresses as last_addresses
 from actd.errors import CallTimedOut, TooLarge, Unavailable, Unsupported
+from protocol.documents.gauges import from_gauges
+from protocol.documents.rpc import decode
+from protocol.documents.status import METHOD, SERVICE, MemberStatus
+from protocol.errors import MalformedMessage
 
 PAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit for the page. Those of actd and etcd have less than 1 MB."""
@@ -94,3 +103,23 @@ def fetch_metrics(url: str, tls: TlsFiles, timeout_s: float) -> Metrics:
     if not status.startswith("200") or not page.endswith(b"\n"):
         raise Unavailable(f"{url}/metrics: the response is not a whole page ({status or 'none'})", retryable=True)
     return Metrics.parse(page.decode(errors="replace"))
+
+
+def status_in(metrics: Metrics) -> MemberStatus:
+    """Return the status that a member's gauges show. Raise `ValidationError` if they do not fit."""
+    return from_gauges(MemberStatus, [(name, *each) for name, series in metrics.items() for each in series])
+
+
+def fetch_status(url: str, tls: TlsFiles, timeout_s: float) -> MemberStatus:
+    """As `fetch_metrics`. etcd and release 0.3 lack the RPC, so after any failure of it the gauges are read."""
+    until = time.monotonic() + timeout_s
+    try:
+        if find_spec("grpc"):
+            os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # a client of ZeroMQ has not set it yet
+            from actd._grpc import call_once
+
+            if response := call_once(url, tls, f"/{SERVICE}/{METHOD}", timeout_s):
+                return decode(MemberStatus, response)
+        return status_in(fetch_metrics(url, tls, max(0.001, until - time.monotonic())))
+    except (MalformedMessage, ValidationError):
+        raise Unsupported(f"{url}: its status is not understood; use the client of its release") from None

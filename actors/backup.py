@@ -27,6 +27,7 @@ from backup.replay import Replay, finish, store_hash_slices
 from backup.succession import BEAT_MS, BEAT_NAMES
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
+from protocol.documents.status import BackupProgress
 from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
 from protocol.errors import Corruption, DiskFailed, NodeError
 from protocol.message import Message
@@ -34,7 +35,6 @@ from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
 from protocol.messages.raft_backup import (
     BACKUP,
-    FAILING,
     VERIFIED_SUFFIX,
     BackupCheckpointBuilt,
     BackupJobEnded,
@@ -173,7 +173,7 @@ class BackupActor:
         self._wake_at: dict[str, Millis] = {}
         self._outcomes: dict[str, tuple[Any, Exception | None]] = {}
         self._failures: set[str] = set()
-        self._verified: dict[str, float] = {}
+        self._verified_s, self._has_failed_verification = 0, False
         self._reported: BackupReported | None = None
         self._effects: list[Effect] = []
         self._handlers: Handlers[[], None] = Handlers()
@@ -826,11 +826,11 @@ class BackupActor:
         except (ArchiveError, Corruption) as error:
             if not self._is_whole or self._history((yield from self._look())).end.term > self._end.term:
                 return False
-            self._verified["actd_backup_verification_failed"] = 1
+            self._has_failed_verification = True
             self._is_doubted |= not isinstance(error, KeyMissing)  # no copy helps a wrong key
             self._log("error", "backup_verification_failed", reason=str(error))
         else:
-            self._verified = {"actd_backup_verified_timestamp_seconds": self._unix_ms // 1000}
+            self._verified_s, self._has_failed_verification = self._unix_ms // 1000, False
             self._log("info", "backup_verified", index=last.index, revision=last.revision)
         finally:
             self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint + VERIFIED_SUFFIX)))
@@ -838,25 +838,23 @@ class BackupActor:
         return True
 
     def _report(self) -> BackupReported:
-        gauges = self._verified | {f'{FAILING}{{task="{task}"}}': 1 for task in sorted(self._failures)}
-        optional = {
-            "actd_backup_vanished_timestamp_seconds": self._about.vanished_ms // 1000,
-            "actd_backup_branches": self._rivals,
-            "actd_backup_generation": self._generation.began_ms * self._has_matched,
-            "actd_backup_interval_seconds": self._config.interval_ms // 1000 * (self._config.interval_ms > 1000),
-        }
-        gauges |= {name: value for name, value in optional.items() if value}
-        if not self._spans:
-            return BackupReported(restorable=0, gauges=gauges, has_met_clone=self._has_met_clone)
-        (*earlier, (first, _)), last = self._spans, self._restorable
-        for end, point in (("from", first), ("to", last)):
-            gauges[f'actd_backup_restorable_revision{{end="{end}"}}'] = point.revision
-            unix_ms = max(point.unix_ms, first.unix_ms)
-            gauges[f'actd_backup_restorable_timestamp_seconds{{end="{end}"}}'] = unix_ms / 1000
-        if earlier:
-            gauges["actd_backup_gap_timestamp_seconds"] = earlier[-1].last.unix_ms / 1000
-        restorable = max(last.index, self._read_index if self._is_whole else 0)
-        return BackupReported(restorable=restorable, gauges=gauges, has_met_clone=self._has_met_clone)
+        first, last = self._spans[-1].first if self._spans else None, self._restorable
+        progress = BackupProgress(
+            from_revision=first.revision if first else None,
+            from_time=first.unix_ms / 1000 if first else None,
+            to_revision=last.revision if first else None,
+            to_time=max(last.unix_ms, first.unix_ms) / 1000 if first else None,
+            gap_time=self._spans[-2].last.unix_ms / 1000 if len(self._spans) > 1 else None,
+            failing=tuple(sorted(self._failures)),
+            verified_time=self._verified_s or None,
+            has_failed_verification=self._has_failed_verification or None,
+            interval_s=self._config.interval_ms // 1000 if self._config.interval_ms > 1000 else None,
+            vanished_time=self._about.vanished_ms // 1000 or None,
+            branches=self._rivals or None,
+            generation=self._generation.began_ms * self._has_matched or None,
+        )
+        restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
+        return BackupReported(restorable=restorable, progress=dict(progress), has_met_clone=self._has_met_clone)
 
 
 def _call(call: Callable[[], Result]) -> Task[Result]:

@@ -58,10 +58,10 @@ def address_of(member: Member) -> str:
 
 def read_members(node: NodeDirectory) -> list[Member]:
     with node.client(CALL_S_MAX) as client:
-        for each in client.metrics().get("actd_repair_awaited_info", ()):
+        for each in client.member_status().awaited:
             # It could never learn of its removal. With others like it, it would go on as a second cluster.
-            remedy = REMEDY.format(each.labels["member"])
-            raise ConfigError(f"{printable(each.labels['name'])} has not returned since `actd recover`; {remedy}")
+            remedy = REMEDY.format(each.member)
+            raise ConfigError(f"{printable(each.name)} has not returned since `actd recover`; {remedy}")
         return sorted(client.members(), key=address_of)
 
 

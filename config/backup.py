@@ -99,7 +99,7 @@ class BackupConfig(BaseModel):
 
     @property
     def labels(self) -> dict[str, str]:
-        """The settings that must be equal on all members, for the metric `actd_backup_info`."""
+        """The settings that must be equal on all members, as the fields of `BackupSettings`."""
         times = {"keep": self.keep, "interval": self.interval, "restore_at_start": str(self.restore_at_start).lower()}
         return {"url": self.url, "recipients": ",".join(sorted(self.recipients)), **times}
 

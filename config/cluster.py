@@ -363,3 +363,7 @@ class ClusterConfig(BaseModel):
             InitialMember(self.member_id(node.name), node.name, node.peer_urls, node.client_urls) for node in self.nodes
         )
         return InitialCluster(self.cluster_id, initial_members)
+
+
+class FlagsConfig(ClusterConfig):
+    """The settings of a node that has etcd's flags in place of a cluster file."""

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import json
 import os
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -15,7 +14,7 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit
 from actd.ctl.output import Json, note, print_json, print_line, print_table, progress
 from actd.doctor import ROOT_ONLY_KINDS, Doctor, Finding, MemberReading, Reading
-from actd.doctor.backup import backup_state
+from actd.doctor.backup import backup_state, time_text
 from actd.doctor.findings import scrub_text, tolerance_text
 from actd.units import size_text
 from protocol.release import describe
@@ -25,10 +24,15 @@ PAUSE_S: Final = 2.0
 NOT_AT_ETCD: Final = "links, clocks, elections, free disk space, certificates, users and clients"
 
 
-async def _examine(connection: Connection, times: int) -> tuple[list[Reading], list[Finding]]:
+async def _examine(
+    connection: Connection, times: int, *, with_metrics: bool = False
+) -> tuple[list[Reading], list[Finding]]:
     """Return readings and their findings. Raise the cluster's error if there is nothing to show."""
     readings: list[Reading] = []
-    async with connection.async_client() as client, Doctor(client, connection.timeout_s) as examining:
+    async with (
+        connection.async_client() as client,
+        Doctor(client, connection.timeout_s, with_metrics=with_metrics) as examining,
+    ):
         with progress("reading the members", times) as show:
             for done in range(1, times + 1):
                 await asyncio.sleep(PAUSE_S if readings else 0)
@@ -47,8 +51,10 @@ def _role(reading: Reading, member: MemberReading) -> str:
     if member.refuses_entries:
         return "no store"
     if not reading.works(member):
-        return "no leader" if member.answers and not member.has_leader else "cut off" if member.answers else "down"
-    if {"member": member.id} in reading.info("actd_spare_info"):
+        return (
+            "no leader" if member.answers and not member.state.has_leader else "cut off" if member.answers else "down"
+        )
+    if member.id in reading.newest.spares:
         return "spare"
     if reading.is_joining(member):
         return "joining"
@@ -60,12 +66,11 @@ def _repairs(reading: Reading) -> list[dict[str, str]]:
     names = {each.id: each.name for each in reading.members}
     repairs = []
     for member in reading.answering:
-        for labels in member.labels("actd_repair_info"):
-            at = datetime.fromtimestamp(member.value("actd_repair_info", **labels) or 0, UTC)
-            repairs.append({**labels, "member": member.name, "time": f"{at:%Y-%m-%d %H:%M:%S} UTC"})
+        if repair := member.state.repair:
+            repairs.append({**dict(repair), "member": member.name, "time": time_text(repair.time)})
         repairs += [
-            {**labels, "member": names.get(labels["member"], labels["member"]), "state": "waiting"}
-            for labels in member.labels("actd_repair_waiting_info")
+            {**dict(each), "member": names.get(each.member, each.member), "state": "waiting"}
+            for each in member.state.waiting_repairs
         ]
     return repairs
 
@@ -80,7 +85,7 @@ def _story(repair: dict[str, str]) -> str:
 
 
 def _summary(reading: Reading) -> dict[str, Any]:
-    (version, *_) = reading.info("actd_cluster_version_info") or reading.info("etcd_cluster_version") or [{}]
+    version = reading.newest.cluster_version
     members = [
         {
             "name": each.name,
@@ -89,7 +94,7 @@ def _summary(reading: Reading) -> dict[str, Any]:
             "is_voter": not each.member.is_learner,
             "release": each.release or None,
             "lag_entries": reading.lag(each),
-            "size_bytes": int(each.size_bytes) if each.answers else None,
+            "size_bytes": int(each.state.size_bytes) if each.answers else None,
             "quota_bytes": int(each.quota_bytes) if each.answers else None,
             "client_urls": each.member.client_urls,
             "peer_urls": each.member.peer_urls,
@@ -100,12 +105,12 @@ def _summary(reading: Reading) -> dict[str, Any]:
     return {
         "members": members,
         "failures_tolerated": reading.failures_tolerated,
-        "revision": int(max(each.value("etcd_debugging_mvcc_current_revision") or 0 for each in reading.members)),
-        "cluster_version": version.get("version") or version.get("cluster_version"),
-        "is_version_held": version.get("held") == "true",
+        "revision": max(each.state.revision for each in reading.members),
+        "cluster_version": version.version if version else reading.newest.etcd_cluster_version,
+        "is_version_held": bool(version and version.held),
         "alarms": reading.alarms,
         "repairs": _repairs(reading),
-        "backup": state._asdict() if (state := backup_state(reading)) else None,
+        "backup": state.model_dump() if (state := backup_state(reading)) else None,
     }
 
 
@@ -149,7 +154,7 @@ def doctor(
     """Say what is wrong with the cluster, show the evidence, and name the commands that repair it."""
     if bundle is not None and bundle.exists():
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), bundle)
-    readings, findings = asyncio.run(_examine(connection, 2))
+    readings, findings = asyncio.run(_examine(connection, 2, with_metrics=bundle is not None))
     gaps = [f"{NOT_AT_ETCD}: etcd does not report them"] * any(not each.is_actd for each in readings[-1].answering)
     gaps += [f"the clients of {each.name}: {each.error}" for each in readings[-1].answering if each.error]
     gaps += ["other users' clients: only root sees them"] * any(
@@ -185,6 +190,7 @@ def _write_bundle(path: Path, readings: list[Reading], findings: list[Finding]) 
                 "time": reading.time,
                 **_summary(reading),
                 "status": {each.name: each.status.model_dump() for each in reading.members if each.status},
+                "state": {each.name: each.state.model_dump() for each in reading.answering},
                 "metrics": {each.name: dict(each.metrics) for each in reading.members if each.metrics},
             }
             for reading in readings

@@ -144,9 +144,9 @@ async def _read_backup(
     """Read it with the user's own access to the bucket: a member that served it would bypass the roles of that time."""
     own_url, timeline = "", 0
     with contextlib.suppress(ActdError):
-        metrics = await client.metrics()
-        own_url = "".join(each.labels["url"] for each in metrics.get("actd_backup_info", ()))
-        timeline = sum(int(each.labels["timeline"], 16) for each in metrics.get("actd_timeline_info", ()))
+        status = await client.member_status()
+        own_url = status.backup_settings.url if status.backup_settings else ""
+        timeline = int(status.timeline.timeline, 16) if status.timeline else 0
     url = url or own_url
     if not url:
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
@@ -183,11 +183,11 @@ async def _written_generation(client: AsyncClient) -> int:
     """Return the generation whose files the leader has found to fit its log. After a rollback they may not."""
     async with Doctor(client) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
-    if leader is None or not (began_ms := leader.value("actd_backup_generation")):
+    if leader is None or not (began_ms := leader.state.backup.generation):
         problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
         remedy = "unless the disks were rolled back, use --no-rollback"
         raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
-    return int(began_ms)
+    return began_ms
 
 
 def _print_plan(plan: Undo, lines: int | None) -> None:

@@ -1,35 +1,25 @@
-"""What the leader's metrics say of the continuous backup."""
+"""What the leader says of the continuous backup."""
 
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import Final
 
 from actd.doctor.reading import Reading
 from actd.units import duration_text
+from protocol.documents.status import BackupProgress
 
 LATE_S: Final = 10
 FIRST_COPY_S: Final = 1800
 """A first copy can take this long. A bucket that hangs from the start looks the same, and fails nothing."""
 
 
-class BackupState(NamedTuple):
-    """Times are Unix times. A field is None if there is no such thing yet, or no leader that knows it."""
+class BackupState(BackupProgress):
+    """The place of the backup, and its progress if a leader answers."""
 
     url: str
-    from_revision: int | None
-    from_time: float | None
-    to_revision: int | None
-    to_time: float | None
-    lag_s: float | None
-    gap_time: float | None
-    """The last moment that is restorable before the latest gap, which ends at `from_time`."""
-    failing: list[str]
-    verified_time: float | None
-    has_failed_verification: bool
-    interval_s: float
 
     @property
     def is_late(self) -> bool:
-        return (self.lag_s or 0) > LATE_S + self.interval_s - 1
+        return (self.lag_s or 0) > LATE_S + (self.interval_s or 1) - 1
 
     @property
     def restorable_text(self) -> str:
@@ -63,22 +53,5 @@ def time_text(unix_s: float) -> str:
 def backup_state(reading: Reading) -> BackupState | None:
     """Return None if no member that answers has a backup in its settings."""
     members = sorted(reading.answering, key=lambda each: each is not reading.leader)
-    urls = [labels["url"] for each in members for labels in each.labels("actd_backup_info")]
-    if not urls:
-        return None
-    first = members[0]  # only a leader has the other metrics
-    revisions = [first.value("actd_backup_restorable_revision", end=end) for end in ("from", "to")]
-    from_revision, to_revision = (None if each is None else int(each) for each in revisions)
-    return BackupState(
-        urls[0],
-        from_revision,
-        first.value("actd_backup_restorable_timestamp_seconds", end="from"),
-        to_revision,
-        first.value("actd_backup_restorable_timestamp_seconds", end="to"),
-        first.value("actd_backup_lag_seconds"),
-        first.value("actd_backup_gap_timestamp_seconds"),
-        sorted(labels["task"] for labels in first.labels("actd_backup_failing")),
-        first.value("actd_backup_verified_timestamp_seconds"),
-        bool(first.value("actd_backup_verification_failed")),
-        first.value("actd_backup_interval_seconds") or 1,
-    )
+    urls = [each.state.backup_settings.url for each in members if each.state.backup_settings]
+    return BackupState(url=urls[0], **dict(members[0].state.backup)) if urls else None

@@ -1,6 +1,6 @@
 """`Doctor` reads all members at once, and remembers as much of the past as the findings need.
 
-It changes nothing in the cluster. Its facts are metrics, which need neither a quorum nor a login.
+It changes nothing in the cluster. Its facts are the members' `MemberStatus`, which needs neither a quorum nor a login.
 """
 
 import asyncio
@@ -17,7 +17,9 @@ from actd.aio import AsyncClient
 from actd.doctor.findings import Finding, diagnose
 from actd.doctor.reading import MemberReading, Reading
 from actd.errors import ActdError
+from actd.metrics import Metrics
 from actd.results import Member
+from protocol.documents.status import MemberStatus
 from protocol.documents.usage import TOP, TopRequest
 
 TIMEOUT_S: Final = 5.0
@@ -32,7 +34,8 @@ FORECAST_S_MAX: Final = 30 * 86400
 class Doctor:
     """Examines the cluster of a client, which stays the caller's. `timeout_s` limits each request."""
 
-    def __init__(self, client: AsyncClient, timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(self, client: AsyncClient, timeout_s: float = TIMEOUT_S, *, with_metrics: bool = False) -> None:
+        self._with_metrics = with_metrics
         self._client = client
         self._timeout_s = timeout_s
         self._members: tuple[Member, ...] = ()
@@ -75,7 +78,7 @@ class Doctor:
             found = await self._read_endpoints(self._client.endpoints)
         reading = Reading(time.time(), tuple(sorted(found, key=lambda each: each.name)), error, tuple(strangers))
         self._readings.append(reading)
-        self._sizes.append((time.monotonic(), {each.name: each.size_bytes for each in reading.answering}))
+        self._sizes.append((time.monotonic(), {each.name: each.state.size_bytes for each in reading.answering}))
         return reading
 
     def findings(self) -> list[Finding]:
@@ -109,15 +112,19 @@ class Doctor:
     async def _read_members(self, members: tuple[Member, ...], with_clients: bool) -> list[MemberReading]:
         return await asyncio.gather(*(self._read_member(member, with_clients) for member in members))
 
+    async def _read_state(self, client: AsyncClient) -> tuple[MemberStatus, Metrics | None]:
+        state = await client.member_status(timeout_s=self._timeout_s)
+        return state, await client.metrics(timeout_s=self._timeout_s) if self._with_metrics else None
+
     async def _read_member(self, member: Member, with_clients: bool) -> MemberReading:
         client, timeout_s = self._clients.get(member.id), self._timeout_s
         if client is None:
             return MemberReading(member, error="no endpoint of it answers" if member.name else "it was never started")
         try:
-            found = MemberReading(member, await client.metrics(timeout_s=timeout_s))
+            found = MemberReading(member, *await self._read_state(client))
         except ActdError as error:
             return MemberReading(member, error=str(error))
-        if not found.value("etcd_server_id", server_id=found.id):
+        if found.state.id != found.id:
             return MemberReading(member, error=f"it does not answer at {client.endpoints[0]}, but something else does")
         try:
             found = replace(found, status=await client.status(timeout_s=timeout_s))
@@ -125,14 +132,14 @@ class Doctor:
                 async with client.documents(TOP, TopRequest(seconds=LOAD_S), timeout_s=LOAD_S + timeout_s) as tops:
                     async for top in tops:
                         found = replace(found, load=top)
-                if found.value("etcd_debugging_mvcc_slow_watcher_total"):
+                if found.state.slow_watchers:
                     found = replace(found, clients=await usage.clients(client))
         except ActdError as error:
             return replace(found, error=str(error))
         return found
 
     async def _read_endpoints(self, endpoints: Sequence[str]) -> list[MemberReading]:
-        """Return the members that the metrics of these endpoints name, without their names.
+        """Return the members that these endpoints know, without their names.
 
         This is all that is left if the member list needs a login, which needs a quorum.
         """
@@ -141,14 +148,13 @@ class Doctor:
         async def read(endpoint: str) -> None:
             with contextlib.suppress(ActdError):
                 async with self._client.at(endpoint) as client:
-                    metrics = await client.metrics(timeout_s=self._timeout_s)
-                for peer in metrics.get("etcd_network_known_peers", ()):
-                    other = Member(id=int(peer.labels["Remote"], 16))
+                    state, metrics = await self._read_state(client)
+                for peer in state.known_peers:
+                    other = Member(id=int(peer, 16))
                     found.setdefault(other.id, MemberReading(other, error="none of the endpoints is its own"))
-                for own in metrics.get("etcd_server_id", ()):
-                    is_learner = bool(metrics.value("etcd_server_is_learner"))
-                    member = Member(id=int(own.labels["server_id"], 16), client_urls=(endpoint,), is_learner=is_learner)
-                    found[member.id] = MemberReading(member, metrics)
+                if state.id:
+                    member = Member(id=int(state.id, 16), client_urls=(endpoint,), is_learner=state.is_learner)
+                    found[member.id] = MemberReading(member, state, metrics)
 
         await asyncio.gather(*map(read, endpoints))
         return list(found.values())
@@ -156,8 +162,6 @@ class Doctor:
 
 def _of_other_timelines(members: Sequence[MemberReading], endpoints: Sequence[str]) -> list[MemberReading]:
     """Return the members that serve another timeline than all at the endpoints: what they say is of another cluster."""
-    serving = [
-        (each, own["timeline"]) for each in members if each.has_leader for own in each.labels("actd_timeline_info")
-    ]
+    serving = [(each, own.timeline) for each in members if each.state.has_leader and (own := each.state.timeline)]
     meant = {timeline for each, timeline in serving if set(each.member.client_urls) & set(endpoints)}
     return [each for each, timeline in serving if timeline not in meant] if len(meant) == 1 else []

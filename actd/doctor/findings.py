@@ -7,7 +7,7 @@ until somebody dismisses them.
 
 import shlex
 import statistics
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import permutations
 from typing import Final, Literal, NamedTuple
@@ -15,6 +15,7 @@ from typing import Final, Literal, NamedTuple
 from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
 from actd.doctor.reading import SILENT_S, MemberReading, Reading
 from actd.units import duration_text, size_text
+from protocol.documents.status import DisputedHash, OtherTimeline
 from protocol.documents.usage import OTHERS, Load, key_text
 from protocol.urls import parse_url
 
@@ -125,19 +126,18 @@ def _passing(reading: Reading) -> Iterator[Finding]:
 
 def _feeders(reading: Reading) -> Iterator[Finding]:
     commands = ("actd migrate status", "actd standby status")
-    feeding = [each for each in reading.answering if each.value("actd_feeder_lag_seconds") is not None]
-    if not feeding and reading.info("actd_following"):
+    feeding = [(each, each.state.feeder) for each in reading.answering if each.state.feeder]
+    if not feeding and reading.newest.is_following:
         evidence = "It refuses writes, and no member that answers has a running feeder."
         remedy = "Run one of these on a member:"
         yield Finding("source", "bad", "The cluster is a copy that follows nothing", evidence, remedy, commands)
-    for member in feeding:
-        lag_s, problems = member.value("actd_feeder_lag_seconds") or 0, member.value("actd_feeder_problems")
+    for member, feeder in feeding:
         remedy = f"Run one of these on {member.name}:"
-        if problems:
+        if feeder.problems:
             evidence = "Its log has the reason, as feeder_problem."
             yield Finding("source", "bad", f"The feeder of {member.name} has a problem", evidence, remedy, commands)
-        elif lag_s > SOURCE_LAG_S:
-            evidence = f"It may lack the last {duration_text(lag_s)}."
+        elif feeder.lag_s > SOURCE_LAG_S:
+            evidence = f"It may lack the last {duration_text(feeder.lag_s)}."
             yield Finding("source", "warn", "The cluster is behind its source", evidence, remedy, commands)
 
 
@@ -165,28 +165,27 @@ def tolerance_text(reading: Reading) -> str:
 def _absent(reading: Reading) -> Iterator[Finding]:
     absent = [each for each in reading.members if not each.answers]
     down = [each for each in absent if not reading.works(each)]
-    waiting = {
-        labels["member"]: labels for each in reading.members for labels in each.labels("actd_repair_waiting_info")
-    }
+    waiting = {repair.member: repair for each in reading.members for repair in each.state.waiting_repairs}
+    causes = {member: repair.cause for member, repair in waiting.items()}
     lost = [each for each in down if each in reading.voters]
     has_majority = len(reading.voters) - len(lost) > len(reading.voters) // 2
     if not has_majority and reading.leader is None:
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
         remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
         first_steps: tuple[str, ...] = ("actd recover",)
-        if replaced := [each for each in lost if waiting.get(each.id, {}).get("cause") == "removed"]:
+        if replaced := [each for each in lost if causes.get(each.id) == "removed"]:
             evidence += f" {_names(replaced)} run on directories that a repair has replaced by newer ones."
             remedy, first_steps = "Start all members on their latest directories, which can be below a mount point.", ()
-        elif emptied := [each for each in lost if waiting.get(each.id, {}).get("cause") == "empty"]:
+        elif emptied := [each for each in lost if causes.get(each.id) == "empty"]:
             evidence += f" {_names(emptied)} run on empty directories."
             remedy = "Check that their volumes are mounted. Only if that data is gone for good, run this on a survivor:"
         yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, first_steps)
-    held = {labels["member"] for labels in reading.info("actd_repair_held_info")}
+    held = {each.member for each in reading.newest.held_repairs}
     for each in absent:
         if each.id in held:
             yield _held(each, reading)
         elif repair := waiting.get(each.id):
-            evidence = f"Cause: {repair['cause']}. It waits for {repair['waits_for']}."
+            evidence = f"Cause: {repair.cause}. It waits for {repair.waits_for}."
             yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, "It goes on by itself.")
         elif each in down:
             evidence = f"{_sentence(each.error)} {tolerance_text(reading)}"
@@ -216,19 +215,19 @@ def _held(member: MemberReading, reading: Reading) -> Finding:
 
 
 def _lost_disks(reading: Reading) -> Iterator[Finding]:
-    for each in reading.info("actd_repair_lost_disk_info"):
+    for each in reading.newest.lost_disks:
         evidence = "It has started with an empty or older directory, and gets the data from the others."
         remedy = (
             "If you have not replaced its disk, check that its volume is mounted. For an hour, the next such member "
             "waits for you; then this finding ends."
         )
-        yield Finding("lost_disk", "warn", f"{each['name']} has lost its disk", evidence, remedy)
+        yield Finding("lost_disk", "warn", f"{each.name} has lost its disk", evidence, remedy)
 
 
 def _deleted_log(member: MemberReading) -> Iterator[Finding]:
-    for each in member.labels("actd_log_deleted_info"):
+    if directory := member.state.deleted_directory:
         evidence = (
-            f"Its log is no longer in {each['directory']}, which was emptied, replaced or mounted over. What it has, "
+            f"Its log is no longer in {directory}, which was emptied, replaced or mounted over. What it has, "
             "and what it writes, ends with its processes."
         )
         remedy = "Save the keys at once. Then restart such members one by one, each when the last is ready:"
@@ -237,9 +236,9 @@ def _deleted_log(member: MemberReading) -> Iterator[Finding]:
 
 
 def _unshared(member: MemberReading) -> Iterator[Finding]:
-    for each in member.labels("actd_unshared_writes_info"):
-        folder = shlex.quote(each["folder"])
-        evidence = f"A repair has moved its old data to {each['folder']}. Those writes can be acknowledged ones."
+    for each in member.state.unshared_folders:
+        folder = shlex.quote(each)
+        evidence = f"A repair has moved its old data to {each}. Those writes can be acknowledged ones."
         evidence += " If a hash check has outvoted that store, it is probably wrong: then only compare, and dismiss it."
         remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
         steps = (
@@ -252,33 +251,33 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
 
 
 def _awaited(reading: Reading) -> Iterator[Finding]:
-    for each in reading.info("actd_repair_awaited_info"):
+    for each in reading.newest.awaited:
         evidence = f"A recovery or a restore has gone on without it. {tolerance_text(reading)}"
         remedy = (
             "Start it with its usual command, and it joins again; one that has never started needs `etcdctl member "
             "add`. Only if its machine is gone for good:"
         )
-        steps = (f"etcdctl member remove {each['member']}",)
-        if each in reading.info("actd_repair_held_info"):
-            evidence += f" With an empty directory it waits for `actdctl repair allow {each['member']}`."
-        yield Finding("not_returned", "warn", f"{each['name']} has not returned", evidence, remedy, steps)
+        steps = (f"etcdctl member remove {each.member}",)
+        if each in reading.newest.held_repairs:
+            evidence += f" With an empty directory it waits for `actdctl repair allow {each.member}`."
+        yield Finding("not_returned", "warn", f"{each.name} has not returned", evidence, remedy, steps)
 
 
 def _second_cluster(reading: Reading) -> Iterator[Finding]:
     for each in reading.strangers:
-        if each.has_leader and each.id not in [member.id for member in reading.members]:
+        if each.state.has_leader and each.id not in [member.id for member in reading.members]:
             evidence = f"It is member {each.id}, which has a leader and is not in the member list of the others."
             title = f"{each.member.client_urls[0]} is another cluster"
             yield Finding("two_clusters", "bad", title, evidence, _TWO_CLUSTERS)
-    serving = [each for each in (*reading.answering, *reading.strangers) if each.has_leader]
-    names = {own["timeline"]: each.name for each in serving for own in each.labels("actd_timeline_info")}
-    if len(names) > 1 and not any(each.labels("actd_timeline_other_info") for each in serving):
+    serving = [each for each in (*reading.answering, *reading.strangers) if each.state.has_leader]
+    names = {own.timeline: each.name for each in serving if (own := each.state.timeline)}
+    if len(names) > 1 and not any(each.state.other_timelines for each in serving):
         evidence = f"They serve different timelines: {', '.join(f'{name} {id_}' for id_, name in names.items())}."
         yield Finding("two_clusters", "bad", "The members are of different clusters", evidence, _TWO_CLUSTERS)
 
 
 def _called(member: MemberReading, now: float) -> Iterator[Finding]:
-    if now - (member.value("actd_peer_other_cluster_timestamp_seconds") or 0) < CALLED_S:
+    if now - (member.state.other_cluster_time or 0) < CALLED_S:
         evidence = (
             "A member with other CAs has called it within ten minutes; its log has the address, as peer_tls_refused. "
             "That cluster can have the real data."
@@ -292,8 +291,8 @@ def _called(member: MemberReading, now: float) -> Iterator[Finding]:
 
 def _diverged(reading: Reading) -> Iterator[Finding]:
     for member in [*reading.answering, *reading.strangers]:
-        for each in member.labels("actd_log_diverged_info")[:1]:
-            evidence = f"It ignores member {each['member']}: {each['reason']}. Both can have acknowledged writes."
+        for each in member.state.diverged[:1]:
+            evidence = f"It ignores member {each.member}: {each.reason}. Both can have acknowledged writes."
             remedy = (
                 "A directory was rolled back or cloned. Decide which side is right, and stop the other one. Save its "
                 "data as below, move its directories away, and start it again. Restart the member that has "
@@ -304,32 +303,30 @@ def _diverged(reading: Reading) -> Iterator[Finding]:
 
 
 def _timelines(reading: Reading) -> Iterator[Finding]:
-    heard: dict[tuple[str, str], list[tuple[MemberReading, dict[str, str]]]] = {}
+    heard: dict[tuple[str, str], list[tuple[MemberReading, OtherTimeline]]] = {}
     for member in [*reading.answering, *reading.strangers]:
-        for own in member.labels("actd_timeline_info"):
-            if own["state"] in _OWN_STATES:
-                title, evidence, remedy, steps = _OWN_STATES[own["state"]]
+        if own := member.state.timeline:
+            if own.state in _OWN_STATES:
+                title, evidence, remedy, steps = _OWN_STATES[own.state]
                 yield Finding("timeline", "bad", f"{member.name} {title}", evidence, remedy, steps)
-            for other in member.labels("actd_timeline_other_info"):
-                heard.setdefault((own["timeline"], other["timeline"]), []).append((member, other))
+            for other in member.state.other_timelines:
+                heard.setdefault((own.timeline, other.timeline), []).append((member, other))
     for (own_id, other_id), views in heard.items():
         if (other_id, own_id) in heard and other_id < own_id:
             continue  # both sides have answered
-        here, other = _names(member for member, _ in views), max(views, key=lambda each: each[0].applied)[1]
-        parted = (
-            f"They parted after entry {other['parted_at']}. Since then" if other["parted_at"] else "They are unrelated;"
-        )
+        here, other = _names(member for member, _ in views), max(views, key=lambda each: each[0].state.applied)[1]
+        parted = f"They parted after entry {other.parted_at}. Since then" if other.parted_at else "They are unrelated;"
         evidence = (
-            f"Timeline {own_id} is that of {here}, and {other_id} ({other['origin']}) that of {other['member']} at "
-            f"{other['peer_urls']}. {parted} the first has {other['own_writes']} writes, and the second "
-            f"{other['their_writes']}."
+            f"Timeline {own_id} is that of {here}, and {other_id} ({other.origin}) that of {other.member} at "
+            f"{other.peer_urls}. {parted} the first has {other.own_writes} writes, and the second "
+            f"{other.their_writes}."
         )
         remedy = (
             "If one of them is a drill, stop it. Or choose one, on a member of the side that is to give up its data:"
         )
         steps = ("actd timeline keep TIMELINE",)
-        is_split = other["address"] == "member" and (other["state"] == "serving" or not other["parted_at"])
-        if other["foreign_cluster"]:
+        is_split = other.address == "member" and (other.state == "serving" or not other.parted_at)
+        if other.foreign_cluster:
             remedy = (
                 "The other one has another cluster id, so no repair joins them. Remove no member. Find out on which "
                 "side a volume is not mounted, a machine is forgotten, or a snapshot was restored with other members. "
@@ -340,7 +337,7 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
 
 
 def _leadership(reading: Reading) -> Iterator[Finding]:
-    lacking = [each for each in reading.answering if not each.has_leader]
+    lacking = [each for each in reading.answering if not each.state.has_leader]
     remedy = "Check that the members reach each other's peer URLs, and look at their logs."
     if len(lacking) < len(reading.answering):
         for each in lacking:
@@ -352,7 +349,7 @@ def _leadership(reading: Reading) -> Iterator[Finding]:
 
 def _behind(member: MemberReading, before: Reading, now: Reading) -> Iterator[Finding]:
     """A number of entries says nothing without their rate, so a member is behind if it lacks what is seconds old."""
-    if member.applied < max(each.applied for each in before.answering) and now.works(member):
+    if member.state.applied < max(each.state.applied for each in before.answering) and now.works(member):
         age = duration_text(now.time - before.time)
         evidence = f"It lacks {now.lag(member):,} entries, also some that others had applied {age} ago."
         remedy = "It may be catching up after a restart. If this lasts, check its disk, its processor and its link."
@@ -361,7 +358,7 @@ def _behind(member: MemberReading, before: Reading, now: Reading) -> Iterator[Fi
 
 def _links(reading: Reading) -> Iterator[Finding]:
     for one, other in permutations(reading.answering, 2):
-        silence_s, back_s = other.silence_s(one), one.silence_s(other)
+        silence_s, back_s = other.link(one).silence_s, one.link(other).silence_s
         if silence_s is None or back_s is None:
             continue
         address = ", ".join(other.member.peer_urls) or "its peer URL"
@@ -370,8 +367,8 @@ def _links(reading: Reading) -> Iterator[Finding]:
             evidence += ", but the other direction works." if back_s < SILENT_S else "."
             remedy = f"Let {one.name} connect to {address}: check firewalls, routes and the members' certificates."
             yield Finding("broken_link", "bad", f"{one.name} does not reach {other.name}", evidence, remedy)
-        round_trip_s = one.value("actd_peer_shortest_round_trip_seconds", member=other.id) or 0
-        timeout_s = one.value("actd_election_timeout_seconds") or 0
+        round_trip_s = one.link(other).round_trip_s or 0
+        timeout_s = one.state.election_timeout_s
         needed_s = round_trip_s * ROUND_TRIPS_PER_ELECTION_TIMEOUT
         if needed_s > timeout_s and one.name < other.name:
             evidence = f"Round trips take {duration_text(round_trip_s)}; the election timeout is {timeout_s:g} s."
@@ -382,12 +379,12 @@ def _links(reading: Reading) -> Iterator[Finding]:
 
 
 def _elections(reading: Reading) -> Iterator[Finding]:
-    changes = max(each.value("actd_recent_leader_changes") or 0 for each in reading.answering)
+    changes = max(each.state.recent_leader_changes for each in reading.answering)
     # A restart of one member after the other can move the leadership once for each.
     if changes > max(LEADER_CHANGES_MAX, len(reading.voters)):
         evidence = f"The leader has changed {changes:.0f} times in ten minutes, and each time requests wait."
         remedy = "Look for a slow disk, a slow link or a busy processor. If they must stay, raise the timeout:"
-        timeout_s = max(each.value("actd_election_timeout_seconds") or 0 for each in reading.answering)
+        timeout_s = max(each.state.election_timeout_s for each in reading.answering)
         flags = f"actd --election-timeout={timeout_s * 2000:.0f} ..."
         yield Finding("elections", "warn", "Frequent elections", evidence, remedy, (flags,))
 
@@ -396,8 +393,8 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
     """A clock is wrong if it differs from that of each member that has compared it, so that the odd one is named."""
     differing: dict[str, list[float]] = {}
     for one, other in permutations(reading.members, 2):
-        ahead_s = one.value("actd_peer_clock_offset_seconds", member=other.id)
-        error_s = (one.value("actd_peer_shortest_round_trip_seconds", member=other.id) or 0) / 2
+        ahead_s = one.link(other).clock_ahead_s
+        error_s = (one.link(other).round_trip_s or 0) / 2
         if ahead_s is not None:
             differing.setdefault(other.name, []).append(ahead_s if abs(ahead_s) - error_s > CLOCK_SKEW_S else 0)
     odd = {name: found for name, found in differing.items() if all(found)}
@@ -407,12 +404,10 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
         remedy = "Certificates, tokens and the times in logs depend on it. On its machine:"
         yield Finding("clock", "warn", f"The clock of {name} differs", evidence, remedy, ("timedatectl set-ntp true",))
     member = reading.leader or reading.answering[0]
-    first, last = (member.value("actd_time_doubtful_revision", end=end) or 0 for end in ("from", "to"))
-    until = member.value("actd_time_doubtful_until_timestamp_seconds")
-    jumped = member.value("actd_time_jumped_timestamp_seconds")
-    if until is not None and 0 < first <= last and (not until or reading.time - until < DAY_S):
-        evidence = f"The revisions {first:.0f} to {last:.0f} have no sure time. That follows a recovery or a restore, "
-        evidence += "a jump of a clock, or clocks that do not agree."
+    doubt, jumped = member.state.doubt, member.state.jumped_time
+    if doubt and 0 < doubt.first <= doubt.last and (not (until := doubt.until_time) or reading.time - until < DAY_S):
+        evidence = f"The revisions {doubt.first} to {doubt.last} have no sure time. That follows a recovery or a "
+        evidence += "restore, a jump of a clock, or clocks that do not agree."
         evidence += f" Times are right again since {time_text(until)}." if until else " No sure time has followed yet."
     elif jumped and reading.time - jumped < DAY_S:
         evidence = f"The members' time has jumped to {time_text(jumped)}."
@@ -438,12 +433,11 @@ def _setup(reading: Reading) -> Iterator[Finding]:
         remedy = "Finish the upgrade: restart the older members with the new release, one after the other."
         yield Finding("mixed_versions", "warn", "Mixed versions", evidence, remedy, ("actdctl status",))
         return
-    for cluster in reading.info("actd_cluster_version_info"):
-        newest = reading.info("actd_build_info")[0]["newest_version"]
-        if cluster["held"] == "true" and cluster["version"] != newest:
-            evidence = f"The members can use {newest}, but the cluster version is held at {cluster['version']}."
-            remedy = "If you do not want to go back any more:"
-            yield Finding("held_version", "warn", "An upgrade is held", evidence, remedy, ("actdctl upgrade resume",))
+    cluster, build = reading.newest.cluster_version, reading.newest.build
+    if cluster and build and cluster.held and cluster.version != build.newest_version:
+        evidence = f"The members can use {build.newest_version}, but the cluster version is held at {cluster.version}."
+        remedy = "If you do not want to go back any more:"
+        yield Finding("held_version", "warn", "An upgrade is held", evidence, remedy, ("actdctl upgrade resume",))
 
 
 # --- disks and space -----------------------------------------------------------------------------------
@@ -455,7 +449,7 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         remedy = "See what fills it, delete keys if the history is small, free the space, and clear the alarm:"
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "etcdctl alarm disarm")
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
-    disputes = [each.labels("actd_store_dispute_info") for each in reading.answering]
+    disputes = [each.state.dispute for each in reading.answering]
     if any(disputes):
         yield _dispute(reading, max(disputes, key=len))
     elif "CORRUPT" in reading.alarms:
@@ -465,12 +459,12 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         yield Finding("corrupt", "bad", "The data of a member differs", evidence, remedy, steps)
 
 
-def _dispute(reading: Reading, hashes: list[dict[str, str]]) -> Finding:
+def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
     names = {each.id: each.name for each in reading.members}
     sides: dict[str, list[str]] = {}
     for each in hashes:
-        name, source = (names.get(each[label], each[label]) for label in ("member", "origin"))
-        sides.setdefault(each["hash"], []).append(name if name == source else f"{name} (a copy of {source})")
+        name, source = names.get(each.member, each.member), names.get(each.origin, each.origin)
+        sides.setdefault(each.hash, []).append(name if name == source else f"{name} (a copy of {source})")
     evidence = " against ".join(sorted(" and ".join(sorted(side)) for side in sides.values()))
     if "CORRUPT" not in reading.alarms:
         evidence += ". They answer differently, and no further witness has decided who is right."
@@ -495,12 +489,12 @@ def _dispute(reading: Reading, hashes: list[dict[str, str]]) -> Finding:
 
 
 def _damage(reading: Reading) -> Iterator[Finding]:
-    damaged = {each.id: (each, labels) for each in reading.members for labels in each.labels("actd_store_damaged_info")}
-    repairs = [(each.id, labels) for each in reading.members for labels in each.labels("actd_repair_info")]
-    empty = {member for member, labels in repairs if labels["state"] == "catching_up" and labels["replaced"]}
+    damaged = {each.id: (each, each.state.damage) for each in reading.members if each.state.damage}
+    repairs = {each.id: each.state.repair for each in reading.members if each.state.repair}
+    empty = {member for member, repair in repairs.items() if repair.state == "catching_up" and repair.replaced}
     if damaged and all(each.id in damaged or each.id in empty for each in reading.voters):
         evidence = "The logs are whole, but no voter has a whole store to copy. "
-        evidence += " ".join(f"{each.name}: {labels['reason'].rstrip('.')}." for each, labels in damaged.values())
+        evidence += " ".join(f"{each.name}: {damage.reason.rstrip('.')}." for each, damage in damaged.values())
         remedy = (
             "Keep the data directories: members that `actd recover` has removed can have an older whole store, also in "
             "a folder damaged.N. Or restore the backup (docs/backup.md):"
@@ -508,16 +502,16 @@ def _damage(reading: Reading) -> Iterator[Finding]:
         steps = ("actd backup list URL", "actd restore --help")
         yield Finding("stores_damaged", "bad", "Every member's store is damaged", evidence, remedy, steps)
         return
-    for each, labels in damaged.values():
-        serves = "fails the reads that meet the damage" if labels["usable"] == "true" else "serves no clients"
+    for each, damage in damaged.values():
+        serves = "fails the reads that meet the damage" if damage.usable else "serves no clients"
         state = f"It still votes, and {serves}."
-        severity: Literal["bad", "warn"] = "warn" if labels["repairs"] == "true" else "bad"
+        severity: Literal["bad", "warn"] = "warn" if damage.repairs else "bad"
         if each.refuses_entries:
             state = "It acknowledges no more writes: those that wait for a new store have reached their memory limit."
             severity, state = "bad", f"{state} {tolerance_text(reading)}"
-        evidence = f"{_sentence(labels['reason'].rstrip('.'))} {state}"
-        remedy = f"Its repair waits for {labels['waits_for']}."
-        if failure := labels.get("copy_failure"):
+        evidence = f"{_sentence(damage.reason.rstrip('.'))} {state}"
+        remedy = f"Its repair waits for {damage.waits_for}."
+        if failure := damage.copy_failure:
             remedy += f" The last copy has failed, and is repeated: {failure.rstrip('.')}."
         yield Finding("store_damaged", severity, f"The store of {each.name} is damaged", evidence, remedy)
 
@@ -526,28 +520,28 @@ def scrub_text(reading: Reading) -> str:
     """Return a sentence on when each member has last read its whole store; empty if none reports it."""
     parts = []
     for each in reading.answering:
-        at = each.value("actd_store_scrub_timestamp_seconds")
+        at = each.state.scrub_time
         if at is not None:
-            never = "not yet" if each.value("actd_store_scrub_interval_seconds") else "turned off"
+            never = "not yet" if each.state.scrub_interval_s else "turned off"
             parts.append(f"{each.name} {f'{duration_text(max(0, reading.time - at))} ago' if at else never}")
     return f"Last scrub of the whole store: {', '.join(parts)}." if parts else ""
 
 
 def _scrub(member: MemberReading, now: float) -> Iterator[Finding]:
-    interval_s = member.value("actd_store_scrub_interval_seconds") or 0
-    since = member.value("actd_store_scrub_timestamp_seconds") or 0
-    since = max(since, member.value("process_start_time_seconds") or now)
-    if interval_s and now - since > 2 * max(interval_s, DAY_S) and not member.labels("actd_store_damaged_info"):
+    interval_s = member.state.scrub_interval_s
+    since = member.state.scrub_time or 0
+    since = max(since, member.state.start_time or now)
+    if interval_s and now - since > 2 * max(interval_s, DAY_S) and not member.state.damage:
         evidence = f"No scrub has finished for {duration_text(now - since)}, so damage can go unnoticed."
         remedy = "Its log has the reason, as scrub_failed or snapshot_failed."
         yield Finding("no_scrub", "warn", f"{member.name} does not read its whole store", evidence, remedy)
 
 
 def _slow_disk(member: MemberReading, old: MemberReading | None) -> Iterator[Finding]:
-    took_s = member.value("actd_recent_fsync_seconds") or 0
+    took_s = member.state.recent_fsync_s or 0
     if not member.is_actd and old is not None:
-        names = [f"etcd_disk_wal_fsync_duration_seconds_{part}" for part in ("sum", "count")]
-        total_s, syncs = ((member.value(name) or 0) - (old.value(name) or 0) for name in names)
+        total_s = (member.state.fsyncs_s or 0) - (old.state.fsyncs_s or 0)
+        syncs = (member.state.fsyncs or 0) - (old.state.fsyncs or 0)
         took_s = total_s / syncs if syncs >= 5 else 0
     if took_s > SLOW_FSYNC_S:
         evidence = f"A sync of its log takes {duration_text(took_s)}; a good disk needs less than 10 ms."
@@ -557,7 +551,7 @@ def _slow_disk(member: MemberReading, old: MemberReading | None) -> Iterator[Fin
 
 
 def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
-    name, size, quota = member.name, member.size_bytes, member.quota_bytes
+    name, size, quota = member.name, member.state.size_bytes, member.quota_bytes
     is_soon = full_in_s is not None and full_in_s < 7 * DAY_S
     if is_soon or size > FULL_SHARE * quota > 0:
         evidence = f"Its store has {size_text(size)} of {size_text(quota)}. At the quota, writes are refused"
@@ -567,20 +561,20 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
         yield Finding(
             "quota", severity, f"{name} runs out of quota", evidence, remedy, ("actdctl du", _COMPACT, _DEFRAG)
         )
-    unused = size - (member.value("etcd_mvcc_db_total_size_in_use_in_bytes") or size)
+    unused = size - (member.state.in_use_bytes or size)
     if unused > quota / 2 > 0:
         evidence = f"Compactions have freed {size_text(unused)}, which still count against the quota."
         yield Finding(
             "unused_space", "warn", f"The store of {name} is mostly empty", evidence, "Return it:", (_DEFRAG,)
         )
-    for disk in member.labels("actd_disk_size_bytes"):
-        free, whole = (member.value(f"actd_disk_{what}_bytes", **disk) or 0 for what in ("free", "size"))
+    for disk in member.state.disks:
+        free, whole = disk.free_bytes, disk.size_bytes
         if free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
-            evidence = f"{disk['directory']} has {size_text(free)} of {size_text(whole)} free."
+            evidence = f"{disk.directory} has {size_text(free)} of {size_text(whole)} free."
             remedy = "A full disk stops its member, or all puts. Make room or enlarge the disk; on its machine:"
-            steps = (f"df -h {disk['directory']}",)
+            steps = (f"df -h {disk.directory}",)
             yield Finding("disk_full", "bad", f"The disk of {name} is nearly full", evidence, remedy, steps)
-    files, limit = member.value("process_open_fds") or 0, member.value("process_max_fds") or 0
+    files, limit = member.state.open_files, member.state.open_files_max
     if files > FULL_SHARE * limit > 0:
         evidence = f"It has {files:.0f} of {limit:.0f}. At the limit, connections are refused."
         remedy = "Raise LimitNOFILE of its systemd unit, or before its start:"
@@ -589,16 +583,14 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
 
 def _history(reading: Reading) -> Iterator[Finding]:
     member = reading.leader or reading.answering[0]
-    revision, compacted, keys, compacted_at = (
-        max(0, member.value(f"etcd_debugging_mvcc_{name}") or 0)
-        for name in ("current_revision", "compact_revision", "keys_total", "db_compaction_last")
-    )
-    revisions, in_use = revision - compacted, member.value("etcd_mvcc_db_total_size_in_use_in_bytes") or 0
+    state = member.state
+    compacted, keys, in_use = max(0, state.compacted), state.key_count, state.in_use_bytes
+    revisions = state.revision - compacted
     is_large = revisions > HISTORY_REVISIONS or in_use > HISTORY_SHARE * member.quota_bytes > 0
     # A client such as Kubernetes may compact, and etcd does not tell whether it will: so they get a day.
-    is_automatic = member.value("actd_auto_compaction_enabled")
-    is_old = reading.time - max(compacted_at, member.value("process_start_time_seconds") or 0) > DAY_S
-    is_neglected = not is_automatic and (is_old or (is_automatic == 0 and not compacted))
+    is_automatic = member.state.has_auto_compaction
+    is_old = reading.time - max(state.compacted_time, state.start_time) > DAY_S
+    is_neglected = not is_automatic and (is_old or (is_automatic is False and not compacted))
     if is_large and is_neglected and revisions > REVISIONS_PER_KEY * keys:
         evidence = f"The store keeps {revisions:,.0f} revisions of {keys:,.0f} keys, {size_text(in_use)} in all."
         remedy = "Drop the history now, and start all members with automatic compaction:"
@@ -610,7 +602,7 @@ def _history(reading: Reading) -> Iterator[Finding]:
 
 
 def _ports(member: MemberReading) -> Iterator[Finding]:
-    ports = [(each["port"], each["address"], each["security"]) for each in member.labels("actd_exposed_port_info")]
+    ports = [(each.port, each.address, each.security) for each in member.state.exposed_ports]
     if not member.is_actd:  # etcd tells only what it advertises
         for port, urls in (("client", member.member.client_urls), ("peer", member.member.peer_urls)):
             addresses = [parse_url(url) for url in urls if url.startswith("http://")]
@@ -622,7 +614,7 @@ def _ports(member: MemberReading) -> Iterator[Finding]:
             "no_tls", "warn", f"{member.name} has ports without TLS", evidence, remedy, ("actd keygen --help",)
         )
     anonymous = [(port, address) for port, address, security in ports if security != "mutual"]
-    if (clients := [at for port, at in anonymous if port != "peer"]) and member.value("actd_auth_enabled") == 0:
+    if (clients := [at for port, at in anonymous if port != "peer"]) and member.state.has_auth is False:
         evidence = f"Whoever reaches {' or '.join(clients)} can read and delete all keys."
         remedy = "Give the applications users and roles (docs/security.md), then:"
         steps = ("etcdctl user add root", "etcdctl user grant-role root root", "etcdctl auth enable")
@@ -634,11 +626,11 @@ def _ports(member: MemberReading) -> Iterator[Finding]:
 
 
 def _rotation(reading: Reading) -> Iterator[Finding]:
-    if unfinished := [each for each in reading.answering if each.value("actd_tls_rotation_unfinished")]:
+    if unfinished := [each for each in reading.answering if each.state.is_rotating]:
         evidence = f"The replaced authority is still trusted at {_names(unfinished)}, and users cannot renew there."
         remedy = "With all members up, run it again on one of them; after a theft, with --grace 0s:"
         yield Finding("rotation", "bad", "A rotation has not finished", evidence, remedy, ("actd rotate",))
-    if damaged := [each for each in reading.answering if each.value("actd_tls_authorities_damaged")]:
+    if damaged := [each for each in reading.answering if each.state.has_damaged_cas]:
         evidence = "No certificate is renewed there, and no rotation or join works."
         remedy = "Copy pki/authorities.json from another member. An only member makes new ones:"
         title, steps = f"The authorities of {_names(damaged)} are damaged", ("actd rotate --grace 0s",)
@@ -646,19 +638,16 @@ def _rotation(reading: Reading) -> Iterator[Finding]:
 
 
 def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
-    metric = "actd_tls_certificate_expiry_timestamp_seconds"
-    for file in {labels["file"]: labels for labels in member.labels(metric)}.values():
-        end = member.value(metric, **file) or 0
-        is_overdue = member.value("actd_tls_certificate_renewal_overdue")
-        renews = file["renews"] == "true"
+    for file in {each.file: each for each in member.state.certificates}.values():
+        end, renews, is_overdue = file.expiry_time, file.renews, member.state.is_renewal_overdue
         if end > now and not (is_overdue if renews else end - now < CERTIFICATE_DAYS * DAY_S):
             continue
         when = f"ends in {duration_text(end - now)}" if end > now else "has ended"
-        evidence = f"{file['file']} {when}: {datetime.fromtimestamp(end, UTC):%Y-%m-%d %H:%M} UTC."
+        evidence = f"{file.file} {when}: {datetime.fromtimestamp(end, UTC):%Y-%m-%d %H:%M} UTC."
         steps: tuple[str, ...]
         if renews:
             remedy, steps = "Its renewal fails, and its log says why.", ()
-        elif file["use"] == "ca":
+        elif file.use == "ca":
             remedy, steps = "Replace the authority. In a cluster from `actd init`:", ("actd rotate",)
         else:
             remedy, steps = "Replace the file; the member loads it without a restart:", ("actd keygen --help",)
@@ -669,19 +658,19 @@ def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
 # --- the backup ----------------------------------------------------------------------------------------
 
 
-def _backup_settings(member: MemberReading) -> str:
-    pairs = [pair for labels in member.labels("actd_backup_info") for pair in labels.items()]
-    return ", ".join(f"{name} {value or 'none'}" for name, value in pairs) or "no backup"
+def _backup_settings(member: MemberReading) -> dict[str, str]:
+    settings = member.state.backup_settings or ()
+    return {name: str(value) or "none" for name, value in settings if value is not None}
 
 
 def _backup(reading: Reading) -> Iterator[Finding]:
     state = backup_state(reading)
     if state is None:
         return
-    settings = [each.labels("actd_backup_info") for each in reading.answering if each in reading.voters]
-    pairs = {pair for each in settings for labels in each for pair in labels.items()}  # release 0.3 has fewer labels
-    if len(pairs) > len(dict(pairs)) or len(set(map(bool, settings))) > 1:
-        shown = [f"{each.name}: {_backup_settings(each)}" for each in reading.answering if each in reading.voters]
+    settings = {each.name: _backup_settings(each) for each in reading.answering if each in reading.voters}
+    pairs = {pair for each in settings.values() for pair in each.items()}  # release 0.3 reports fewer
+    if len(pairs) > len(dict(pairs)) or len(set(map(bool, settings.values()))) > 1:
+        shown = [f"{name}: {', '.join(map(' '.join, each.items())) or 'no backup'}" for name, each in settings.items()]
         evidence = f"Whichever leads writes it with its own settings. {'; '.join(shown)}."
         remedy = "Give every member the same settings for the backup, and restart them one by one."
         severity: Literal["bad", "warn"] = "bad" if state.lag_s is None and reading.leader else "warn"
@@ -705,17 +694,17 @@ def _backup(reading: Reading) -> Iterator[Finding]:
 
 def _backup_place(reading: Reading, url: str) -> Iterator[Finding]:
     listing = (f"actd backup list {url}",)
-    if blind := [each for each in reading.answering if each.value("actd_backup_failing", task="check")]:
+    if blind := [each for each in reading.answering if "check" in each.state.backup.failing]:
         evidence = "As leader it would write elsewhere, or not at all. Its log has the reason, as backup_failed."
         remedy = "Give it the same endpoint and credentials. All members must share a directory."
         yield Finding("backup_unseen", "bad", f"The backup is not seen by {_names(blind)}", evidence, remedy)
     leader = reading.leader or reading.answering[0]
-    vanished = leader.value("actd_backup_vanished_timestamp_seconds")
+    vanished = leader.state.backup.vanished_time
     if vanished and reading.time - vanished < DAY_S:
         evidence = f"At {time_text(vanished)} files were found missing or damaged. A new copy follows if it is needed."
         remedy = "Unless you have changed the URL: find out what deletes files, such as a lifecycle rule. What is left:"
         yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
-    if leader.value("actd_backup_branches"):
+    if leader.state.backup.branches:
         evidence = "A restore will ask which is meant. With restore_at_start, a stopped cluster will not start."
         remedy = "Give a drill another URL. Delete no branch unseen: it can have this cluster's past, or later writes:"
         yield Finding("backup_branch", "warn", "The backup has another branch", evidence, remedy, listing)

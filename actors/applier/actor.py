@@ -36,6 +36,7 @@ from actors.runtime.scheduler import Scheduler, Share, Task, Timer
 from config.cluster import ClusterConfig
 from protocol.commands import decode_batch
 from protocol.damage import Damage
+from protocol.documents.status import DoubtfulTimes
 from protocol.entries import Entry, without_time
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, StoreDamaged
 from protocol.message import LocalMessage, Message
@@ -195,12 +196,10 @@ def measure_store(
     counters["etcd_mvcc_delete_total"] += store.leases.counters["deletes"]
     counters["etcd_debugging_mvcc_db_compaction_keys_total"] = store.counters["compacted_revisions"]
     counters.update(store.v2.counters)
+    metrics.status.doubt = None
     if store.doubts and (doubt := last_doubt(store.engine)) is not None:
-        gauges['actd_time_doubtful_revision{end="from"}'] = doubt.first
-        gauges['actd_time_doubtful_revision{end="to"}'] = min(doubt.last, store.revision)
-        gauges["actd_time_doubtful_until_timestamp_seconds"] = 0 if doubt.until_ms == OPEN else doubt.until_ms // 1000
-    elif store.doubts:  # it has ended without a revision, or is compacted
-        gauges["actd_time_doubtful_until_timestamp_seconds"] = 1
+        until = 0 if doubt.until_ms == OPEN else doubt.until_ms // 1000
+        metrics.status.doubt = DoubtfulTimes(first=doubt.first, last=min(doubt.last, store.revision), until_time=until)
     leases = store.leases
     for name, counter in (
         ("lease_granted", "granted"),
@@ -934,8 +933,8 @@ class ApplierActor:
         return self.store
 
     def measure(self) -> None:
-        self.metrics.gauges["actd_store_scrub_timestamp_seconds"] = self._scrub.finished_unix_ms // 1000
-        self.metrics.gauges["actd_store_scrub_interval_seconds"] = self._config.storage.scrub_interval_ms / 1000
+        self.metrics.status.scrub_time = self._scrub.finished_unix_ms // 1000
+        self.metrics.status.scrub_interval_s = self._config.storage.scrub_interval_ms / 1000
         if self.store is not None:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
 

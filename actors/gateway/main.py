@@ -12,13 +12,14 @@ from actors.gateway.actor import Gateway
 from actors.gateway.apis.app import build_app
 from actors.gateway.apis.json.api import JsonGateway
 from actors.gateway.apis.pages.node import NodeView
-from actors.gateway.apis.pages.routes import debug_routes, monitoring_routes
+from actors.gateway.apis.pages.routes import SharedPage, debug_routes, monitoring_routes
 from actors.gateway.apis.pages.symptoms import read_setup
 from actors.gateway.apis.rpc import GrpcServerState, all_methods
 from actors.gateway.apis.v2.calls import V2Calls
 from actors.gateway.apis.v2.routes import v2_routes
 from actors.gateway.loop import GatewayLoop
 from actors.gateway.services.health import HEALTH_WATCH, HealthService
+from actors.gateway.services.status import STATUS, StatusStream
 from actors.gateway.services.usage import audit
 from actors.gateway.transports.http2.asgi import PageQueue
 from actors.gateway.transports.listener.memory import ClientMemory
@@ -31,6 +32,7 @@ from actors.runtime.sockets import addresses_by_socket, listen_address_of
 from actors.runtime.tuning import tune_garbage_collection
 from actors.tls.certificates import open_tls
 from actors.tls.expiry import CertificateExpiry
+from protocol.documents.status import MemberStatus
 from protocol.messages import gateway_raft
 from protocol.urls import Address
 from storage.volumes import Volumes
@@ -63,11 +65,15 @@ def run_gateway(context: ProcessContext) -> int:
     view.request_metrics = gateway.request_metrics
     expiry = CertificateExpiry(context.node, context.data_dir)
     expiry.warn_daily(loop)
-    view.read_setup = lambda: [
-        *read_setup(context.config, context.node, context.data_dir, core.access.enabled),
-        *expiry.samples(),
-        *([("actd_backup_info", backup.labels, 1)] if (backup := context.config.backup) else []),
-    ]
+
+    def read_node(status: MemberStatus) -> None:
+        status.has_auth = core.access.enabled
+        read_setup(context.config, context.node, context.data_dir, status)
+        expiry.measure(status)
+
+    view.read_setup = read_node
+    status = SharedPage(view.status)
+    core.streams.serve(STATUS, lambda stream, _now: StatusStream(stream, status.get(), gateway.dispatcher.plan_turn))
     view.has_peer_source_address = bool(context.node.peer_source_address)
     memory = ClientMemory(context.config.limits.max_pending_bytes, core.metrics)
     for port in _client_ports(context, core, shared, view):

@@ -11,12 +11,12 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, SpawnHelper
+from protocol.documents.status import BackupProgress
 from protocol.entries import highest_time, time_of
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
 from protocol.messages.raft_backup import (
     BACKUP,
-    FAILING,
     VERIFIED_SUFFIX,
     BackupCheckpointBuilt,
     BackupReported,
@@ -76,7 +76,7 @@ class BackupFeed:
         self._spawned = 0
         self._spawned_at = self._spawn_at = Millis(0)
         self._pause_ms = 0
-        self._report = BackupReported(restorable=0, gauges={})
+        self._report = BackupReported(restorable=0, progress={})
         self._awaited: tuple[int, Millis] | None = None
         """An index that the backup lacks, and since when."""
         self._is_check = False
@@ -110,7 +110,7 @@ class BackupFeed:
         if term != self._term:
             self._term, self._awaited, self._last_led = term, None, term or self._last_led
             self._began_old = self._began_old if term is None else core.version < V0_4
-            self._report = BackupReported(restorable=0, gauges={})
+            self._report = BackupReported(restorable=0, progress={})
             core.backup_needs_after = core.log.mark.index
             if self._name:
                 self._actor.emit(Send(BACKUP, StopActor()))
@@ -169,7 +169,8 @@ class BackupFeed:
         self._spawn_at = Millis(now + max(self._pause_ms, RESTART_MS))
         if failure:
             if self._term is not None:
-                self._report.gauges[f'{FAILING}{{task="process"}}'] = 1
+                failing = BackupProgress.model_validate(self._report.progress).failing
+                self._report.progress["failing"] = sorted({*failing, "process"})
             self._actor.emit(Log("error", "backup_failed", {"task": "process", "reason": failure}))
 
     def _on_point(self, message: PointApplied, core: Raft, _now: Millis) -> None:
@@ -232,15 +233,12 @@ class BackupFeed:
             self._report = message
 
     def measure(self, core: Raft) -> None:
-        gauges = self._actor.metrics.gauges
-        for key in [key for key in gauges if key.startswith("actd_backup_")]:
-            del gauges[key]
-        gauges.update(self._report.gauges)
-        if self._term is None:
-            return
-        if self._awaited is None or self._awaited[0] <= self._report.restorable:
-            self._awaited = (core.applied, core.now) if core.applied > self._report.restorable else None
-        gauges["actd_backup_lag_seconds"] = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
+        lag_s = None
+        if self._term is not None:
+            if self._awaited is None or self._awaited[0] <= self._report.restorable:
+                self._awaited = (core.applied, core.now) if core.applied > self._report.restorable else None
+            lag_s = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
+        self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | {"lag_s": lag_s})
 
 
 def _may_have_files(configuration: Configuration) -> bool:

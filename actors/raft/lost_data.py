@@ -10,10 +10,10 @@ each with acknowledged writes. They never mix, and a person chooses.
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from actors.raft.metrics import labels_text
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.runtime.effects import Halt, Log
 from protocol.damage import Damage, Departure, empty_directory
+from protocol.documents.status import DivergedLog
 from protocol.errors import LeaderOutdated, LogsDiverged, NodeError
 from protocol.message import Message
 from protocol.messages.peer import (
@@ -64,7 +64,9 @@ class Divergence:
         """Of the ignored members that can be heard again: the term, and the last message as its leader."""
         self._pardoned_at: dict[MemberId, Millis] = {}
         self._outdated: dict[MemberId, tuple[str, Millis, Millis]] = {}
-        """Of leaders that are refused, although their members are heard: the gauge, since when, and when last."""
+        """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
+        self._reported: dict[MemberId, str] = {}
+        """The reasons of those that have gone on for an election timeout."""
         self._starting_until = Millis(0)
 
     def on_start(self, core: Raft, now: Millis) -> None:
@@ -87,8 +89,7 @@ class Divergence:
     def _pardon(self, core: Raft, now: Millis) -> None:
         for member, (_, heard_at) in list(self._leaderships.items()):
             if now - heard_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
-                del self._leaderships[member]
-                self._actor.metrics.gauges.pop(_gauge(member, self.reasons.pop(member)), None)
+                del self._leaderships[member], self.reasons[member]
                 self._pardoned_at[member] = now
                 self._actor.emit(Log("warning", "diverged_leader_gone", {"peer": f"{member:x}"}))
 
@@ -118,34 +119,27 @@ class Divergence:
 
     def note_outdated(self, core: Raft, sender: MemberId, outdated: LeaderOutdated) -> None:
         """Report a refused leader if it goes on. One heartbeat can be a late one from before the change."""
-        timeout_ms, gauges = core.config.election_timeout_ms, self._actor.metrics.gauges
-        key, since, heard_at = self._outdated.get(sender, (_gauge(sender, str(outdated)), core.now, core.now))
+        timeout_ms = core.config.election_timeout_ms
+        reason, since, heard_at = self._outdated.get(sender, (str(outdated), core.now, core.now))
         since = since if core.now - heard_at < CLAIM_ELECTION_TIMEOUTS * timeout_ms else core.now
         if sender in core.configuration.members:
-            self._outdated[sender] = key, since, core.now
-        if core.now - since >= timeout_ms and key not in gauges:
-            gauges[key] = 1
+            self._outdated[sender] = reason, since, core.now
+        if core.now - since >= timeout_ms and sender not in self._reported:
+            self._reported[sender] = reason
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(outdated)}))
 
     def measure(self, core: Raft) -> None:
         self._pardon(core, core.now)
-        gauges = self._actor.metrics.gauges
-        for member, (key, _, heard_at) in list(self._outdated.items()):
+        for member, (_, _, heard_at) in list(self._outdated.items()):
             if core.now - heard_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
                 del self._outdated[member]
-                gauges.pop(key, None)
-        for member, reason in self.reasons.items():
-            key = _gauge(member, reason)
-            if member in core.configuration.removed:
-                gauges.pop(key, None)
-            else:
-                gauges[key] = 1
+                self._reported.pop(member, None)
+        ignored = {member: why for member, why in self.reasons.items() if member not in core.configuration.removed}
+        self._actor.metrics.status.diverged = tuple(
+            DivergedLog(member=f"{member:x}", reason=reason) for member, reason in (self._reported | ignored).items()
+        )
 
 
 def _led_term(message: Message) -> Term:
     """Return the term that the sender of a message leads; 0 if it is no message of a leader."""
     return message.term if isinstance(message, Heartbeat | AppendEntries) else Term(0)
-
-
-def _gauge(member: MemberId, reason: str) -> str:
-    return f"actd_log_diverged_info{labels_text(member=f'{member:x}', reason=reason)}"

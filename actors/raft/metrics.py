@@ -5,14 +5,13 @@ from enum import Enum
 from typing import Final
 
 from actors.runtime.actor import ActorMetrics
+from protocol.documents.status import ClusterVersion
 from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.versions import version_text
 from raft.core import Raft
 from raft.membership import committed_configuration
 
 SAVED: Final = "etcd_snap_db_save_total_duration_seconds"
-
-LABEL_CHARS_MAX = 300
 
 
 def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId], bool]) -> None:
@@ -29,17 +28,14 @@ def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId]
 
 
 def _measure_configuration(core: Raft, metrics: ActorMetrics) -> None:
-    gauges, configuration = metrics.gauges, committed_configuration(core)
-    names = ("actd_cluster_version_info", "actd_spare_info", "actd_joining_info")
-    for key in [key for key in gauges if key.startswith(names)]:
-        del gauges[key]
-    held = str(configuration.is_held).lower()
-    gauges[f'actd_cluster_version_info{{version="{version_text(core.version)}",held="{held}"}}'] = 1
-    for member, record in configuration.members.items():
-        if record.spare:
-            gauges[f'actd_spare_info{{member="{member:x}"}}'] = 1
-        if record.auto_promote and not core.configuration.is_voter(member):  # from then on the quorum needs it
-            gauges[f'actd_joining_info{{member="{member:x}"}}'] = 1
+    status, configuration = metrics.status, committed_configuration(core)
+    status.cluster_version = ClusterVersion(version=version_text(core.version), held=configuration.is_held)
+    status.spares = tuple(f"{member:x}" for member, record in configuration.members.items() if record.spare)
+    status.joining = tuple(
+        f"{member:x}"
+        for member, record in configuration.members.items()
+        if record.auto_promote and not core.configuration.is_voter(member)  # from then on the quorum needs it
+    )
 
 
 def _measure_peers(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId], bool]) -> None:
@@ -104,10 +100,3 @@ class SnapshotTransferMetrics:
 
     def _key(self, what: str) -> str:
         return f"etcd_network_snapshot_{self._direction.verb}_{what}{self._labels}"
-
-
-def labels_text(**labels: str) -> str:
-    """Return labels in Prometheus' text format."""
-    clean = {name: " ".join(text[:LABEL_CHARS_MAX].split()) for name, text in labels.items()}
-    escaped = {name: text.replace("\\", "\\\\").replace('"', '\\"') for name, text in clean.items()}
-    return "{" + ",".join(f'{name}="{text}"' for name, text in escaped.items()) + "}"

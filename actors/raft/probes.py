@@ -18,6 +18,7 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.raft.outages import Outages
 from protocol.commands import EMPTY_BATCH
+from protocol.documents.status import Link
 from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
 from protocol.messages.gateway_raft import VolumeFilled, VolumeNeeded
@@ -32,15 +33,10 @@ CLOCK_TOLERANCE_MS: Final = 1000
 """Within this distance from the median a leader takes its own clock, which it reads more exactly than the others."""
 SETTLE_MS: Final = 60_000
 """A time that has jumped is doubted until it jumps back, or has run on for so long."""
-SILENCE: Final = "actd_peer_silence_seconds"
-ROUND_TRIP: Final = "actd_peer_shortest_round_trip_seconds"
-JUMPED: Final = "actd_time_jumped_timestamp_seconds"
-CLOCK_OFFSET: Final = "actd_peer_clock_offset_seconds"
 
 
 class _Link:
-    def __init__(self, member: MemberId, now: Millis) -> None:
-        self.labels = f'{{member="{member:x}"}}'
+    def __init__(self, now: Millis) -> None:
         self.heard_at = self.replied_at = now
         self.is_damaged = False
         self.full_until = 0
@@ -52,9 +48,14 @@ class _Link:
     def is_silent(self, now: Millis) -> bool:
         return now - self.heard_at > SAMPLES * PING_INTERVAL_MS
 
+    def status(self, member: MemberId, now: Millis) -> Link:
+        trip_s, ahead_s = [ms / 1000 for ms in min(self.samples)] if len(self.samples) == SAMPLES else (None, None)
+        silence_s = (now - self.heard_at) / 1000
+        return Link(member=f"{member:x}", silence_s=silence_s, round_trip_s=trip_s, clock_ahead_s=ahead_s)
+
 
 class PeerProbes:
-    """The pings of one member, and the gauges that come from them."""
+    """The pings of one member, and the status that comes from them."""
 
     def __init__(
         self, actor: ActorEffects, is_damaged: Callable[[], bool], after_round: Callable[[Raft, Millis], None]
@@ -126,7 +127,7 @@ class PeerProbes:
             if abs(origin_ms - self._jump[0]) > STEP_MS_MAX:
                 self._jump, self._before_jump = (origin_ms, now), (core.log.unix_ms, self._origin_ms - origin_ms)
                 core.has_time_jumped = True
-                self._actor.metrics.gauges[JUMPED] = (origin_ms + now) // 1000
+                self._actor.metrics.status.jumped_time = (origin_ms + now) // 1000
             if now - self._jump[1] < SETTLE_MS:
                 return False
         self._origin_ms, self._jump = origin_ms, (origin_ms, now)
@@ -167,30 +168,22 @@ class PeerProbes:
             self._actor.emit(line)
 
     def _ping(self, core: Raft, now: Millis) -> None:
-        """Ping the other members, and update their gauges."""
+        """Ping the other members, and update the status of their links."""
         self.timer.set(Millis(now + PING_INTERVAL_MS))
         self.read_clock(core, now)  # a jump is noticed also without writes
         is_up_to_another = core.leading is None and self._before_jump[0] != core.log.unix_ms
         core.has_time_jumped &= core.version >= V0_4 and not is_up_to_another
         if core.has_time_jumped:
             core.propose_here(EMPTY_BATCH, now)
-        gauges = self._actor.metrics.gauges
-        for link in self._links.values():
-            for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET):
-                gauges.pop(name + link.labels, None)
         ping = (peer.DamagedPing if self._is_damaged() and core.version >= V0_4 else peer.Ping)(sent_at=now)
         others = sorted(core.configuration.members.keys() - {core.member}) if core.can_send(ping) else []
-        self._links = {member: self._links.get(member) or _Link(member, now) for member in others}
+        self._links = {member: self._links.get(member) or _Link(now) for member in others}
         for member, link in self._links.items():
             self._actor.send_peer(member, ping)
-            gauges[SILENCE + link.labels] = (now - link.heard_at) / 1000
             if link.is_silent(now):
                 link.samples.clear()
                 link.origins.clear()
-            elif len(link.samples) == SAMPLES:
-                round_trip_ms, ahead_ms = min(link.samples)
-                gauges[ROUND_TRIP + link.labels] = round_trip_ms / 1000
-                gauges[CLOCK_OFFSET + link.labels] = ahead_ms / 1000
+        self._actor.metrics.status.links = tuple(link.status(member, now) for member, link in self._links.items())
 
     def on_probe(self, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
         link = self._links.get(sender)

@@ -12,16 +12,16 @@ still catching up; the old identity leaves in the same change in which the new o
 """
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_disks import disk_verdict
-from actors.raft.metrics import labels_text
 from actors.raft.peers import SILENT_ELECTION_TIMEOUTS, is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
 from protocol.damage import Damage, RepairStory, removed_member
+from protocol.documents.status import Named, Repair, WaitingRepair
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
 from protocol.node import member_id_of
@@ -175,23 +175,17 @@ class Repairs:
         )
 
     def measure(self, core: Raft) -> None:
-        """Update the gauges of waiting and awaited nodes, and of this node's last repair; log the end of that."""
-        gauges = self._actor.metrics.gauges
-        for key in [key for key in gauges if key.startswith("actd_repair_")]:
-            del gauges[key]
+        """Update the status of waiting and awaited nodes, and of this node's last repair; log the end of that."""
+        status = self._actor.metrics.status
         self._waiting = {key: each for key, each in self._waiting.items() if core.now - each[0] < WAITING_SHOWN_MS}
-        for member, waiting in self._waiting.items():
-            if waiting.waits_for:
-                labels = labels_text(member=f"{member:x}", cause=waiting.damage, waits_for=waiting.waits_for)
-                gauges[f"actd_repair_waiting_info{labels}"] = 1
+        status.waiting_repairs = tuple(
+            WaitingRepair(member=f"{member:x}", cause=each.damage, waits_for=each.waits_for)
+            for member, each in self._waiting.items()
+            if each.waits_for
+        )
         committed = membership.committed_configuration(core)
-        for member, record in committed.awaited().items():
-            gauges[f"actd_repair_awaited_info{_member_labels(member, record)}"] = 1
-        for member, record in committed.members.items():
-            if record.has_lost_disk:
-                gauges[f"actd_repair_lost_disk_info{_member_labels(member, record)}"] = 1
-        for member, record in committed.held().items():
-            gauges[f"actd_repair_held_info{_member_labels(member, record)}"] = 1
+        status.awaited, status.held_repairs = _named(committed.awaited()), _named(committed.held())
+        status.lost_disks = _named({member: each for member, each in committed.members.items() if each.has_lost_disk})
         story = self._story
         if story is None:
             return
@@ -201,8 +195,9 @@ class Repairs:
             self._actor.log("repair_finished", {"member": f"{core.member:x}", "kept": story.kept})
         self._is_catching_up = is_catching_up
         state, replaced = "catching_up" if is_catching_up else "done", f"{story.replaced:x}" if story.replaced else ""
-        labels = labels_text(cause=story.damage, state=state, replaced=replaced, reason=story.reason, kept=story.kept)
-        gauges[f"actd_repair_info{labels}"] = story.unix_s
+        status.repair = Repair(
+            cause=story.damage, state=state, replaced=replaced, reason=story.reason, kept=story.kept, time=story.unix_s
+        )
 
 
 def _find(configuration: Configuration, request: RepairRequest) -> MemberId:
@@ -233,5 +228,5 @@ def _obstacle(core: Raft, member: MemberId) -> str:
     return ""
 
 
-def _member_labels(member: MemberId, record: MemberRecord) -> str:
-    return labels_text(member=f"{member:x}", name=record.name or f"{member:x}")
+def _named(records: Mapping[MemberId, MemberRecord]) -> tuple[Named, ...]:
+    return tuple(Named(member=f"{member:x}", name=each.name or f"{member:x}") for member, each in records.items())

@@ -10,11 +10,11 @@ more entries once the leader has begun to offer snapshots.
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from actors.raft.metrics import labels_text
 from actors.raft.repairs import Repairs
 from actors.runtime.effects import Halt, Log
 from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store
 from protocol.damage import StoreDamage
+from protocol.documents.status import DamagedStore
 from protocol.messages.raft_applier import SnapshotInstalled, SnapshotReceiveFailed
 from protocol.types import NO_MEMBER, Millis, Term
 from raft.core import Raft
@@ -23,7 +23,6 @@ PAUSE_ELECTION_TIMEOUTS: Final = 30
 """How long a store in use waits for the next offer, at first. It doubles, because a large one takes long to offer."""
 RETRY_ELECTION_TIMEOUTS: Final = 2
 """Time between the first two transfers of the leadership. It doubles, because the target may be damaged too."""
-DAMAGED_METRIC: Final = "actd_store_damaged_info"
 
 
 class StoreRepair:
@@ -103,21 +102,18 @@ class StoreRepair:
             self._repairs.on_store_replaced(message.repair)
 
     def measure(self, core: Raft) -> None:
-        gauges = self._actor.metrics.gauges
-        for key in [key for key in gauges if key.startswith(DAMAGED_METRIC)]:
-            del gauges[key]
-        damage = self.damage
+        status, damage = self._actor.metrics.status, self.damage
+        status.damage = None
         if damage is not None:
-            labels = labels_text(
+            status.damage = DamagedStore(
                 cause=damage.cause.value,
                 reason=damage.reason,
-                usable=str(damage.is_usable).lower(),
-                repairs=str(core.wants_store).lower(),
+                usable=damage.is_usable,
+                repairs=core.wants_store,
                 waits_for=_waits_for(damage, core),
                 copy_failure=self._copy_failure,
-                acknowledges=str(not core.follower.apply_lags()).lower(),
+                acknowledges=not core.follower.apply_lags(),
             )
-            gauges[f"{DAMAGED_METRIC}{labels}"] = 1
 
 
 def _has_other_voters(core: Raft) -> bool:

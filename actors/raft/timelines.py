@@ -17,7 +17,6 @@ from typing import Final
 from actors.raft.echo import Echo
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
-from actors.raft.metrics import labels_text
 from actors.raft.peers import PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
 from actors.raft.verdict import Evidence, Verdict, decide
@@ -27,6 +26,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
+from protocol.documents.status import OtherTimeline, OwnTimeline
 from protocol.entries import LogPosition
 from protocol.errors import PeerFault
 from protocol.message import Message
@@ -579,17 +579,14 @@ class Timelines:
         assert self._timer.due is not None, "the next verdict is planned"
 
     def measure(self, core: Raft) -> None:
-        gauges = self._actor.metrics.gauges
-        for key in [key for key in gauges if key.startswith("actd_timeline_")]:
-            del gauges[key]
+        status = self._actor.metrics.status
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
         state = "replaced" if self._served_while_removed else state
-        own = labels_text(timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state)
-        gauges[f"actd_timeline_info{own}"] = 1
-        for view in self.views():
-            labels = labels_text(**{name: value for name, value in view._asdict().items() if isinstance(value, str)})
-            gauges[f"actd_timeline_other_info{labels}"] = 1
+        status.timeline = OwnTimeline(
+            timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
+        )
+        status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:

@@ -8,6 +8,7 @@ from bisect import bisect_left
 from typing import Final, Protocol
 
 from actors.runtime.effects import Effect
+from protocol.documents.status import MemberStatus
 from protocol.histograms import HISTOGRAM_BOUNDS
 from protocol.message import Message
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, StoreId
@@ -34,6 +35,8 @@ class ActorMetrics:
     def __init__(self) -> None:
         self.counters: dict[str, float] = {}
         self.gauges: dict[str, float] = {}
+        self.status = MemberStatus()
+        """The fields that this actor knows. The gateway derives their gauges."""
         self.sums: dict[str, float] = {}
         self.buckets: dict[str, list[int]] = {}
 
@@ -86,7 +89,7 @@ class Actor(Protocol):
         ...
 
     def measure(self) -> None:
-        """Update the gauges. Called before `metrics` is read."""
+        """Update the gauges and the status. Called before `metrics` is read."""
         ...
 
     def check_invariants(self) -> None:

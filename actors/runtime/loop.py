@@ -206,7 +206,7 @@ class ActorLoop(BaseActorLoop):
         self._background: queue.SimpleQueue[Message | BaseException] = queue.SimpleQueue()
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._metrics_due = self._now()
-        self._reported: tuple[dict[str, float], dict[str, float]] = ({}, {})
+        self._reported: tuple[dict[str, float], dict[str, float], dict[str, object]] = ({}, {}, {})
         self._warned_at: dict[tuple[str, MemberId], Millis] = {}
         self._peer_sources: dict[PeerHeader, Source] = {}
         self._sockets = links.sockets
@@ -427,7 +427,7 @@ class ActorLoop(BaseActorLoop):
         if self._peers is not None:
             self._peers.check(keeps_frozen=self._peer_listener is not None)
         metrics = self._actor.metrics
-        state = (dict(metrics.counters), dict(metrics.gauges))
+        state = (dict(metrics.counters), dict(metrics.gauges), metrics.status.model_dump(exclude_defaults=True))
         if state == self._reported and not request:
             return
         self._reported = state
@@ -437,6 +437,7 @@ class ActorLoop(BaseActorLoop):
             incarnation=self._incarnation,
             counters=state[0],
             gauges=state[1],
+            status=state[2],
             histograms={key: (metrics.sums[key], tuple(counts)) for key, counts in metrics.buckets.items()},
         )
         self._perform([Send("gateway", report)])

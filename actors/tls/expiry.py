@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from actors.runtime.actor import Sample
 from actors.tls.certificates import CLIENT_SELF_SIGNED_DIR, certificate_files, is_self_signed
 from config.node import NodeConfig
+from protocol.documents.status import Certificate, MemberStatus
 
 DAY_S: Final = 86_400
 WARNING_DAYS: Final = 30
@@ -28,7 +28,7 @@ def renews_itself(cert_file: str) -> bool:
 
 
 class _File(NamedTuple):
-    """A file with certificates. The fields are the labels of its metric."""
+    """A file with certificates."""
 
     listener: str
     use: str
@@ -84,15 +84,15 @@ class CertificateExpiry:
             if (end := _read_end(file)) is not None:
                 yield file, end, file.use == "certificate" and all(map(renews_itself, (file.file, self._cert_file)))
 
-    def samples(self) -> list[Sample]:
-        ends, name = list(self._ends()), "actd_tls_certificate_expiry_timestamp_seconds"
-        is_overdue = any(renews and time.time() > end.overdue_s for _, end, renews in ends)
-        marks = {"actd_tls_rotation_unfinished": ROTATING_FILE, "actd_tls_authorities_damaged": DAMAGED_FILE}
-        return [
-            *((name, file._asdict() | {"renews": str(renews).lower()}, end.unix_s) for file, end, renews in ends),
-            *((gauge, {}, float((self._pki / mark).exists())) for gauge, mark in marks.items() if self._pki),
-            ("actd_tls_certificate_renewal_overdue", {}, float(is_overdue)),
-        ]
+    def measure(self, status: MemberStatus) -> None:
+        ends = list(self._ends())
+        status.certificates = tuple(
+            Certificate(**file._asdict(), renews=renews, expiry_time=end.unix_s) for file, end, renews in ends
+        )
+        status.is_renewal_overdue = any(renews and time.time() > end.overdue_s for _, end, renews in ends)
+        if self._pki:
+            status.is_rotating = (self._pki / ROTATING_FILE).exists()
+            status.has_damaged_cas = (self._pki / DAMAGED_FILE).exists()
 
     def warn_daily(self, loop: asyncio.AbstractEventLoop) -> None:
         """Log the files that end soon, now and once a day."""

@@ -68,7 +68,6 @@ MEMBER_PROTOCOL: Final = "actd-member"
 """What members of `actd init` offer in a handshake (ALPN). It tells them from a health check, and proves nothing."""
 UNKNOWN_ISSUER_CODES: Final = (2, 19, 20, 21)
 """OpenSSL's results for a chain that leads to no trusted CA."""
-CALLED_METRIC: Final = "actd_peer_other_cluster_timestamp_seconds"
 OTHER_CLUSTER: Final = (
     "a member of a cluster with other CAs has this address for one of its members. If this node was founded anew by "
     "mistake, mount its directory, or `actd join` that cluster; otherwise stop that member"
@@ -519,7 +518,7 @@ class PeerTls:
         assert own is not None, "the configuration requires a certificate for https"
         files = (*map(str, own), config.trusted_ca_file)
         self._revocations = Revocations(config.crl_file, self._metrics, "peers")
-        self._metrics.gauge(CALLED_METRIC, 0)  # the actor's thread iterates over the gauges, so no other may add one
+        self._metrics.status.other_cluster_time = 0
         make = partial(self._as_member, partial(make_context, config, *own))
         self._server_context = Reloaded(make, files, self._count, "peers")
         self._listeners.append(HandshakeThread(listener, self, take, InternalErrors(self._metrics)))
@@ -578,7 +577,7 @@ class PeerTls:
         self._has_refused |= isinstance(error, ssl.SSLError)
         is_called = connection.is_of_other_cluster(error)
         if is_called:
-            self._metrics.gauge(CALLED_METRIC, time.time())
+            self._metrics.status.other_cluster_time = time.time()
         self._report("in", host, CertificateRefused(OTHER_CLUSTER, "other_cluster") if is_called else error)
 
     # --- open connections ---------------------------------------------------------------------------

@@ -328,7 +328,7 @@ class NodeDirectory:
     def _is_member_at(self, urls: Sequence[str]) -> bool:
         with suppress(ActdError), self._connect(urls, ASKING_S) as client:
             listed = {url for each in client.members(linearizable=False) for url in each.peer_urls}
-            theirs = [int(each.labels["timeline"], 16) for each in client.metrics().get("actd_timeline_info", ())]
+            theirs = [int(shown.timeline, 16)] if (shown := client.member_status().timeline) else []
             own = read_timeline(self.data) if self.has_data else NO_TIMELINE
             return not listed.isdisjoint(self.member().peer_urls) and all(may_be_same(own, each) for each in theirs)
         return False

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from config.cluster import ClusterConfig
+from config.cluster import ClusterConfig, FlagsConfig
 from config.feature_gates import FEATURE_GATES, LOCAL_ADDRESS_GATE
 from config.flags import values
 from config.flags.table import FLAGS, GATE_FLAGS, FlagSupport, Kind
@@ -701,7 +701,7 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
         "backup": backup_table(settings),
     }
     try:
-        config = ClusterConfig.model_validate(table)
+        config = FlagsConfig.model_validate(table)
     except ValidationError as error:
         raise ConfigError("; ".join(error_text(settings, problem) for problem in errors_of(error))) from error
     founding = founding_of(settings, resolve)

@@ -24,7 +24,7 @@ class HealthHistory:
         self.observer = logins.observer
         self._logins = logins
         self._client = self.observer.connect()
-        self.doctor = Doctor(self._client)
+        self.doctor = Doctor(self._client, with_metrics=True)
         self.reading: Reading | None = None
         """The doctor's last reading; None before its first."""
         self._shown_until = 0.0
@@ -58,7 +58,7 @@ class HealthHistory:
                 await self._close()
                 self.observer = self._logins.observer
                 self._client = self.observer.connect()
-                self.doctor, self.reading = Doctor(self._client), None
+                self.doctor, self.reading = Doctor(self._client, with_metrics=True), None
                 return
 
     async def _close(self) -> None:

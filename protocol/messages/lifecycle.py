@@ -1,5 +1,7 @@
 """Messages between the supervisor and the actors of its node: start, health, metrics and end."""
 
+from pydantic import Field
+
 from protocol.damage import Damage, Departure
 from protocol.message import LocalMessage
 from protocol.node import Memory
@@ -43,7 +45,7 @@ class MetricsReported(LocalMessage):
     """Metrics of one actor, sent once a second: counters since its start, gauges, and bucket counts of histograms.
 
     Keys are metric names with their labels in Prometheus' text format, for example `etcd_server_has_leader`. `request`
-    is the number of the request that this report answers, or 0.
+    is the number of the request that this report answers, or 0. `status` has the actor's fields of `MemberStatus`.
     """
 
     request: int = 0
@@ -52,6 +54,7 @@ class MetricsReported(LocalMessage):
     counters: dict[str, float]
     gauges: dict[str, float]
     histograms: dict[str, tuple[float, tuple[int, ...]]]
+    status: dict[str, object] = Field(default_factory=dict)
 
 
 class SpawnRequested(LocalMessage):

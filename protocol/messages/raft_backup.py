@@ -15,7 +15,6 @@ BACKUP: Final = "backup"
 """The name of the actor, and the beginning of the names of its directories in `snapshots/`."""
 VERIFIED_SUFFIX: Final = "-verified"
 """With the name of the actor's checkpoint, the directory of its trial restore."""
-FAILING: Final = "actd_backup_failing"
 
 
 class PointApplied(LocalMessage):
@@ -72,10 +71,10 @@ class BackupCheckpointBuilt(SnapshotBuilt):
 
 
 class BackupReported(LocalMessage):
-    """The backup has everything up to the entry `restorable`. raft shows `gauges` as its own while it leads."""
+    """The backup has everything up to the entry `restorable`. raft reports `progress`, a `BackupProgress`."""
 
     restorable: int
-    gauges: dict[str, float]
+    progress: dict[str, object]
     has_met_clone: bool = False
     """Another process has written files of this leader's term, so the next actor must not take them for its own."""
 

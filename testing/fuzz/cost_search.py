@@ -33,7 +33,10 @@ LEASE: Final = 1
 CONNECTION_BYTES: Final = 1000
 """Added to the size of each request, because otherwise the noise of the shortest one would win."""
 _METHODS: Final[dict[str, Method | StreamMethod]] = {
-    path.decode().rpartition(".")[2]: method for table in (METHODS, STREAM_METHODS) for path, method in table.items()
+    path.decode().rpartition(".")[2]: method
+    for table in (METHODS, STREAM_METHODS)
+    for path, method in table.items()
+    if method.number
 }
 _FOLDERS: Final = ("many", "leased", "large", "long", "versions", "deleted", "new", "new-long")
 _INT64_MAX: Final = (1 << 63) - 1

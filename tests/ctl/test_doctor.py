@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from itertools import permutations
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -169,6 +170,14 @@ def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_pat
     assert [finding["kind"] for finding in content["findings"]] == ["no_quorum", "down", "down"]
     assert all("etcd_mvcc_put_total" in metrics for each in content["readings"] for metrics in each["metrics"].values())
     assert "File exists" in ctl("doctor", *endpoints, "--bundle", bundle, code=Exit.USAGE).err
+
+    three.processes_of(leader)["applier"].suspend()
+    with (
+        Client(urls(three, leader), user="root", password="wrong") as client,
+        mock.patch("actd.metrics.fetch_metrics", side_effect=AssertionError("the RPC has failed")),
+    ):
+        state = client.member_status(timeout_s=60)
+    assert (state.has_leader, state.has_auth, state.setup, len(state.links)) == (False, True, "cluster_file", 2)
 
 
 def test_running_member_whose_log_was_deleted_is_named(tmp_path: Path) -> None:

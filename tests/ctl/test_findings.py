@@ -10,6 +10,7 @@ from actd import Member, Metrics
 from actd.ctl.health import _role, _story, _summary
 from actd.doctor import Doctor, MemberReading, Reading, doctor
 from actd.doctor.findings import DAY_S, diagnose
+from actd.metrics import status_in
 from protocol.documents.usage import Load, Top
 
 NOW = 1_800_000_000
@@ -35,8 +36,10 @@ def member(number: int, lines: str | None = "", **fields: object) -> MemberReadi
     listed = Member(id=number, name=f"n{number}", **fields)
     if lines is None:
         return MemberReading(listed, error="refused")
-    healthy = Metrics.parse(f"{HEALTHY}etcd_server_is_leader {int(number == 1)}")
-    return MemberReading(listed, Metrics({**healthy, **Metrics.parse(lines.replace(";", "\n"))}))
+    healthy = Metrics.parse(
+        f'{HEALTHY}etcd_server_is_leader {int(number == 1)}\netcd_server_id{{server_id="{number}"}} 1'
+    )
+    return MemberReading(listed, status_in(Metrics({**healthy, **Metrics.parse(lines.replace(";", "\n"))})))
 
 
 def kinds(*members: MemberReading) -> list[str]:

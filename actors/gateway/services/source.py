@@ -10,6 +10,7 @@ from actors.gateway.core.methods import AtLearner, RequiredAccess, internal, lin
 from actors.gateway.core.router import Core
 from protocol.commands import CommandKind, ReadKind
 from protocol.documents.feeder import FeederReport
+from protocol.documents.status import Feeder
 from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
 
@@ -21,7 +22,7 @@ REPORT_MS_MAX: Final = 3000
 
 
 class SourceService:
-    """Proposes feeds, and shows the feeder's report as metrics."""
+    """Proposes feeds, and shows the feeder's report in the status."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -48,10 +49,8 @@ class SourceService:
         return self._report if self._core.scheduler.now - self._reported_at < REPORT_MS_MAX else b""
 
     def _measure(self) -> None:
-        gauges = self._core.metrics.gauges
-        gauges["actd_following"] = int(self._core.is_following is True)
-        for name in ("actd_feeder_lag_seconds", "actd_feeder_problems"):
-            gauges.pop(name, None)
+        status = self._core.metrics.status
+        status.is_following, status.feeder = self._core.is_following is True, None
         if fresh := self._fresh_report():
             report = FeederReport.model_validate_json(fresh)
-            gauges |= {"actd_feeder_lag_seconds": report.lag_s, "actd_feeder_problems": len(report.problems)}
+            status.feeder = Feeder(lag_s=report.lag_s, problems=len(report.problems))

@@ -3,7 +3,7 @@
 from typing import Final
 
 from actors.gateway.core.methods import Method, StreamMethod
-from actors.gateway.services import clients, cluster, election, health, history, lease, lock, trace
+from actors.gateway.services import clients, cluster, election, health, history, lease, lock, status, trace
 from actors.gateway.services.auth import service as auth
 from actors.gateway.services.kv import methods as kv
 from actors.gateway.services.maintenance import service as maintenance
@@ -11,7 +11,7 @@ from actors.gateway.services.usage import service as usage
 from actors.gateway.services.watch import service as watch
 
 _SERVICES: Final = kv, watch, lease, cluster, maintenance, auth, lock, election, health, trace, clients, usage, history
-_ALL: Final[list[Method | StreamMethod]] = [method for service in _SERVICES for method in service.METHODS]
+_ALL: Final[list[Method | StreamMethod]] = [method for service in (*_SERVICES, status) for method in service.METHODS]
 
 STREAM_METHODS: Final = {method.path: method for method in _ALL if isinstance(method, StreamMethod)}
 """Streaming RPCs by gRPC path."""
@@ -26,4 +26,4 @@ STREAM_METHODS_BY_NUMBER: Final = {
 JSON_PATHS: Final = {path: (method.service, method.name) for method in _ALL for path in method.json_paths}
 """Service and name of each RPC by its path after `/v3`. They are etcd's, which has none for `RangeStream`."""
 
-assert len(METHODS_BY_NUMBER | STREAM_METHODS_BY_NUMBER) == len(_ALL), "each method has a number of its own"
+assert len(METHODS_BY_NUMBER | STREAM_METHODS_BY_NUMBER) == len(_ALL) - len(status.METHODS), "a number is reused"

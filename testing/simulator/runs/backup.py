@@ -16,6 +16,7 @@ from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target
 from backup.replay import Replay
 from config.backup import BackupConfig
+from protocol.documents.status import BackupProgress
 from protocol.entries import has_doubtful_time, time_of
 from protocol.message import Message
 from protocol.messages.raft_backup import BACKUP, BackupReported
@@ -91,7 +92,7 @@ class WatchedBucket(MemoryBucket):
 
     def _on_send(self, process: Process, message: Message) -> None:
         if isinstance(message, BackupReported):
-            claimed = message.gauges.get('actd_backup_restorable_revision{end="to"}', 0)
+            claimed = BackupProgress.model_validate(message.progress).to_revision or 0
             if claimed > self._revision:
                 text = f"{process!r} reports revision {claimed}, the bucket has {self._revision}"
                 raise SimulationFailed("the backup has what it reports", text)

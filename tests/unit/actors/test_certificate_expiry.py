@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 from actors.tls.expiry import AUTHORITIES_FILE, DAY_S, CertificateExpiry
 from actors.tls.x509 import issue, make_ca, write_pair
 from config.node import NodeConfig
+from protocol.documents.status import MemberStatus
 
 
 def expiry_of(directory: Path, days: float) -> CertificateExpiry:
@@ -32,15 +33,18 @@ def warned_files(expiry: CertificateExpiry) -> list[str]:
 @pytest.mark.parametrize(("days", "warned"), [(31, []), (29, ["cert_file"]), (-1, ["cert_file"])])
 def test_own_certificate_has_a_metric_and_a_warning_30_days_ahead(tmp_path: Path, days: int, warned: list[str]) -> None:
     expiry = expiry_of(tmp_path, days)
-    *ends, overdue = expiry.samples()
-    days_left = {(labels["use"], labels["renews"]): round((end - time.time()) / DAY_S) for _, labels, end in ends}
-    assert days_left == {("certificate", "false"): days, ("ca", "false"): 400}
-    assert (overdue[2], warned_files(expiry)) == (0, warned)
+    expiry.measure(status := MemberStatus())
+    days_left = {
+        (each.use, each.renews): round((each.expiry_time - time.time()) / DAY_S) for each in status.certificates
+    }
+    assert days_left == {("certificate", False): days, ("ca", False): 400}
+    assert (status.is_renewal_overdue, warned_files(expiry)) == (False, warned)
 
 
 @pytest.mark.parametrize(("days", "is_overdue"), [(1, False), (-1, True)])
 def test_certificate_that_renews_itself_counts_only_when_overdue(tmp_path: Path, days: int, is_overdue: bool) -> None:
     (tmp_path / AUTHORITIES_FILE).touch()
     expiry = expiry_of(tmp_path, days)
-    assert expiry.samples()[-1] == ("actd_tls_certificate_renewal_overdue", {}, is_overdue)
+    expiry.measure(status := MemberStatus())
+    assert status.is_renewal_overdue == is_overdue
     assert warned_files(expiry) == []

@@ -63,7 +63,7 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
     driver.turn(contradiction, peer.Heartbeat(term=Term(term + 2), commit=Index(0), round=0), sender=N3)
     driver.actor.measure()
     assert (protected_state(driver), driver.halts()) == (before, [])
-    assert any(key.startswith(f'actd_log_diverged_info{{member="{N3:x}"') for key in driver.actor.metrics.gauges)
+    assert [each.member for each in driver.actor.metrics.status.diverged] == [f"{N3:x}"]
 
 
 def test_probe_before_the_mark_confirms_no_entry_that_can_still_be_compared() -> None:
@@ -240,7 +240,7 @@ def test_old_image_of_an_only_voter_is_refused_and_reported_while_its_member_is_
         driver.turn(*messages, sender=N2)
         assert (raft_of(driver).term, raft_of(driver).leader) == (1, N2)
         driver.actor.measure()
-        reported.append(any(key.startswith("actd_log_diverged_info") for key in driver.actor.metrics.gauges))
+        reported.append(bool(driver.actor.metrics.status.diverged))
         driver.now = Millis(driver.now + driver.config.election_timeout_ms)
     assert (reported, driver.halts()) == ([False, True, True, True, False], [])
     assert driver.to_peers(peer.VotersChanged)[0] == (N2, peer.VotersChanged(term=Term(1), voter_changes=1))

@@ -4,10 +4,11 @@ import pytest
 from test_peer_admission import bound_driver, protected_state
 from test_raft import N1, N2, N3, RaftDriver
 
-from actors.raft.probes import CLOCK_OFFSET, ROUND_TRIP, SAMPLES, SILENCE
+from actors.raft.probes import SAMPLES
 from actors.runtime.effects import Send, SendPeer
 from protocol import codec
 from protocol.commands import Origin, encode_batch
+from protocol.documents.status import Link
 from protocol.entries import Entry, EntryKind, has_jumped_time, time_of, with_time
 from protocol.messages import peer, raft_wal
 from protocol.messages.gateway_raft import ProposeBatch, VolumeFilled, VolumeNeeded
@@ -29,10 +30,8 @@ def sent(driver: RaftDriver, to: MemberId, kind: type) -> list:
 
 
 def gauges(driver: RaftDriver, member: MemberId) -> list[float | None]:
-    return [
-        driver.actor.metrics.gauges.get(f'{name}{{member="{member:x}"}}')
-        for name in (SILENCE, ROUND_TRIP, CLOCK_OFFSET)
-    ]
+    link = {each.member: each for each in driver.actor.metrics.status.links}.get(f"{member:x}", Link(member=""))
+    return [link.silence_s, link.round_trip_s, link.clock_ahead_s]
 
 
 def test_shortest_of_the_last_round_trips_gives_the_clock_until_the_member_is_silent() -> None:

@@ -760,8 +760,8 @@ def test_member_without_a_store_shows_why_it_gets_none_and_when_it_refuses_entri
     driver.turn(raft_applier.StoreDamageFound(damage=damage), raft_applier.SnapshotReceiveFailed(reason="no room"))
     for acknowledges in (True, False):
         driver.actor.measure()
-        labels = f'copy_failure="no room",acknowledges="{str(acknowledges).lower()}"'
-        assert any(labels in key for key in driver.actor.metrics.gauges)
+        shown = driver.actor.metrics.status.damage
+        assert (shown.copy_failure, shown.acknowledges) == ("no room", acknowledges)
         last = core.log.last
         entry = Entry(core.term, Index(last.index + 1), EntryKind.NOOP, b"")
         sent = peer.AppendEntries(

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from actors.gateway.actor import Gateway
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.maintenance.corruption import (
-    DISPUTE_METRIC,
     FIRST_REVISIONS,
     HashCheckSize,
     HashComparison,
@@ -201,7 +200,7 @@ def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
     for number, hashes in ((4, {ME: 1, OTHER: 2}), (5, {ME: 3, OTHER: 3}), (6, {ME: 1, OTHER: 2, third: 1})):
         for member, crc in hashes.items():
             log(gateway, number, member, crc)
-        shown.append(sum(key.startswith(DISPUTE_METRIC) for key in gateway.metrics.gauges))
+        shown.append(len(gateway.metrics.status.dispute))
     assert (shown, turn(gateway)) == ([2, 2, 0], [])
     two_to_one = HashComparison(Index(1))
     two_to_one.found = {each: MemberHash(Index(1), each, int(each == A)) for each in (A, B, C)}

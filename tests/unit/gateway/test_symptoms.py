@@ -1,6 +1,8 @@
 """A node reports slow syncs and changes of the leader for ten minutes, and not longer."""
 
 from actors.gateway.apis.pages.symptoms import RECENT_MS, RecentPast
+from protocol.documents.gauges import to_gauges
+from protocol.documents.status import MemberStatus
 from protocol.messages.lifecycle import MetricsReported
 
 FSYNC, CHANGES = "actd_recent_fsync_seconds", "actd_recent_leader_changes"
@@ -13,7 +15,8 @@ def report(leaders: int = 0, syncs: int = 0, total_s: float = 0, incarnation: in
 
 
 def shown(past: RecentPast, now_ms: int) -> dict[str, object]:
-    return {name: value for name, _, value in past.samples(now_ms)}
+    past.measure(status := MemberStatus(), now_ms)
+    return {name: value for name, _, value in to_gauges(status)}
 
 
 def test_leader_changes_are_forgotten_and_the_first_leader_of_a_process_is_none() -> None:

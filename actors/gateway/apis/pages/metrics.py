@@ -21,6 +21,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from actors.runtime.actor import ActorMetrics, Distribution, Sample
+from protocol.documents.status import MemberStatus
 from protocol.histograms import HISTOGRAM_BOUNDS
 from protocol.messages.lifecycle import MetricsReported
 
@@ -302,6 +303,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_recent_leader_changes": "Leader changes in the last ten minutes.",
             "actd_recent_fsync_seconds": "Median of the log's last syncs; absent if ten minutes had hardly any.",
             "actd_election_timeout_seconds": "The election timeout of this member.",
+            "actd_setup_info": "How the node is configured: `kind` is init, flags or cluster_file.",
             "actd_auth_enabled": "Whether authentication is enabled: 1 is yes.",
             "actd_auto_compaction_enabled": "Whether this member compacts the history when it leads: 1 is yes.",
             "actd_backup_info": "This member's `url`, `keep`, `interval`, `recipients` and `restore_at_start`.",
@@ -395,6 +397,13 @@ class MetricsPage:
             latest.update(self._latest[actor].gauges)
         return latest
 
+    def status(self) -> MemberStatus:
+        """Return a new status with the fields of all actors."""
+        fields = self._own.status.model_dump(exclude_defaults=True)
+        for actor in sorted(self._latest):
+            fields |= self._latest[actor].status
+        return MemberStatus.model_validate(fields)
+
     def histograms(self) -> dict[str, Distribution]:
         """Return the sums of the histograms, as `counters`."""
         total = {key: (self._own.sums[key], list(counts)) for key, counts in self._own.buckets.items()}
@@ -403,17 +412,17 @@ class MetricsPage:
             _add_histograms(total, report.histograms)
         return total
 
-    def render(self, processes: Iterable[Sample] = ()) -> Iterator[bytes]:
+    def render(self, more: Iterable[Sample] = ()) -> Iterator[bytes]:
         """Yield the page in Prometheus text format, in pieces of at most about `PIECE_LINES` lines.
 
-        The first step takes all values. `processes` are the metrics of the node's processes.
+        The first step takes all values. `more` are further samples.
         """
         families: dict[str, tuple[str, list[_Series]]] = {}
         for kind, values in (("counter", self.counters()), ("gauge", self.gauges()), ("histogram", self.histograms())):
             for key, value in values.items():
                 name, labels = parse_key(key)
                 families.setdefault(name, (kind, []))[1].append((labels, value))
-        for name, labels, measured in (*self._collect_own(), *processes):
+        for name, labels, measured in (*self._collect_own(), *more):
             kind = "histogram" if isinstance(measured, tuple) else "gauge"
             families.setdefault(name, (kind, []))[1].append((labels, measured))
         for name, described in DESCRIPTIONS.items():

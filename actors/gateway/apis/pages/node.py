@@ -11,17 +11,20 @@ import platform
 import resource
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
 from actors.gateway.apis.pages.health import CheckFailed, HealthChecks
-from actors.gateway.apis.pages.metrics import MetricsPage
+from actors.gateway.apis.pages.metrics import MetricsPage, parse_key
 from actors.gateway.apis.pages.symptoms import RecentPast
 from actors.gateway.apis.rpc import GrpcServerState
 from actors.gateway.core.dispatcher import CoreInterface
 from actors.runtime.actor import Sample
 from config.feature_gates import FEATURE_GATES, LOCAL_ADDRESS_GATE
+from protocol.documents import gauges
+from protocol.documents.rpc import encode
+from protocol.documents.status import Build, EtcdStatus, MemberStatus
 from protocol.messages.lifecycle import MetricsReported
 from protocol.messages.membership import MemberView
 from protocol.node import NodeIdentity
@@ -55,7 +58,7 @@ def _shared_bytes(pid: int) -> int:
     return 0
 
 
-_BUILD: Final = {"release": RELEASE, "commit": commit(), "newest_version": version_text(NEWEST)}
+_BUILD: Final = Build(release=RELEASE, commit=commit(), newest_version=version_text(NEWEST))
 """Read at the start, because a checkout can change while its node runs."""
 
 
@@ -130,8 +133,8 @@ class NodeView:
         self.has_peer_source_address = False
         self.request_metrics: Callable[[int], frozenset[str]] = lambda _number: frozenset()
         """Asks the node's other actors, if there are any, and returns their names; `on_metrics` gets the answers."""
-        self.read_setup: Callable[[], Iterable[Sample]] = list
-        """Yields further metrics; another thread calls it."""
+        self.read_setup: Callable[[MemberStatus], None] = lambda _status: None
+        """Sets further fields; another thread calls it."""
         self._recent_past = RecentPast()
         self._scrapes = 0
         self._metrics_requests = 0
@@ -178,12 +181,14 @@ class NodeView:
 
     # --- metrics ----------------------------------------------------------------------------------
 
-    def _samples(self) -> Iterator[Sample]:
+    def _identity_samples(self) -> Iterator[gauges.Sample]:
         yield "etcd_server_id", {"server_id": f"{self.identity.member:x}"}, 1
-        yield "actd_build_info", _BUILD, 1
         yield "etcd_server_version", {"server_version": ETCD_VERSION}, 1
         if self._core.leader != NO_MEMBER:
             yield "etcd_cluster_version", {"cluster_version": self.cluster_version.rpartition(".")[0]}, 1
+
+    def _samples(self) -> Iterator[Sample]:
+        yield from self._identity_samples()
         yield "etcd_server_go_version", {"server_go_version": f"none (Python {platform.python_version()})"}, 1
         for name, gate in FEATURE_GATES.items():
             yield "etcd_server_feature_enabled", {"name": name, "stage": gate.stage}, float(gate.is_enabled)
@@ -191,7 +196,6 @@ class NodeView:
         yield "etcd_server_feature_enabled", labels, float(self.has_peer_source_address)
         yield "promhttp_metric_handler_requests_total", {"code": "200"}, self._scrapes
         yield "promhttp_metric_handler_requests_in_flight", {}, 1
-        yield from self._recent_past.samples(self._shared.dispatcher.now_ms())
         yield from self.health_checks.samples()
         yield from self._shared.samples()
 
@@ -216,13 +220,27 @@ class NodeView:
                 if self._missing_reports:
                     await self._all_reported.wait()
 
-    async def metrics(self) -> bytes:
+    async def _collect(self) -> tuple[MemberStatus, list[gauges.Sample]]:
+        """Return the status without etcd's part, and the metrics of the processes."""
         await self._update_metrics()
-        self._core.measure()
-        processes = await asyncio.to_thread(lambda: [*read_processes(node_pids()), *self.read_setup()])
+        status = self.measured().status()
+        status.build = _BUILD
+        self._recent_past.measure(status, self._shared.dispatcher.now_ms())
+        await asyncio.to_thread(self.read_setup, status)
+        return status, await asyncio.to_thread(lambda: read_processes(node_pids()))
+
+    async def status(self) -> bytes:
+        """Return the response of `actd.Member.Status`."""
+        status, processes = await self._collect()
+        reported = [(*parse_key(key), value) for key, value in self._page.gauges().items()]
+        of_etcd = gauges.from_gauges(EtcdStatus, [*reported, *processes, *self._identity_samples()])
+        return encode(status.model_copy(update=dict(of_etcd)))
+
+    async def metrics(self) -> bytes:
+        status, processes = await self._collect()
         pieces = []  # in slices, because a thread would keep the interpreter lock for 5 ms
         slice_ends = time.monotonic() + SLICE_S
-        for piece in self._page.render(processes):
+        for piece in self._page.render([*processes, *gauges.to_gauges(status, without=EtcdStatus.model_fields)]):
             pieces.append(piece)
             if time.monotonic() > slice_ends:
                 await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""The metrics that `actdctl doctor` needs besides etcd's: the recent past, free disk space, and how the node is set up.
+"""The fields of the status that no actor knows: the recent past, free disk space, and how the node is set up.
 
 A counter shows neither when something has happened nor that it is over, and `doctor` looks for seconds only. So the
 node itself remembers the last ten minutes.
@@ -9,13 +9,13 @@ import os
 import shutil
 import statistics
 from collections import deque
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from actors.runtime.actor import Sample
-from config.cluster import ClusterConfig
+from actors.tls.expiry import renews_itself
+from config.cluster import ClusterConfig, FlagsConfig
 from config.node import NodeConfig
+from protocol.documents.status import BackupSettings, Disk, ExposedPort, MemberStatus
 from protocol.errors import DiskFailed
 from protocol.messages.lifecycle import MetricsReported
 from storage.engine.disk import PosixDisk
@@ -50,29 +50,30 @@ class RecentPast:
         changes = report.counters.get(_LEADER_CHANGES, 0) - max(1, last.counters.get(_LEADER_CHANGES, 0))
         self._leader_changes += [now_ms] * int(changes)
 
-    def samples(self, now_ms: int) -> Iterator[Sample]:
+    def measure(self, status: MemberStatus, now_ms: int) -> None:
         since = now_ms - RECENT_MS
-        yield "actd_recent_leader_changes", {}, sum(at > since for at in self._leader_changes)
+        status.recent_leader_changes = sum(at > since for at in self._leader_changes)
         syncs_s = [took_s for at, took_s in self._syncs_s if at > since]
         if len(syncs_s) >= SYNCS // 3:
-            yield "actd_recent_fsync_seconds", {}, statistics.median(syncs_s)
+            status.recent_fsync_s = statistics.median(syncs_s)
 
 
-def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, has_auth: bool) -> Iterator[Sample]:
-    """Yield the metrics of a node's settings and disks. This can wait for a disk."""
-    yield "actd_election_timeout_seconds", {}, config.raft.election_timeout_ms / 1000
-    yield "actd_auth_enabled", {}, has_auth
-    yield "actd_auto_compaction_enabled", {}, config.compaction.auto_mode != "off"
+def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, status: MemberStatus) -> None:
+    """Set the fields about a node's settings and disks. This can wait for a disk."""
+    status.election_timeout_s = config.raft.election_timeout_ms / 1000
+    status.setup = "cluster_file"
+    if isinstance(config, FlagsConfig):
+        status.setup = "init" if renews_itself(node.client_transport_security.cert_file) else "flags"
+    status.backup_settings = BackupSettings.model_validate(config.backup.labels) if config.backup else None
+    status.has_auto_compaction = config.compaction.auto_mode != "off"
     for directory in dict.fromkeys(filter(None, (str(data_dir), node.wal_dir))):
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(directory)
-            yield "actd_disk_free_bytes", {"directory": directory}, usage.free
-            yield "actd_disk_size_bytes", {"directory": directory}, usage.used + usage.free
+            status.disks += (Disk(directory=directory, free_bytes=usage.free, size_bytes=usage.used + usage.free),)
     with contextlib.suppress(OSError, DiskFailed):
         if not (log := data_dir / WAL_DIR).is_dir() or not any(log.iterdir()) or not data_dir.samefile(os.curdir):
-            yield "actd_log_deleted_info", {"directory": str(data_dir)}, 1
-        for folder in unshared_folders(PosixDisk(data_dir)):
-            yield "actd_unshared_writes_info", {"folder": str(data_dir / folder)}, 1
+            status.deleted_directory = str(data_dir)
+        status.unshared_folders = tuple(str(data_dir / folder) for folder in unshared_folders(PosixDisk(data_dir)))
     for port, tls in (
         ("client", node.client_transport_security),
         ("peer", node.peer_transport_security),
@@ -83,4 +84,4 @@ def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, has_auth
                 is_encrypted = node.curve.enabled if tls is None else address.secure
                 is_mutual = tls is None or tls.requires_client_certificates
                 security = "none" if not is_encrypted else "mutual" if is_mutual else "encrypted"
-                yield "actd_exposed_port_info", {"port": port, "address": address.host_port, "security": security}, 1
+                status.exposed_ports += (ExposedPort(port=port, address=address.host_port, security=security),)

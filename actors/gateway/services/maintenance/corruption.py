@@ -18,6 +18,7 @@ from actors.runtime.effects import Log
 from actors.runtime.scheduler import Timer
 from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store, outweigh
 from protocol.commands import CommandKind
+from protocol.documents.status import DisputedHash
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
 from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, StoreCompared, StoreProgressed
 from protocol.messages.raft_applier import StoreScrubbed
@@ -36,7 +37,6 @@ REPEAT_FACTOR_MAX: Final = 20
 MISSED_CHECKS_MAX: Final = 3
 """Then a follower starts one itself: a store that wrongly skips the leader's batches skips its checks too."""
 COMPUTING_MS_MAX: Final = 3_600_000
-DISPUTE_METRIC: Final = "actd_store_dispute_info"
 
 
 class HashCheckSize:
@@ -303,10 +303,8 @@ class HashChecks:
 
     def _show_dispute(self, sides: list[list[MemberHash]]) -> None:
         self._disputing = {each.member for side in sides for each in side}
-        gauges = self._core.metrics.gauges
-        for key in [key for key in gauges if key.startswith(DISPUTE_METRIC)]:
-            del gauges[key]
-        for side in sides:
-            for each in side:
-                labels = f'member="{each.member:x}",hash="{each.crc:08x}",origin="{each.origin or each.member:x}"'
-                gauges[f"{DISPUTE_METRIC}{{{labels}}}"] = 1
+        self._core.metrics.status.dispute = tuple(
+            DisputedHash(member=f"{each.member:x}", hash=f"{each.crc:08x}", origin=f"{each.origin or each.member:x}")
+            for side in sides
+            for each in side
+        )
