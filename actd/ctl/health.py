@@ -15,7 +15,7 @@ from actd.ctl.failure import Exit
 from actd.ctl.output import Json, note, print_json, print_line, print_table, progress
 from actd.doctor import ROOT_ONLY_KINDS, Doctor, Finding, MemberReading, Reading
 from actd.doctor.backup import backup_state, time_text
-from actd.doctor.findings import scrub_text, tolerance_text
+from actd.doctor.findings import READ_ONLY, notes, scrub_text, tolerance_text
 from actd.units import size_text
 from protocol.release import describe
 
@@ -108,6 +108,7 @@ def _summary(reading: Reading) -> dict[str, Any]:
         "revision": max(each.state.revision for each in reading.members),
         "cluster_version": version.version if version else reading.newest.etcd_cluster_version,
         "is_version_held": bool(version and version.held),
+        "is_read_only": reading.newest.is_following,
         "alarms": reading.alarms,
         "repairs": _repairs(reading),
         "backup": state.model_dump() if (state := backup_state(reading)) else None,
@@ -135,6 +136,7 @@ def status(connection: Connection, as_json: Json = False) -> None:
         lines.append(
             f"Revision {summary['revision']}, cluster version {version}, alarms: {', '.join(reading.alarms) or 'none'}."
         )
+        lines += [f"{READ_ONLY}: it follows etcd or a backup."] * summary["is_read_only"]
         lines += [state.text] if (state := backup_state(reading)) else []
         lines += [f"{each.name}: {each.error}" for each in reading.members if each.error]
         for line in (*lines, *map(_story, summary["repairs"])):
@@ -160,13 +162,13 @@ def doctor(
     gaps += ["other users' clients: only root sees them"] * any(
         each.load.is_restricted for each in readings[-1].members if each.load
     )
+    remarks = list(notes(readings[-1]))
     if as_json:
-        print_json({"findings": [finding._asdict() for finding in findings], "not_checked": gaps})
+        found, noted = ([each._asdict() for each in some] for some in (findings, remarks))
+        print_json({"findings": found, "notes": noted, "not_checked": gaps})
     else:
         for finding in findings:
-            print_line(f"{finding.severity.upper()}: {finding.title}")
-            for line in (finding.evidence, finding.remedy, *(f"  $ {command}" for command in finding.commands)):
-                print_line(f"  {line}")
+            _print_finding(finding)
             print_line()
         if not findings:
             print_line(f"Nothing is wrong. {tolerance_text(readings[-1])}")
@@ -174,9 +176,19 @@ def doctor(
             print_line(scrubs)
         for gap in gaps:
             print_line(f"Not checked: {gap}.")
+        for remark in remarks:
+            if remark.kind == "read_only" or all(each.severity != "bad" for each in findings):  # the rest can wait
+                print_line()
+                _print_finding(remark)
     if bundle is not None:
         _write_bundle(bundle, readings, findings)
     raise typer.Exit(Exit.NO if findings else Exit.OK)
+
+
+def _print_finding(finding: Finding) -> None:
+    print_line(f"{finding.severity.upper()}: {finding.title}")
+    for line in (finding.evidence, finding.remedy, *(f"  $ {command}" for command in finding.commands)):
+        print_line(f"  {line}")
 
 
 def _write_bundle(path: Path, readings: list[Reading], findings: list[Finding]) -> None:

@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Annotated, Any, Final
 
 import typer
@@ -57,17 +58,19 @@ def get(
     key: Key,
     prefix: Prefix = False,
     rev: At = 0,
+    local: Annotated[bool, typer.Option("--local", help="what the first endpoint has; it needs no quorum")] = False,
     as_json: Json = False,
 ) -> None:
     """Print the value of a key, or the keys and values of a prefix."""
     wanted = os.fsencode(key)
-    with connection.client() as client:
+    with connection.client() as cluster, cluster.at(cluster.endpoints[0]) if local else nullcontext(cluster) as client:
         if prefix:
-            with client.range_stream(wanted, revision=rev) as pairs:
+            own = client.get_prefix(wanted, revision=rev, serializable=True) if local else None
+            with client.range_stream(wanted, revision=rev) if own is None else nullcontext(own) as pairs:
                 for each in pairs:
                     print_json(pair_json(each)) if as_json else print_line(each.key, each.value)
             return
-        pair = client.get(wanted, revision=rev)
+        pair = client.get(wanted, revision=rev, serializable=local)
     if pair is None:
         raise Failure(f"there is no key {escaped(wanted)}", Exit.NO)
     if as_json:

@@ -1,16 +1,21 @@
-"""The commands `snapshot`, `compact` and `alarm`."""
+"""The commands `snapshot`, `compact`, `defrag` and `alarm`."""
 
+from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
+from actd import CallTimedOut, Unavailable
 from actd.ctl.connection import Connection, with_connection
+from actd.ctl.failure import Exit, Failure
 from actd.ctl.keys import moment_option
 from actd.ctl.output import Yes, confirm, print_line
 from actd.units import size_text
 
+WORK_S: Final = 600
+"""The time limit of a request that goes through the whole store."""
 CORRUPT: Final = 2
 KINDS: Final = {1: "NOSPACE", CORRUPT: "CORRUPT"}
 
@@ -36,8 +41,27 @@ def compact(
     with connection.client() as client:
         revision = client.revision_at(to) if isinstance(to, datetime) else to or client.status().revision
         confirm(f"Delete the history before revision {revision}? `history`, `undo` and watches lose it.", yes)
-        client.compact(revision)
+        client.compact(revision, physical=True, timeout_s=max(connection.timeout_s, WORK_S))
     print_line(f"compacted to revision {revision}")
+
+
+@with_connection
+def defrag(connection: Connection) -> None:
+    """Return the space that compactions have freed, at one voter after the other. One of etcd pauses meanwhile."""
+    with connection.client() as client, ExitStack() as stack:
+        clients = {each.id: stack.enter_context(own) for each, own in client.by_member().items()}
+        missed = []
+        for member in [each for each in client.members(linearizable=False) if not each.is_learner]:
+            name = member.name or f"{member.id:x}"
+            try:
+                clients[member.id].status()  # a member that is down gets only the short time limit
+                clients[member.id].defragment(timeout_s=max(connection.timeout_s, WORK_S))
+            except (KeyError, Unavailable, CallTimedOut):
+                missed.append(name)
+            else:
+                print_line(f"defragmented {name}")
+    if missed:
+        raise Failure(f"not defragmented: {', '.join(missed)}; see `actdctl doctor`", Exit.UNAVAILABLE)
 
 
 @alarm.command("list")

@@ -1,15 +1,16 @@
-"""The commands `member list`, `add`, `promote` and `remove`."""
+"""The commands `member list`, `add`, `promote`, `update`, `lead` and `remove`."""
 
+from contextlib import ExitStack, suppress
 from typing import Annotated
 
 import typer
 
-from actd import Client, Member
+from actd import ActdError, Client, Member
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.output import Yes, confirm, print_line, print_table
 
-app = typer.Typer(help="List, add and remove members.", no_args_is_help=True, rich_markup_mode=None)
+app = typer.Typer(help="List, add, change and remove members.", no_args_is_help=True, rich_markup_mode=None)
 Name = Annotated[str, typer.Argument(metavar="MEMBER", help="its name or its id")]
 
 
@@ -62,11 +63,42 @@ def promote(connection: Connection, name: Name) -> None:
 
 @app.command()
 @with_connection
+def update(connection: Connection, name: Name, peer_url: str, yes: Yes = False) -> None:
+    """Give a member another peer URL."""
+    with connection.client() as client:
+        member = find_member(client, name)
+        confirm(f"Move {name} from {member.peer_urls[0]} to {peer_url}? A wrong URL cuts it off.", yes)
+        client.member_update(member.id, [peer_url])
+    print_line(f"{name} is at {peer_url}.")
+
+
+@app.command()
+@with_connection
+def lead(connection: Connection, name: Name) -> None:
+    """Make a voter the leader."""
+    with connection.client() as client, ExitStack() as stack:
+        member = find_member(client, name)
+        clients = {each.id: stack.enter_context(own) for each, own in client.by_member().items()}
+        clients.get(client.status().leader, client).move_leader(member.id)
+    print_line(f"{name} leads.")
+
+
+def _awaited(client: Client, name: str) -> Member | None:
+    """Return the member with this id if a recovery has gone on without it: the member list does not have it."""
+    with suppress(ActdError):
+        if any(each.member == name for each in client.member_status().awaited):
+            return Member(id=int(name, 16))
+    return None
+
+
+@app.command()
+@with_connection
 def remove(connection: Connection, name: Name, yes: Yes = False) -> None:
     """Remove a member for good."""
     with connection.client() as client:
-        member = find_member(client, name)
+        member = _awaited(client, name) or find_member(client, name)
         voters = sum(not each.is_learner and each.id != member.id for each in client.members())
-        confirm(f"Remove {name} at {member.peer_urls[0]}? Voters that remain: {voters}.", yes)
+        place = f" at {member.peer_urls[0]}" if member.peer_urls else ", which has not returned"
+        confirm(f"Remove {name}{place}? Voters that remain: {voters}.", yes)
         client.member_remove(member.id)
     print_line(f"{name} is removed.")

@@ -1,4 +1,4 @@
-"""The commands `user` and `role`."""
+"""The commands `user`, `role` and `auth`."""
 
 import os
 import sys
@@ -17,6 +17,7 @@ user = typer.Typer(
     help="Manage users. `actd user` makes one with a certificate.", no_args_is_help=True, rich_markup_mode=None
 )
 role = typer.Typer(help="Manage roles and their permissions.", no_args_is_help=True, rich_markup_mode=None)
+auth = typer.Typer(help="Turn authentication on.", no_args_is_help=True, rich_markup_mode=None)
 
 
 class Right(StrEnum):
@@ -135,3 +136,12 @@ def revoke_permission(connection: Connection, name: str, key: Key, prefix: Prefi
     """Take a permission from a role."""
     with connection.client() as client:
         client.auth.role_revoke(name, *_range(key, is_prefix=prefix))
+
+
+@auth.command()
+@with_connection
+def enable(connection: Connection, yes: Yes = False) -> None:
+    """Demand a user of every client. The user root must have the role root."""
+    with connection.client() as client:
+        confirm("Refuse all clients without a user?", yes)
+        client.auth.enable()

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from itertools import permutations
 from typing import Final, Literal, NamedTuple
 
+from actd.doctor import advice
 from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
 from actd.doctor.reading import SILENT_S, MemberReading, Reading
 from actd.units import duration_text, size_text
@@ -42,8 +43,10 @@ FLOOD_BYTES_PER_S: Final = 10 << 20
 HOST_CONNECTIONS: Final = 5
 ROOT_ONLY_KINDS: Final = frozenset({"flood", "overload", "stalled_watcher"})
 """The findings that name clients and keys."""
-_COMPACT: Final = "etcdctl compaction --physical $(actdctl status --json | grep -o '\"revision\": [0-9]*' | cut -c13-)"
-_DEFRAG: Final = "etcdctl defrag --cluster"
+_COMPACT: Final = "actdctl compact"
+_DEFRAG: Final = "actdctl defrag"
+READ_ONLY: Final = "The cluster is a read-only copy"
+_SOURCE_COMMANDS: Final = ("actd migrate status", "actd standby status")
 _TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or see docs/timelines.md."
 _CAUSES: Final = frozenset({"two_timelines", "diverged"})
 _SPLIT_KINDS: Final = frozenset({"down", "not_returned", "behind", "cut_off", "broken_link", "no_leader"})
@@ -60,7 +63,7 @@ _OWN_STATES: Final = {
         "is not at its member's address",
         "It can be a copy whose original still runs, so it speaks to no other member.",
         "For a drill, run `actd fork` on it. If the member has moved here (without a quorum: `actd recover`):",
-        ("etcdctl member update ID --peer-urls URL",),
+        ("actdctl member update MEMBER PEER_URL",),
     ),
     "replaced": (
         "serves from a directory that was replaced",
@@ -75,7 +78,7 @@ class Finding(NamedTuple):
     """One problem. `remedy` says what to do, and `commands` are its steps in order."""
 
     kind: str
-    severity: Literal["bad", "warn"]
+    severity: Literal["bad", "warn", "note"]
     title: str
     evidence: str
     remedy: str
@@ -113,6 +116,23 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
     return sorted(found, key=lambda finding: (finding.kind not in _CAUSES, finding.severity != "bad"))
 
 
+def notes(reading: Reading) -> Iterator[Finding]:
+    """Yield what an operator should know of a cluster, although it can be meant so."""
+    state = reading.newest
+    if state.is_following:
+        evidence = "It follows etcd or a backup, and refuses writes until `actd migrate switch` or `standby promote`."
+        remedy = "To see how far it is, run one of these on a member:"
+        yield Finding("read_only", "note", READ_ONLY, evidence, remedy, _SOURCE_COMMANDS)
+    if len(reading.voters) == 1:
+        evidence = "Nothing is served while it is down, and its disk can have the only copy of a write."
+        remedy = "For production, add two members. For each:"
+        yield Finding("single_voter", "note", "A single voter", evidence, remedy, advice.add_steps(state))
+    if state.build and not state.is_following and backup_state(reading) is None:
+        evidence = "Nothing restores the keys after the loss of all disks, unless you save snapshots."
+        remedy = f"Restart the members one by one with {advice.BACKUP.text(state)} (docs/backup.md)."
+        yield Finding("no_backup", "note", "No continuous backup", evidence, remedy)
+
+
 def _passing(reading: Reading) -> Iterator[Finding]:
     """Yield the problems that a healthy cluster has for a moment. Their titles have no measured numbers."""
     yield from _leadership(reading)
@@ -125,20 +145,21 @@ def _passing(reading: Reading) -> Iterator[Finding]:
 
 
 def _feeders(reading: Reading) -> Iterator[Finding]:
-    commands = ("actd migrate status", "actd standby status")
     feeding = [(each, each.state.feeder) for each in reading.answering if each.state.feeder]
     if not feeding and reading.newest.is_following:
         evidence = "It refuses writes, and no member that answers has a running feeder."
         remedy = "Run one of these on a member:"
-        yield Finding("source", "bad", "The cluster is a copy that follows nothing", evidence, remedy, commands)
+        yield Finding("source", "bad", "The cluster is a copy that follows nothing", evidence, remedy, _SOURCE_COMMANDS)
     for member, feeder in feeding:
         remedy = f"Run one of these on {member.name}:"
         if feeder.problems:
             evidence = "Its log has the reason, as feeder_problem."
-            yield Finding("source", "bad", f"The feeder of {member.name} has a problem", evidence, remedy, commands)
+            yield Finding(
+                "source", "bad", f"The feeder of {member.name} has a problem", evidence, remedy, _SOURCE_COMMANDS
+            )
         elif feeder.lag_s > SOURCE_LAG_S:
             evidence = f"It may lack the last {duration_text(feeder.lag_s)}."
-            yield Finding("source", "warn", "The cluster is behind its source", evidence, remedy, commands)
+            yield Finding("source", "warn", "The cluster is behind its source", evidence, remedy, _SOURCE_COMMANDS)
 
 
 def _sentence(reason: str) -> str:
@@ -171,14 +192,15 @@ def _absent(reading: Reading) -> Iterator[Finding]:
     has_majority = len(reading.voters) - len(lost) > len(reading.voters) // 2
     if not has_majority and reading.leader is None:
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
-        remedy = "Start them again. Only if they are lost for good, run this on the machine of a survivor:"
-        first_steps: tuple[str, ...] = ("actd recover",)
+        survivor = max(reading.answering, key=lambda each: (each in reading.voters, each.state.applied))
+        remedy = f"Start them again. Only if they are lost for good, run this on the machine of {survivor.name}:"
+        first_steps: tuple[str, ...] = (advice.recover_step(survivor.state),)
         if replaced := [each for each in lost if causes.get(each.id) == "removed"]:
             evidence += f" {_names(replaced)} run on directories that a repair has replaced by newer ones."
             remedy, first_steps = "Start all members on their latest directories, which can be below a mount point.", ()
         elif emptied := [each for each in lost if causes.get(each.id) == "empty"]:
             evidence += f" {_names(emptied)} run on empty directories."
-            remedy = "Check that their volumes are mounted. Only if that data is gone for good, run this on a survivor:"
+            remedy = f"Check that their volumes are mounted. Only if that data is gone for good, on {survivor.name}:"
         yield Finding("no_quorum", "bad", "No quorum", evidence, remedy, first_steps)
     held = {each.member for each in reading.newest.held_repairs}
     for each in absent:
@@ -189,11 +211,13 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, "It goes on by itself.")
         elif each in down:
             evidence = f"{_sentence(each.error)} {tolerance_text(reading)}"
-            remedy = "Look at its log, and start it with its usual command."
+            remedy = (
+                f"Look at its log, and start it with {advice.start_text(reading.newest, each.member.name or 'NAME')}."
+            )
             steps: tuple[str, ...] = ()
             if has_majority:
                 remedy += " Only if its machine is gone for good, replace it:"
-                steps = (f"etcdctl member remove {each.id}", "etcdctl member add NAME --peer-urls URL")
+                steps = (f"actdctl member remove {each.id}", *advice.add_steps(reading.newest))
             yield Finding("down", "bad" if each in lost else "warn", f"{each.name} is down", evidence, remedy, steps)
         else:
             evidence = f"{_sentence(each.error)} The other members hear it."
@@ -208,7 +232,7 @@ def _held(member: MemberReading, reading: Reading) -> Finding:
     )
     remedy = (
         "Stop no other member. Mount its volume, and restart it. If you replace disks on purpose, start all members "
-        "with --disposable-disks. Only if its data is really gone:"
+        f"with {advice.DISPOSABLE_DISKS.text(reading.newest)}. Only if its data is really gone:"
     )
     steps = (f"actdctl repair allow {member.id}",)
     return Finding("repair_held", "bad", f"The repair of {member.name} waits for you", evidence, remedy, steps)
@@ -254,10 +278,10 @@ def _awaited(reading: Reading) -> Iterator[Finding]:
     for each in reading.newest.awaited:
         evidence = f"A recovery or a restore has gone on without it. {tolerance_text(reading)}"
         remedy = (
-            "Start it with its usual command, and it joins again; one that has never started needs `etcdctl member "
-            "add`. Only if its machine is gone for good:"
+            f"Start it with {advice.start_text(reading.newest, each.name)}, and it joins again; one that has never "
+            "started must be added anew. Only if its machine is gone for good:"
         )
-        steps = (f"etcdctl member remove {each.member}",)
+        steps = (f"actdctl member remove {each.member}",)
         if each in reading.newest.held_repairs:
             evidence += f" With an empty directory it waits for `actdctl repair allow {each.member}`."
         yield Finding("not_returned", "warn", f"{each.name} has not returned", evidence, remedy, steps)
@@ -372,10 +396,10 @@ def _links(reading: Reading) -> Iterator[Finding]:
         needed_s = round_trip_s * ROUND_TRIPS_PER_ELECTION_TIMEOUT
         if needed_s > timeout_s and one.name < other.name:
             evidence = f"Round trips take {duration_text(round_trip_s)}; the election timeout is {timeout_s:g} s."
-            remedy = "Repair the network. If the distance is the reason, start all members with:"
-            flags = f"actd --heartbeat-interval={needed_s * 200:.0f} --election-timeout={needed_s * 2000:.0f} ..."
+            change = advice.TIMEOUTS.text(one.state, round(needed_s * 200), round(needed_s * 2000))
+            remedy = f"Repair the network. If the distance is the reason, restart all members with {change}."
             title = f"The link between {one.name} and {other.name} is slow"
-            yield Finding("slow_link", "warn", title, evidence, remedy, (flags,))
+            yield Finding("slow_link", "warn", title, evidence, remedy)
 
 
 def _elections(reading: Reading) -> Iterator[Finding]:
@@ -383,10 +407,10 @@ def _elections(reading: Reading) -> Iterator[Finding]:
     # A restart of one member after the other can move the leadership once for each.
     if changes > max(LEADER_CHANGES_MAX, len(reading.voters)):
         evidence = f"The leader has changed {changes:.0f} times in ten minutes, and each time requests wait."
-        remedy = "Look for a slow disk, a slow link or a busy processor. If they must stay, raise the timeout:"
         timeout_s = max(each.state.election_timeout_s for each in reading.answering)
-        flags = f"actd --election-timeout={timeout_s * 2000:.0f} ..."
-        yield Finding("elections", "warn", "Frequent elections", evidence, remedy, (flags,))
+        change = advice.TIMEOUTS.text(reading.newest, round(timeout_s * 200), round(timeout_s * 2000))
+        remedy = f"Look for a slow disk, link or processor. If it must stay, restart all members with {change}."
+        yield Finding("elections", "warn", "Frequent elections", evidence, remedy)
 
 
 def _clocks(reading: Reading) -> Iterator[Finding]:
@@ -424,7 +448,7 @@ def _setup(reading: Reading) -> Iterator[Finding]:
     voters = sum(not each.member.is_learner for each in reading.members)  # with those that are about to vote
     if voters % 2 == 0 and reading.error is None:  # only the member list tells learners from voters
         evidence = f"{voters} voters tolerate no more failures than {voters - 1}, and need one more for a quorum."
-        steps = ("etcdctl member add NAME --peer-urls URL",)
+        steps = advice.add_steps(reading.newest)
         yield Finding(
             "even_voters", "warn", "An even number of voters", evidence, "Add a member, or remove one:", steps
         )
@@ -447,7 +471,7 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
     if "NOSPACE" in reading.alarms:
         evidence = "A store has reached its quota or filled its disk, and the alarm NOSPACE is active."
         remedy = "See what fills it, delete keys if the history is small, free the space, and clear the alarm:"
-        steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "etcdctl alarm disarm")
+        steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "actdctl alarm disarm")
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
     disputes = [each.state.dispute for each in reading.answering]
     if any(disputes):
@@ -455,7 +479,7 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
     elif "CORRUPT" in reading.alarms:
         evidence = "The alarm CORRUPT is active, usually because of a faulty disk."
         remedy = "A single member of actd repairs itself. If the alarm stays, replace the member that it names:"
-        steps = ("etcdctl alarm list", "etcdctl member remove ID", "etcdctl alarm disarm")
+        steps = ("actdctl alarm list", "actdctl member remove ID", "actdctl alarm disarm")
         yield Finding("corrupt", "bad", "The data of a member differs", evidence, remedy, steps)
 
 
@@ -480,10 +504,10 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
         "start it:"
     )
     steps = (
-        "etcdctl --endpoints MEMBER get '' --prefix --consistency=s",
-        "etcdctl move-leader ID",
+        "actdctl --endpoints CLIENT_URL get '' --prefix --local",
+        "actdctl member lead MEMBER",
         "mv DATA_DIR/store DATA_DIR/store.wrong",
-        "etcdctl alarm disarm",
+        "actdctl alarm disarm",
     )
     return Finding("corrupt", "bad", "The members disagree about their data", evidence, remedy, steps)
 
@@ -545,8 +569,9 @@ def _slow_disk(member: MemberReading, old: MemberReading | None) -> Iterator[Fin
         took_s = total_s / syncs if syncs >= 5 else 0
     if took_s > SLOW_FSYNC_S:
         evidence = f"A sync of its log takes {duration_text(took_s)}; a good disk needs less than 10 ms."
-        remedy = "Give the log a faster disk (--wal-dir), or move other programs away. Until then, let another lead:"
-        steps = ("etcdctl move-leader ID",)
+        remedy = f"Give the log a faster disk ({advice.WAL_DIR.text(member.state)}), or move other programs away. "
+        remedy += "Until then, let another lead:"
+        steps = ("actdctl member lead MEMBER",)
         yield Finding("slow_disk", "warn", f"The disk of {member.name} is slow", evidence, remedy, steps)
 
 
@@ -556,7 +581,8 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
     if is_soon or size > FULL_SHARE * quota > 0:
         evidence = f"Its store has {size_text(size)} of {size_text(quota)}. At the quota, writes are refused"
         evidence += "." if full_in_s is None else f": at this rate in {duration_text(full_in_s)}."
-        remedy = "See what fills it, and delete keys or history, or raise --quota-backend-bytes:"
+        change = advice.QUOTA.text(member.state, int(2 * quota))
+        remedy = f"Restart all members with {change}. Or see what fills it, and delete keys or history:"
         severity: Literal["bad", "warn"] = "bad" if full_in_s is not None and full_in_s < DAY_S else "warn"
         yield Finding(
             "quota", severity, f"{name} runs out of quota", evidence, remedy, ("actdctl du", _COMPACT, _DEFRAG)
@@ -593,8 +619,8 @@ def _history(reading: Reading) -> Iterator[Finding]:
     is_neglected = not is_automatic and (is_old or (is_automatic is False and not compacted))
     if is_large and is_neglected and revisions > REVISIONS_PER_KEY * keys:
         evidence = f"The store keeps {revisions:,.0f} revisions of {keys:,.0f} keys, {size_text(in_use)} in all."
-        remedy = "Drop the history now, and start all members with automatic compaction:"
-        steps = (_COMPACT, "actd --auto-compaction-retention=1h ...")
+        remedy = f"Restart all members with {advice.COMPACTION.text(state)}. To drop the history now:"
+        steps = (_COMPACT,)
         yield Finding("no_compaction", "warn", "Nobody compacts the history", evidence, remedy, steps)
 
 
@@ -617,12 +643,12 @@ def _ports(member: MemberReading) -> Iterator[Finding]:
     if (clients := [at for port, at in anonymous if port != "peer"]) and member.state.has_auth is False:
         evidence = f"Whoever reaches {' or '.join(clients)} can read and delete all keys."
         remedy = "Give the applications users and roles (docs/security.md), then:"
-        steps = ("etcdctl user add root", "etcdctl user grant-role root root", "etcdctl auth enable")
+        steps = ("actdctl user add root", "actdctl user grant root root", "actdctl auth enable")
         yield Finding("no_users", "bad", f"{member.name} is open to everybody", evidence, remedy, steps)
     if peers := [address for port, address in anonymous if port == "peer" and address not in plain]:
         evidence = f"{' and '.join(peers)} has TLS, but asks for no certificate."
-        flags = "actd --peer-client-cert-auth --peer-trusted-ca-file=FILE ..."
-        yield Finding("open_peer_port", "warn", f"{member.name} accepts any peer", evidence, "Start it with:", (flags,))
+        remedy = f"Restart it with {advice.PEER_CERTIFICATES.text(member.state)}."
+        yield Finding("open_peer_port", "warn", f"{member.name} accepts any peer", evidence, remedy)
 
 
 def _rotation(reading: Reading) -> Iterator[Finding]:
@@ -648,7 +674,8 @@ def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
         if renews:
             remedy, steps = "Its renewal fails, and its log says why.", ()
         elif file.use == "ca":
-            remedy, steps = "Replace the authority. In a cluster from `actd init`:", ("actd rotate",)
+            is_own = advice.setup_of(member.state) == "init"
+            remedy, steps = "Replace the CA (docs/security.md):", ("actd rotate" if is_own else "actd keygen --help",)
         else:
             remedy, steps = "Replace the file; the member loads it without a restart:", ("actd keygen --help",)
         title = f"A certificate of {member.name} expires"

@@ -320,7 +320,8 @@ def test_member_with_a_wrong_url_costs_no_quorum(client: Client) -> None:
     assert ",n2=http://127.0.0.1:9 " in ctl("member", "add", "n2", "http://127.0.0.1:9").lines[1]
     (added,) = [line.split()[2] for line in ctl("member", "list").lines if "not started" in line]
     assert ctl("member", "promote", added, code=None).code
-    assert "Voters that remain: 1" in ctl("member", "remove", added, code=Exit.USAGE).err
+    ctl("member", "update", added, "http://127.0.0.1:8", "--yes")
+    assert "127.0.0.1:8? Voters that remain: 1" in ctl("member", "remove", added, code=Exit.USAGE).err
     ctl("member", "remove", added, "--yes")
     assert len(client.members()) == 1
 
@@ -330,6 +331,7 @@ def test_maintenance_asks_before_it_destroys(client: Client, tmp_path: Path) -> 
     ctl("snapshot", tmp_path / "a.db")
     client.arm(Alarm(member_id=10, kind=2))
     assert ctl("alarm", "list").lines == ["CORRUPT\ta"]
+    assert ctl("get", "a", "--prefix", "--local").lines == ["a\t"]
     for line in (["alarm", "disarm"], ["snapshot", tmp_path / "a.db"], ["compact"]):
         ctl(*line, code=Exit.USAGE)
         ctl(*line, "--yes")

@@ -8,8 +8,6 @@ import re
 import shutil
 import signal
 import stat
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from itertools import permutations
@@ -21,10 +19,8 @@ import pytest
 from certificate_files import HOSTS, CertificateFiles
 from clusters import Cluster, put_until_acknowledged, running, wait_until
 from command_line import ctl, spawn
-from etcd_server import CTL_ENVIRONMENT
 from flag_nodes import single_node
 from mounts import SmallDisk
-from programs import need
 
 from actd import ActdError, AsyncClient, Client, NoSpace
 from actd.ctl.failure import Exit
@@ -137,6 +133,9 @@ def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_pat
     row = rf"{leader} +\w+ +leader +actd [\w.]+ \(\w+\) +\d+ +[\d.]+ kB of 2.15 GB +{urls(three, leader)}"
     assert re.fullmatch(row, table[1 + three.names.index(leader)])
     assert table[5] == "3 of 3 voters work: the cluster tolerates 1 more failure."
+    ctl("member", "lead", one, "--endpoints", urls(three, other))
+    wait_until(lambda: three.await_leader() == one, 60)
+    leader, one = one, leader
 
     with Client(urls(three)) as client:
         put_until_acknowledged(client, "secret key", "secret value")
@@ -163,7 +162,7 @@ def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_pat
     bundle = tmp_path / "bundle.json"
     ran = ctl("doctor", *endpoints, "--command-timeout", "2s", "--bundle", bundle, code=Exit.NO)
     assert ran.lines[0] == "BAD: No quorum"
-    assert "    $ actd recover" in ran.lines
+    assert f"    $ actd recover {three.data / leader}" in ran.lines
     assert stat.S_IMODE(bundle.stat().st_mode) == 0o600
     assert "secret" not in bundle.read_text()
     content = json.loads(bundle.read_text())
@@ -180,12 +179,15 @@ def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_pat
     assert (state.has_leader, state.has_auth, state.setup, len(state.links)) == (False, True, "cluster_file", 2)
 
 
-def test_running_member_whose_log_was_deleted_is_named(tmp_path: Path) -> None:
+def test_single_member_has_only_notes_until_its_log_is_deleted(tmp_path: Path) -> None:
     with contextlib.closing(single_node(tmp_path)) as node:
         node.start()
         node.await_ready()
-        shutil.rmtree(tmp_path / "s1" / "wal")
         url = next(each for each in node.arguments if each.startswith("--listen-client")).partition("=")[2]
+        healthy = ctl("doctor", "--endpoints", url, *SOON)
+        assert {"NOTE: A single voter", "NOTE: No continuous backup"} <= set(healthy.lines)
+        assert b"`--backup-url=" in healthy.out
+        shutil.rmtree(tmp_path / "s1" / "wal")
         assert "The files of s1 are gone" in ctl("doctor", "--endpoints", url, *SOON, code=Exit.NO).lines[0]
 
 
@@ -216,7 +218,6 @@ def test_directory_that_takes_the_place_of_a_running_one_is_named_and_not_touche
 
 
 def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_path: Path) -> None:
-    need("etcdctl")
     files = CertificateFiles(tmp_path / "pki")  # its CA and certificate end in ten days
     (exposed,) = free_ports(1)
     cluster = Cluster(tmp_path / "node", 1, storage={"quota_bytes": 1 << 20})
@@ -243,12 +244,15 @@ def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_pa
         client.put("big", "small")
         files.write("server", issue(files.ca, "server", HOSTS, 365, server=True))
         await_findings(urls(cluster), *setup[:2])
+        run_commands(found["no_users"], urls(cluster))
+        ctl("get", "big", "--endpoints", urls(cluster), code=Exit.DENIED)
 
 
 def run_commands(finding: Finding, endpoints: str) -> None:
-    script = "\n".join(['actdctl() { "$PYTHON" -m actd.ctl "$@"; }', *finding.commands])
-    environment = CTL_ENVIRONMENT | {"ETCDCTL_ENDPOINTS": endpoints, "PYTHON": sys.executable}
-    subprocess.run(["sh", "-ec", script], env=environment, check=True, capture_output=True)
+    for command in finding.commands:
+        program, *words = command.split()
+        assert program == "actdctl"
+        ctl(*words, "--endpoints", endpoints, *["--yes"] * (words[0] in ("compact", "auth")), stdin=b"password")
 
 
 @pytest.mark.long

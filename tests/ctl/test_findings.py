@@ -1,6 +1,8 @@
 """The rules of `doctor` at their thresholds, and for what takes days or other programs to happen."""
 
 import asyncio
+import re
+import tomllib
 from dataclasses import replace
 from unittest import mock
 
@@ -8,9 +10,11 @@ import pytest
 
 from actd import Member, Metrics
 from actd.ctl.health import _role, _story, _summary
-from actd.doctor import Doctor, MemberReading, Reading, doctor
-from actd.doctor.findings import DAY_S, diagnose
+from actd.doctor import Doctor, MemberReading, Reading, advice, doctor
+from actd.doctor.findings import DAY_S, diagnose, notes
 from actd.metrics import status_in
+from config.flags.sources import read_settings
+from config.flags.translation import plan
 from protocol.documents.usage import Load, Top
 
 NOW = 1_800_000_000
@@ -289,3 +293,51 @@ def test_overload_names_the_client_that_is_refused() -> None:
     members = (replace(member(1), load=top), member(2), member(3))
     (found,) = diagnose(Reading(NOW - 3, members), Reading(NOW, members), lambda _name: None)
     assert found.evidence == "It refuses 80 of 1,000 requests a second, most of them of flood, KV.Txn."
+
+
+SETUP = 'actd_setup_info{{kind="{}"}} 1'.format
+
+
+@pytest.mark.parametrize(
+    ("lines", "adds", "recovers"),
+    [
+        (SETUP("init"), "actd token", "actd recover"),
+        (CERTIFICATE("true", NOW + DAY_S), "actd token", "actd recover"),  # release 0.3
+        (SETUP("flags"), "actd FLAGS", "actd recover"),
+        (SETUP("cluster_file"), "actd launch", "actd recover"),
+        ("actd_build_info 0", "etcd FLAGS", "etcd --force-new-cluster"),
+    ],
+)
+def test_commands_fit_the_kind_of_cluster(lines: str, adds: str, recovers: str) -> None:
+    def commands(*members: MemberReading) -> str:
+        return "\n".join(diagnose(Reading(NOW, members), Reading(NOW, members), lambda _name: None)[0].commands)
+
+    assert adds in commands(member(1, lines), member(2, lines), member(4, None))
+    alone = member(2, f"{lines};etcd_server_has_leader 0")
+    assert commands(member(1, None), alone, member(3, None)).startswith(recovers)
+
+
+@pytest.mark.parametrize("name", ["TIMEOUTS", "QUOTA", "COMPACTION", "DISPOSABLE_DISKS", "BACKUP"])
+def test_advised_setting_means_the_same_as_a_flag_in_yaml_and_in_the_cluster_file(name: str) -> None:
+    change = getattr(advice, name)
+    flags, yaml, toml = (
+        "\n".join(re.findall("`(.*?)`", change.text(member(1, SETUP(kind)).state, 200, 2000)))
+        for kind in ("flags", "init", "cluster_file")
+    )
+    for arguments in (flags.split(), ["--config-file", "actd.yaml"]):
+        config = plan(read_settings(arguments, {}, lambda _path: yaml), mock.Mock(), has_data=False).config
+        assert tomllib.loads(toml).items() <= dict(getattr(config, change.table)).items()
+
+
+@pytest.mark.parametrize(
+    ("size", "lines", "expected"),
+    [
+        (1, "", "single_voter no_backup"),
+        (3, BACKUP, ""),
+        (3, "actd_following 1", "read_only"),
+        (3, "actd_build_info 0", ""),
+    ],
+)
+def test_notes(size: int, lines: str, expected: str) -> None:
+    reading = Reading(NOW, tuple(member(number + 1, lines) for number in range(size)))
+    assert [each.kind for each in notes(reading)] == expected.split()

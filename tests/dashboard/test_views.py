@@ -409,7 +409,7 @@ def test_overview_says_what_to_do_about_an_alarm(make_cluster: Callable[..., Clu
     with running_dashboard([cluster.zmq("n1")]) as dashboard, running_browser(tmp_path) as browser:
         page = browser.open(dashboard.url)
         page.wait_for_text("No space: writes are refused", ".finding")
-        assert "etcdctl alarm disarm" in page.text(".finding")
+        assert "actdctl alarm disarm" in page.text(".finding")
 
 
 def test_name_of_a_member_is_never_markup(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:

@@ -1,15 +1,16 @@
 """`actd recover` on real nodes. docs/operations.md, which a test follows, has the usual cases."""
 
 import contextlib
+import json
 import os
 import pty
-import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from clusters import Cluster, put_until_acknowledged, wait_until
+from command_line import ctl
 from flag_nodes import ACTD
 from test_never_empty import Member, start
 
@@ -151,13 +152,18 @@ def test_doctor_names_the_two_clusters_of_two_recoveries_and_who_is_missing(tmp_
         def kinds() -> list[str]:
             command = [ACTD.with_name("actdctl"), "doctor", "--json", "--endpoints", endpoints]
             output = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False).stdout
-            return sorted(re.findall(r'"kind": "(\w+)"', output))
+            return sorted(each["kind"] for each in json.loads(output)["findings"]) if output else []
 
         wait_until(
             lambda: kinds() == ["not_returned", "not_returned", "two_clusters", "two_timelines"],
             120,
             lambda: str(kinds()),
         )
+        at = ("--endpoints", endpoints.split(",")[0])
+        (found,) = ctl("doctor", "--json", *at, code=None).json
+        (removal,) = next(each["commands"] for each in found["findings"] if each["title"] == "n3 has not returned")
+        ctl(*removal.split()[1:], "--yes", *at)
+        assert b"n3 has not returned" not in ctl("doctor", *at, code=None).out
 
 
 @pytest.mark.long

@@ -496,7 +496,8 @@ def test_cluster_that_was_founded_again_while_its_members_were_off_is_a_finding(
         machines.wait_until_ready()
         with suppress(ssl.SSLError), socket.create_connection((machines.hosts[0], machines.port + 1)) as check:
             ssl.create_default_context().wrap_socket(check, server_hostname=machines.hosts[0])
-        assert "Nothing is wrong" in doctor(machines.nodes[0])
+        assert "Nothing is wrong" in (healthy := doctor(machines.nodes[0]))
+        assert "$ actd token" in healthy
         machines.run(1, "start")
         wait_until(lambda: "Another cluster has" in doctor(machines.nodes[0]), WAIT_S)
         assert "a cluster with other CAs" in machines.processes[0].log

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters import START_S, wait_until
+from command_line import ctl
 from flag_nodes import ACTD, http_get
 from migration_site import await_output, run_actd, takes_writes
 
@@ -68,6 +69,8 @@ def test_standby_takes_over_from_a_site_that_is_lost_under_load(stack: ExitStack
     assert not takes_writes(standby)
     pages = [http_get(("127.0.0.1", sites.second.ports["n1"].client), page) for page in ("/readyz", "/health")]
     assert [each.split()[1] for each in pages] == [b"200", b"503"]
+    for command in ("status", "doctor"):
+        assert b"The cluster is a read-only copy" in ctl(command, "--endpoints", standby.endpoints[0], code=None).out
     revisions: list[int] = []
 
     def write() -> None:
