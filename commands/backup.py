@@ -1,7 +1,7 @@
 """Shows what a continuous backup can restore, and proves it: `actd backup list URL`, `actd backup verify URL`.
 
 `actd backup copy URL` has the cluster make a full copy. All use only the bucket, with the credentials of the cloud's
-environment variables ([backup.md](../backup.md)).
+environment variables ([backup.md](../backup.md)). For a running cluster, `actdctl backup` finds the URL.
 """
 
 import json

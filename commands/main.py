@@ -36,7 +36,21 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
     }
 )
 """The modules of `actd COMMAND`."""
+SUBCOMMANDS_OF_ACTDCTL: Final = {"backup": ("status",), "user": ("list", "add", "passwd", "delete", "grant", "revoke")}
+"""Of the commands that both have. `actd user list` would make a user of that name."""
 TEXTS: Final = MappingProxyType({"--help": lambda: USAGE, "--help-flags": flags_text, "--version": version_text})
+
+
+def _of_actdctl(arguments: Sequence[str]) -> str:
+    """Return the command of `actdctl` with which the arguments begin, if `actd` lacks it."""
+    if not arguments or arguments[0].startswith("-"):
+        return ""
+    if arguments[0] in COMMANDS:
+        is_theirs = arguments[1:] and arguments[1] in SUBCOMMANDS_OF_ACTDCTL.get(arguments[0], ())
+        return " ".join(arguments[:2]) if is_theirs else ""
+    from actd.ctl import main as actdctl
+
+    return arguments[0] if arguments[0] in actdctl.COMMANDS else ""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -44,6 +58,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     arguments = sys.argv[1:] if arguments is None else arguments
     if not __debug__:
         print("actd: cannot run with python -O: it removes assertions that protect your data", file=sys.stderr)
+        return 2
+    if theirs := _of_actdctl(arguments):
+        print(f"actd: that is a command of the client: run `actdctl {theirs}`", file=sys.stderr)
         return 2
     if arguments and arguments[0] in COMMANDS:
         command = importlib.import_module(COMMANDS[arguments[0]])

@@ -24,7 +24,7 @@ PAUSE_S: Final = 2.0
 NOT_AT_ETCD: Final = "links, clocks, elections, free disk space, certificates, users and clients"
 
 
-async def _examine(
+async def examine(
     connection: Connection, times: int, *, with_metrics: bool = False
 ) -> tuple[list[Reading], list[Finding]]:
     """Return readings and their findings. Raise the cluster's error if there is nothing to show."""
@@ -118,7 +118,7 @@ def _summary(reading: Reading) -> dict[str, Any]:
 @with_connection
 def status(connection: Connection, as_json: Json = False) -> None:
     """Show the members, and how many more failures the cluster tolerates."""
-    (reading,), _ = asyncio.run(_examine(connection, 1))
+    (reading,), _ = asyncio.run(examine(connection, 1))
     summary = _summary(reading)
     if as_json:
         print_json(summary)
@@ -156,7 +156,7 @@ def doctor(
     """Say what is wrong with the cluster, show the evidence, and name the commands that repair it."""
     if bundle is not None and bundle.exists():
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), bundle)
-    readings, findings = asyncio.run(_examine(connection, 2, with_metrics=bundle is not None))
+    readings, findings = asyncio.run(examine(connection, 2, with_metrics=bundle is not None))
     gaps = [f"{NOT_AT_ETCD}: etcd does not report them"] * any(not each.is_actd for each in readings[-1].answering)
     gaps += [f"the clients of {each.name}: {each.error}" for each in readings[-1].answering if each.error]
     gaps += ["other users' clients: only root sees them"] * any(
@@ -168,7 +168,7 @@ def doctor(
         print_json({"findings": found, "notes": noted, "not_checked": gaps})
     else:
         for finding in findings:
-            _print_finding(finding)
+            print_finding(finding)
             print_line()
         if not findings:
             print_line(f"Nothing is wrong. {tolerance_text(readings[-1])}")
@@ -179,13 +179,13 @@ def doctor(
         for remark in remarks:
             if remark.kind == "read_only" or all(each.severity != "bad" for each in findings):  # the rest can wait
                 print_line()
-                _print_finding(remark)
+                print_finding(remark)
     if bundle is not None:
         _write_bundle(bundle, readings, findings)
     raise typer.Exit(Exit.NO if findings else Exit.OK)
 
 
-def _print_finding(finding: Finding) -> None:
+def print_finding(finding: Finding) -> None:
     print_line(f"{finding.severity.upper()}: {finding.title}")
     for line in (finding.evidence, finding.remedy, *(f"  $ {command}" for command in finding.commands)):
         print_line(f"  {line}")

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import importlib
 import os
 from collections.abc import Iterable
 from datetime import datetime
@@ -18,10 +17,10 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.keys import counted, moment_option
 from actd.ctl.output import Json, Yes, confirm, json_field, note, print_json, print_line, progress
+from actd.ctl.server import server_module
 from actd.doctor import Doctor
 from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
-from protocol import errors
 from protocol.documents.history import CHANGES_MAX
 
 PLAN_LINES: Final = 10
@@ -150,16 +149,12 @@ async def _read_backup(
     url = url or own_url
     if not url:
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
-    try:
-        reading = importlib.import_module("backup.reading")
-    except ImportError as error:
-        raise Failure("to read a backup, install the package actd-server", Exit.USAGE) from error
     is_doubted = not (generation or is_trusted)
     is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
     written_ms = await _written_generation(client) if is_doubted and is_own else 0
     note(f"reading the backup at {url}")
     bounds = start, None if end == FROM_KEY else end
-    try:
+    with server_module("backup.reading") as reading:
         _, pairs = reading.read_range(
             url,
             identities,
@@ -171,11 +166,6 @@ async def _read_backup(
             written_ms,
             may_be_rolled_back=is_doubted,
         )
-    except errors.NodeError as error:
-        *tree, line = str(error).split("\n")
-        for row in tree:
-            note(row)
-        raise Failure(line, Exit.REFUSED) from error
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 
 

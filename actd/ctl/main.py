@@ -1,7 +1,7 @@
 """Reads and changes the keys of a cluster of actd or etcd, and shows how the cluster is.
 
 The connection flags and their ETCDCTL_* variables are those of etcdctl. They can stand before or after the command.
-Without any, it is root of this machine's node of `actd init`. To run, back up or recover nodes, see `actd --help`.
+Without any, it is root of this machine's node of `actd init`. To run, restore or recover nodes, see `actd --help`.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ from typing import Annotated, Final, NoReturn
 import typer
 
 from actd.ctl.connection import FLAGS
-from actd.ctl.failure import Exit, failure_of
+from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.output import note
 from protocol.release import describe
 
@@ -37,6 +37,7 @@ COMMANDS: Final = {
     "user": "users:user",
     "role": "users:role",
     "auth": "users:auth",
+    "backup": "backup:app",
     "snapshot": "maintenance:snapshot",
     "compact": "maintenance:compact",
     "defrag": "maintenance:defrag",
@@ -46,6 +47,11 @@ COMMANDS: Final = {
     "repair": "repair:app",
 }
 """The function or the `typer.Typer` of each command, in a module of this package. Only the one that runs is loaded."""
+OF_ACTD: Final = (
+    "init", "join", "start", "token", "renew", "rotate", "fork", "import-v2", "dashboard", "inspect", "keygen",
+    "launch", "migrate", "standby", "recover", "restore", "skip-entry", "timeline", "takeover", "unshared",
+)  # fmt: skip
+"""The commands that only `actd` has."""
 
 
 def _load(name: str) -> typer.Typer | Callable[..., None]:
@@ -81,6 +87,8 @@ def _run(arguments: list[str]) -> None:
     app.callback()(_options)
     # typer knows the connection flags only behind the command, so the command's words move to the front.
     words = _take_word(arguments)
+    if words and words[0] in OF_ACTD:
+        raise Failure(f"that is a command of the server: run `actd {words[0]}`", Exit.USAGE)
     for name in words if words and words[0] in COMMANDS else COMMANDS:
         command = _load(name)
         if isinstance(command, typer.Typer):

@@ -702,7 +702,7 @@ def _backup(reading: Reading) -> Iterator[Finding]:
         remedy = "Give every member the same settings for the backup, and restart them one by one."
         severity: Literal["bad", "warn"] = "bad" if state.lag_s is None and reading.leader else "warn"
         yield Finding("backup_differs", severity, "The members differ in their backup", evidence, remedy)
-    url, in_log = shlex.quote(state.url), "The leader's log has the reason, as"
+    in_log = "The leader's log has the reason, as"
     if state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
         remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."
         yield Finding("backup_late", "bad", "The backup is late", state.text, remedy)
@@ -711,16 +711,16 @@ def _backup(reading: Reading) -> Iterator[Finding]:
     if state.gap_time is not None and reading.time - (state.from_time or 0) < DAY_S:
         evidence = f"No moment between {time_text(state.gap_time)} and {time_text(state.from_time or 0)} is restorable."
         remedy = "It is closed, and all later moments are safe. To see what there is:"
-        yield Finding("backup_gap", "warn", "The backup has a gap", evidence, remedy, (f"actd backup list {url}",))
-    yield from _backup_place(reading, url)
+        yield Finding("backup_gap", "warn", "The backup has a gap", evidence, remedy, ("actdctl backup list",))
+    yield from _backup_place(reading)
     if state.has_failed_verification:
         remedy = f"{in_log} backup_verification_failed. A new copy follows by itself. To check again:"
-        steps = (f"actd backup verify {url}",)
+        steps = ("actdctl backup verify",)
         yield Finding("backup_damaged", "bad", "The backup has failed its verification", state.text, remedy, steps)
 
 
-def _backup_place(reading: Reading, url: str) -> Iterator[Finding]:
-    listing = (f"actd backup list {url}",)
+def _backup_place(reading: Reading) -> Iterator[Finding]:
+    listing = ("actdctl backup list",)
     if blind := [each for each in reading.answering if "check" in each.state.backup.failing]:
         evidence = "As leader it would write elsewhere, or not at all. Its log has the reason, as backup_failed."
         remedy = "Give it the same endpoint and credentials. All members must share a directory."

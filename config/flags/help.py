@@ -7,7 +7,7 @@ from config.flags.table import GROUPS, Flag, FlagSupport
 from protocol.release import commit
 from protocol.versions import ETCD_VERSION, RELEASE
 
-USAGE: Final = """actd runs the nodes of a cluster. For keys, members, users and health, see `actdctl --help`.
+USAGE: Final = """actd runs the nodes of a cluster. For keys, members, users, backup and health, see `actdctl --help`.
 
 Run a cluster
   actd init | join | start    found one with TLS and users; add this machine; run its node again
@@ -19,7 +19,7 @@ Replace etcd
   actd migrate                follow a running etcd, and take its place
   actd takeover | import-v2   take the directories of a stopped cluster; copy keys of API v2
 Keep copies
-  actd backup | restore       list and verify the continuous backup; make a cluster of it, or of a snapshot
+  actd backup | restore       list and verify a backup by its URL; make a cluster of it, or of a snapshot
   actd standby | fork         follow a backup in a second site; make a cluster of copied directories
   actd snapshot               save a stopped member's data as a file
 In an emergency

@@ -18,6 +18,8 @@ from actd import Alarm, Client, Compacted
 from actd.ctl import keys, transfer
 from actd.ctl.connection import seconds
 from actd.ctl.failure import Exit
+from actd.ctl.main import COMMANDS
+from commands import main as server
 
 pytestmark = pytest.mark.processes
 HOSTILE = b"\x1b]0;title\x07\xff\n[bold]\xc2\x9b"
@@ -337,3 +339,16 @@ def test_maintenance_asks_before_it_destroys(client: Client, tmp_path: Path) -> 
         ctl(*line, "--yes")
     with pytest.raises(Compacted):
         client.get("a", revision=revision - 1)
+
+
+@pytest.mark.usefixtures("client")
+def test_backup_says_how_to_get_one() -> None:
+    assert "s3://BUCKET/PREFIX" in ctl("backup", "status", code=Exit.NO).err
+
+
+def test_each_tool_names_the_other_for_its_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    for name in server.COMMANDS.keys() - COMMANDS.keys():
+        assert f"`actd {name}`" in ctl(name, code=Exit.USAGE).err
+    for line in (*(COMMANDS.keys() - server.COMMANDS.keys()), "backup status", "user list"):
+        assert server.main(line.split()) == 2
+        assert f"`actdctl {line}`" in capsys.readouterr().err

@@ -464,8 +464,22 @@ def test_the_interval_holds_writes_back_until_a_copy_is_made_on_command(backed: 
     last = backed.client.put("key", "held back").revision
     wait_until(lambda: (backed.client.metrics().value("actd_backup_lag_seconds") or 0) >= 3, 60)
     assert backed.last_revisions() == [first]
-    done = subprocess.run([ACTD, "backup", "copy", backed.bucket.as_uri()], capture_output=True, text=True, check=True)
-    assert f"copied: revision {last} of" in done.stdout
+    assert ctl("backup", "copy", "--endpoints", backed.url).lines[0].startswith(f"copied: revision {last} of")
+
+
+@pytest.mark.slow
+def test_actdctl_finds_the_backup_and_its_damage(backed: Backed) -> None:
+    backed.start()
+    revision, at = backed.put_and_await(), ("--endpoints", backed.url)
+    (status,) = ctl("backup", "status", "--json", *at).json
+    assert (status["url"], status["to_revision"]) == (backed.bucket.as_uri(), revision)
+    assert f"to revision {revision} " in ctl("backup", "list", *at).out.decode()
+    assert ctl("backup", "verify", *at).out.startswith(b"verified")
+    for path in backed.files():
+        path.write_bytes(bytes(path.stat().st_size))
+    ctl("backup", "verify", *at, code=Exit.REFUSED)
+    backed.node.stop()
+    assert "`actd backup`" in ctl("backup", "list", *at, "--command-timeout=200ms", code=Exit.UNAVAILABLE).err
 
 
 def test_a_stop_right_after_the_first_start_waits_for_the_first_copy(backed: Backed) -> None:
