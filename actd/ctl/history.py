@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import importlib
 import os
 from collections.abc import Iterable
 from datetime import datetime
@@ -18,10 +17,10 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.keys import counted, moment_option
 from actd.ctl.output import Json, Yes, confirm, json_field, note, print_json, print_line, progress
+from actd.ctl.server import server_module
 from actd.doctor import Doctor
 from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
-from protocol import errors
 from protocol.documents.history import CHANGES_MAX
 
 PLAN_LINES: Final = 10
@@ -144,22 +143,18 @@ async def _read_backup(
     """Read it with the user's own access to the bucket: a member that served it would bypass the roles of that time."""
     own_url, timeline = "", 0
     with contextlib.suppress(ActdError):
-        metrics = await client.metrics()
-        own_url = "".join(each.labels["url"] for each in metrics.get("actd_backup_info", ()))
-        timeline = sum(int(each.labels["timeline"], 16) for each in metrics.get("actd_timeline_info", ()))
+        status = await client.member_status()
+        own_url = status.backup_settings.url if status.backup_settings else ""
+        timeline = int(status.timeline.timeline, 16) if status.timeline else 0
     url = url or own_url
     if not url:
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
-    try:
-        reading = importlib.import_module("backup.reading")
-    except ImportError as error:
-        raise Failure("to read a backup, install the package actd-server", Exit.USAGE) from error
     is_doubted = not (generation or is_trusted)
     is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
     written_ms = await _written_generation(client) if is_doubted and is_own else 0
     note(f"reading the backup at {url}")
     bounds = start, None if end == FROM_KEY else end
-    try:
+    with server_module("backup.reading") as reading:
         _, pairs = reading.read_range(
             url,
             identities,
@@ -171,11 +166,6 @@ async def _read_backup(
             written_ms,
             may_be_rolled_back=is_doubted,
         )
-    except errors.NodeError as error:
-        *tree, line = str(error).split("\n")
-        for row in tree:
-            note(row)
-        raise Failure(line, Exit.REFUSED) from error
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 
 
@@ -183,11 +173,11 @@ async def _written_generation(client: AsyncClient) -> int:
     """Return the generation whose files the leader has found to fit its log. After a rollback they may not."""
     async with Doctor(client) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
-    if leader is None or not (began_ms := leader.value("actd_backup_generation")):
+    if leader is None or not (began_ms := leader.state.backup.generation):
         problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
         remedy = "unless the disks were rolled back, use --no-rollback"
         raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
-    return int(began_ms)
+    return began_ms
 
 
 def _print_plan(plan: Undo, lines: int | None) -> None:

@@ -18,6 +18,8 @@ from actd import Alarm, Client, Compacted
 from actd.ctl import keys, transfer
 from actd.ctl.connection import seconds
 from actd.ctl.failure import Exit
+from actd.ctl.main import COMMANDS
+from commands import main as server
 
 pytestmark = pytest.mark.processes
 HOSTILE = b"\x1b]0;title\x07\xff\n[bold]\xc2\x9b"
@@ -320,7 +322,8 @@ def test_member_with_a_wrong_url_costs_no_quorum(client: Client) -> None:
     assert ",n2=http://127.0.0.1:9 " in ctl("member", "add", "n2", "http://127.0.0.1:9").lines[1]
     (added,) = [line.split()[2] for line in ctl("member", "list").lines if "not started" in line]
     assert ctl("member", "promote", added, code=None).code
-    assert "Voters that remain: 1" in ctl("member", "remove", added, code=Exit.USAGE).err
+    ctl("member", "update", added, "http://127.0.0.1:8", "--yes")
+    assert "127.0.0.1:8? Voters that remain: 1" in ctl("member", "remove", added, code=Exit.USAGE).err
     ctl("member", "remove", added, "--yes")
     assert len(client.members()) == 1
 
@@ -330,8 +333,22 @@ def test_maintenance_asks_before_it_destroys(client: Client, tmp_path: Path) -> 
     ctl("snapshot", tmp_path / "a.db")
     client.arm(Alarm(member_id=10, kind=2))
     assert ctl("alarm", "list").lines == ["CORRUPT\ta"]
+    assert ctl("get", "a", "--prefix", "--local").lines == ["a\t"]
     for line in (["alarm", "disarm"], ["snapshot", tmp_path / "a.db"], ["compact"]):
         ctl(*line, code=Exit.USAGE)
         ctl(*line, "--yes")
     with pytest.raises(Compacted):
         client.get("a", revision=revision - 1)
+
+
+@pytest.mark.usefixtures("client")
+def test_backup_says_how_to_get_one() -> None:
+    assert "s3://BUCKET/PREFIX" in ctl("backup", "status", code=Exit.NO).err
+
+
+def test_each_tool_names_the_other_for_its_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    for name in server.COMMANDS.keys() - COMMANDS.keys():
+        assert f"`actd {name}`" in ctl(name, code=Exit.USAGE).err
+    for line in (*(COMMANDS.keys() - server.COMMANDS.keys()), "backup status", "user list"):
+        assert server.main(line.split()) == 2
+        assert f"`actdctl {line}`" in capsys.readouterr().err
