@@ -34,7 +34,7 @@ CALL_S_MAX: Final = 15.0
 RETRY_S: Final = 0.5
 CLOCK_DIFFERENCE_S_MAX: Final = 60.0
 """Between this machine and a member. Twice as much is less than `CLOCK_SKEW`, by which certificates are backdated."""
-REMEDY: Final = "start it, or run `etcdctl member remove {}`, and then this command again"
+REMEDY: Final = "start it, or run `actdctl member remove {}`, and then this command again"
 
 app = Command("rotate", __doc__)
 
@@ -85,7 +85,7 @@ def choose_recipients(members: Sequence[Member], to: str) -> list[Member]:
         if sys.stdin.isatty() and typer.confirm("These addresses get the new keys. Is each of them your machine?"):
             return list(members)
         hint = "" if sys.stdin.isatty() else " If these addresses are your machines, name them: --to ADDRESS,ADDRESS"
-        typer.echo(f"Nothing was changed.{hint}\nTo remove a member that is not yours: etcdctl member remove ID")
+        typer.echo(f"Nothing was changed.{hint}\nTo remove a member that is not yours: actdctl member remove ID")
         raise typer.Exit(1)
     named = {each.strip() for each in to.split(",")}
     if unknown := named - set(map(address_of, members)):
@@ -93,7 +93,7 @@ def choose_recipients(members: Sequence[Member], to: str) -> list[Member]:
     for each in members:
         # A learner can be left out, so that a thief cannot prevent the rotation by adding one again and again.
         if address_of(each) not in named and not each.is_learner:
-            remedy = f"if that machine is not yours, run `etcdctl member remove {each.id:x}`"
+            remedy = f"if that machine is not yours, run `actdctl member remove {each.id:x}`"
             raise ConfigError(f"--to lacks the voter at {address_of(each)}; {remedy}")
     return [each for each in members if address_of(each) in named]
 
@@ -244,7 +244,7 @@ def check_all_have_keys(node: NodeDirectory, recipients: Sequence[Member]) -> No
     if others := [each for each in members if address_of(each) not in map(address_of, recipients)]:
         print_members(others)
         raise ConfigError(
-            "the rotation has finished, and these addresses have not got the new keys; run `etcdctl member remove ID`, "
+            "the rotation has finished, and these addresses have not got the new keys; run `actdctl member remove ID`, "
             "or `actd join` with a new token on a machine that is yours"
         )
 

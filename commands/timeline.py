@@ -102,9 +102,8 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     missing = [state for state in states.values() if set(state.peer_urls).isdisjoint(rival.places)]
     if missing:
         rest += f"\nThat cluster has no place for some. They wait until you add them at {rival.member}, one by one:"
-        rest += "".join(
-            f"\n  etcdctl member add {each.name} --peer-urls={','.join(each.peer_urls)}" for each in missing
-        )
+        rest += "".join(f"\n  actdctl member add {each.name} {','.join(each.peer_urls)}" for each in missing)
+        rest += "\nEach of them votes after `actdctl member promote NAME`."
     return (
         f"\n{names} will stop serving, move their data aside and join {rival.member}. Clients lose "
         f"{rival.own_writes} writes, which can be exported afterwards.{rest}"

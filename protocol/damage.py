@@ -59,7 +59,7 @@ class Damaged(StartRefused):
 
 def removed_member(member: MemberId) -> str:
     """Return why a removed member is not repaired. The node recognizes this text, which release 0.3 sends too."""
-    return f"member {member:x} was removed from the cluster. Add it again (`etcdctl member add`)"
+    return f"member {member:x} was removed from the cluster. Add it again (`actdctl member add`)"
 
 
 def empty_directory(member: MemberId) -> str:

@@ -155,7 +155,7 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
         if (led and not (has_plan and is_quorum)) or not moves:
             raise RecoveryRefused(
                 "the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults. For a member "
-                "that has moved, use `etcdctl member update`; for a copy, `actd fork`"
+                "that has moved, use `actdctl member update`; for a copy, `actd fork`"
             )
         return Move({each: nowhere for each, nowhere in displaced(members, moves).items() if each not in urls} | moves)
     if best.last.index == 0:

@@ -46,9 +46,10 @@ def add(connection: Connection, name: str, peer_url: str) -> None:
     """Add a learner, which cannot cost the quorum. A cluster of `actd init` grows by `actd join` instead."""
     with connection.client() as client:
         others = [f"{each.name or f'{each.id:x}'}={url}" for each in client.members() for url in each.peer_urls]
-        client.member_add([peer_url], learner=True)
+        client.member_add(peer_url.split(","), learner=True)
     print_line(f"Start it with these flags, and then run `actdctl member promote {name}`:")
-    flags = f"--initial-cluster={','.join([*others, f'{name}={peer_url}'])} --initial-cluster-state=existing"
+    own = [f"{name}={url}" for url in peer_url.split(",")]
+    flags = f"--initial-cluster={','.join(others + own)} --initial-cluster-state=existing"
     print_line(f"--name={name} --initial-advertise-peer-urls={peer_url} {flags}")
 
 

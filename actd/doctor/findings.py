@@ -499,7 +499,8 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
         return Finding("stores_differ", "bad", "The stores of members differ", evidence, remedy)
     evidence += ". A copy is no second witness, so it is unknown who is right. No write is served."
     remedy = (
-        "Compare the keys of both sides with a backup, or with what you know. Let a member of the right side lead, "
+        "Compare the keys, leases, users and roles of both sides with a backup, or with what you know. "
+        "Let a member of the right side lead, "
         "after `member promote` if it is a learner. Then stop each of the others in turn, move its store away, and "
         "start it:"
     )
@@ -598,7 +599,7 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
         if free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
             evidence = f"{disk.directory} has {size_text(free)} of {size_text(whole)} free."
             remedy = "A full disk stops its member, or all puts. Make room or enlarge the disk; on its machine:"
-            steps = (f"df -h {disk.directory}",)
+            steps = (f"df -h {disk.directory}", f"du -sh {disk.directory}/*  # damaged.N is old data of a repair")
             yield Finding("disk_full", "bad", f"The disk of {name} is nearly full", evidence, remedy, steps)
     files, limit = member.state.open_files, member.state.open_files_max
     if files > FULL_SHARE * limit > 0:

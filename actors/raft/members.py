@@ -96,8 +96,8 @@ class MembershipRequests:
         if member not in members or founds != self._actor.identity.cluster:
             return (
                 f"cluster {self._actor.identity.cluster:x} has started, and this node without data would found "
-                "another one. Start it with the initial cluster state `existing`, after `etcdctl member add` if "
-                "`etcdctl member list` does not show it"
+                "another one. Start it with the initial cluster state `existing`, after `actdctl member add` if "
+                "`actdctl member list` does not show it"
             )
         if core.log.mark.index > 0 and {record.store for record in members.values()} == {NO_STORE}:
             return (
@@ -219,7 +219,7 @@ class OwnRemoval:
     def _stop(self, core: Raft, _now: Millis) -> None:
         reason = (
             f"member {core.member:x} was removed from the cluster: {self._removal_reason}. To bring this machine back, "
-            "add it as a new member (`etcdctl member add`) and start it with a new data directory"
+            "add it as a new member (`actdctl member add`) and start it with a new data directory"
         )
         self._actor.halt(Halt(reason, fatal=True))
 

@@ -150,7 +150,7 @@ class Timelines:
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and not is_alone
         if self._actor.is_mute:
             self._hurry(core, now)
-            remedy = "if it has moved: `etcdctl member update`, or without a quorum `actd recover`; else `actd fork`"
+            remedy = "if it has moved: `actdctl member update`, or without a quorum `actd recover`; else `actd fork`"
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         self.on_committed(core)

@@ -164,7 +164,7 @@ def ask_members(
                     return joined
     raise StartRefused(
         f"no member at {', '.join(contacts) or 'any address'} knows a new member at {', '.join(peer_urls)}: add it "
-        "first, `etcdctl member add` with exactly these peer URLs, and see that members can reach them"
+        "first, `actdctl member add` with exactly these peer URLs, and see that members can reach them"
     )
 
 
@@ -377,7 +377,7 @@ def _silence(member: InitialMember) -> str:
     return (
         f"this node has no data, and {member.name} at {', '.join(member.peer_urls)} runs but does not say whether its "
         "cluster has started: it cannot reach this node, or has no member at this node's peer URL. See that it can; or "
-        "add this node (`etcdctl member add`) and start it with the initial cluster state `existing`"
+        "add this node (`actdctl member add`) and start it with the initial cluster state `existing`"
     )
 
 

@@ -58,7 +58,7 @@ TICKETS_MAX: Final = 4
 HEARD_KINDS: Final = ("RepairReply", "RepairRequest", "ClusterDescription", "TimelineReport")
 BY_HAND: Final = "docs/repair.md says what to do by hand"
 NO_ANSWER: Final = "an answer of the other members"
-NOT_ADDED: Final = "a person: the chosen cluster has no place for this node. Add it there (`etcdctl member add`)"
+NOT_ADDED: Final = "a person: the chosen cluster has no place for this node. Add it there (`actdctl member add`)"
 ONLY_OTHER_TIMELINE: Final = (
     f"{NO_ANSWER}. Only a cluster of another timeline asks for this address. If that is the right one, stop this node, "
     "move its data directory away, and start it again"

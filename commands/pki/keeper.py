@@ -301,6 +301,6 @@ def _obstacle(members: tuple[actd.Member, ...]) -> str:
     """Return the reason if an unfinished join prevents the next one."""
     for member in members:
         if not member.name:
-            remedy = f"repeat `actd join` there, or run `etcdctl member remove {member.id:x}`"
+            remedy = f"repeat `actd join` there, or run `actdctl member remove {member.id:x}`"
             return f"{member.peer_urls[0]} has not finished joining; if it stays so, {remedy}"
     return ""

@@ -181,7 +181,7 @@ def test_forced_timeline_is_joined_by_each_member_when_it_is_added_there(running
     )
     leader = next(each for each in majority if labels_of("actd_timeline_other_info", each.endpoint))
     status, output = actd("timeline", "keep", timeline_of(forced)["timeline"], leader.data, "--yes")
-    assert (status, output.count("etcdctl member add")) == (0, 2), output
+    assert (status, output.count("actdctl member add")) == (0, 2), output
     for member in majority:
         member.await_line("Add it again")
     for member in majority:

@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 from test_sim_repair import run, started, wipe
 
-from actors.gateway.services.maintenance.corruption import DISPUTE_METRIC
 from protocol.protobuf.auth_pb2 import Role
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.types import NO_MEMBER
@@ -143,7 +142,7 @@ def test_store_that_skips_the_leaders_batches_is_a_finding() -> None:
     world.states.on_store = lambda *_: None  # the simulator would see it first
     put(world, b"skipped")
     run(world, 190)
-    assert any(key.startswith(DISPUTE_METRIC) for key in wrong.processes["gateway"].actor.metrics.gauges)
+    assert wrong.processes["gateway"].actor.metrics.status.dispute
 
 
 def test_verified_copy_is_a_witness() -> None:
