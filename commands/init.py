@@ -166,8 +166,8 @@ def finish(node: NodeDirectory) -> None:
     PosixDisk(node.path).sync_dir(".")
     given = node.settings().given
     if history := given.get(HISTORY_FLAG):
-        older = "a restore from the backup reaches further" if given.get("backup-url") else "there is no backup"
-        typer.echo(f"History is compacted after {history}, so `actdctl undo` reaches that far; {older}.")
+        older = "further through the backup" if given.get("backup-url") else "no further without a backup"
+        typer.echo(f"History is compacted after {history}, so `actdctl undo` reaches that far, and {older}.")
     if metrics := given.get("listen-metrics-urls"):
         typer.echo(f"Metrics and health, without a certificate: {metrics}/metrics and /readyz")
     typer.echo(f"The settings are in {node.config}.\n")

@@ -383,7 +383,8 @@ def _remove(state: MemberState, change: MemberChange) -> ErrorCode:
         # Otherwise the removal of an inactive member is safe: the current quorum does not include it.
         if known and is_active(state, change.member) and _connected(state, voters) - 1 < majority(len(remaining)):
             return ErrorCode.UNHEALTHY
-        if known and not state.is_damaged(change.member) and all(state.is_damaged(each) for each in remaining):
+        whole = [voter for voter in configuration.voters if not state.is_damaged(voter)]  # a joiner may have no store
+        if whole == [change.member] and len(configuration.voters) > 1:
             return ErrorCode.UNHEALTHY  # it has the only whole store
     if not known:
         return ErrorCode.MEMBER_NOT_FOUND

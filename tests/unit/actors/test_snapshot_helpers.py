@@ -78,6 +78,7 @@ class Transfer:
         self.receiver = SnapshotReceiver(
             identity(FOLLOWER), self.to_disk, lambda _path: self.copy, {**offer.model_dump(), "sender": LEADER}
         )
+        self.receiver.spare_bytes = lambda: CHUNK_BYTES
         assert self.receiver.start(self.now) == []
         return self._note(self.receiver.handle(offer, Source("raft"), self.now))
 
@@ -238,7 +239,6 @@ def test_snapshot_that_does_not_fit_the_disk_is_refused_before_its_first_chunk()
 
 def test_copy_beside_a_damaged_store_leaves_the_room_on_which_the_alarm_rests() -> None:
     transfer = Transfer()
-    transfer.spare_bytes = CHUNK_BYTES
     transfer.to_disk.make_dir("store")
     transfer.to_disk.open("store/UNREADABLE", create=True).close()
     transfer.accept(transfer.offered())
