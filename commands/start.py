@@ -3,6 +3,8 @@
 It is short for `actd --config-file DIR/actd.yaml`. Certificates that have ended meanwhile are renewed first.
 """
 
+import os
+
 import typer
 
 from commands.command import Command
@@ -18,8 +20,8 @@ def main(node_dir: console.Directory = None, systemd: console.Systemd = False) -
     node = console.open_directory(node_dir)
     if not node.authorities_file.exists():  # a damaged one stops only the renewal of the certificates
         node.authorities()  # says what is wrong
-    if systemd:
-        console.run_node(node, systemd=True)
+    if systemd or len(set(os.getresuid())) > 1:  # a node must not keep root as its saved user
+        console.run_node(node, systemd=systemd)
     else:
         raise typer.Exit(start_node(["--config-file", str(node.config)]))
 

@@ -49,6 +49,7 @@ LONG_TESTS: Final = {
     "integrations": ("tests/interop/test_integrations.py", "tests/interop/test_clients.py"),
     "kubernetes": ("tests/interop/test_kubernetes.py", "tests/interop/test_kubernetes_repair.py"),
     "migration": tuple(f"tests/interop/test_{name}.py" for name in ("migration", "kubernetes_migration", "standby")),
+    "release": ("tests/packages/test_release.py",),
     "long tests, benchmarks": ("tests/interop/test_benchmarks.py",),
     "long tests, interop": ("tests/interop",),
     "long tests, actdctl and dashboard": ("tests/ctl", "tests/dashboard"),

@@ -1,9 +1,9 @@
 """What the commands for a node's directory have in common: their options, their messages, and the start of the node."""
 
 import os
+import pwd
 import re
 import shlex
-import subprocess
 import sys
 import sysconfig
 import time
@@ -23,10 +23,10 @@ from commands.pki.directory import (
     listen_address,
     metrics_url,
     new_member,
-    write_if_changed,
 )
 from commands.pki.keeper import listen
 from commands.pki.port import ABOVE_CLIENT_PORT, keeper_address
+from commands.pki.unit import start_unit
 from protocol.durations import duration_s
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
@@ -34,25 +34,6 @@ from protocol.urls import parse_url
 PORT_MAX: Final = 65_535 - ABOVE_CLIENT_PORT
 TOKEN_TTL_S: Final = 3600
 DURATION_DAYS_MAX: Final = 3650
-UNIT: Final = """\
-[Unit]
-Description=actd - distributed, strongly consistent key-value store with etcd's API
-After=network-online.target
-Wants=network-online.target
-
-[Service]
-Type=notify
-ExecStart={command}
-# A node is ready when its cluster has a quorum, which can take any time.
-TimeoutStartSec=infinity
-KillMode=mixed
-Restart=on-failure
-RestartSec=5
-NoNewPrivileges=true
-
-[Install]
-WantedBy=default.target
-"""
 
 Directory = Annotated[
     Path | None,
@@ -68,10 +49,27 @@ Systemd = Annotated[
 
 def open_directory(directory: Path | None) -> NodeDirectory:
     node = NodeDirectory(directory or default_directory())
-    if node.pki.exists() and (owner := node.pki.stat().st_uid) != os.getuid():
-        # The node could not read what this command writes.
-        raise ConfigError(f"{node.path}: belongs to another user; run this command with `sudo -u '#{owner}'`")
+    if node.pki.exists():
+        act_as_owner(node.pki)
     return node
+
+
+def act_as_owner(path: Path) -> None:
+    """Continue as the owner of a node's directory, because the node could not read what another user writes.
+
+    Root stays the saved user, for `start_unit`. A program that replaces this process does not inherit that.
+    """
+    status = path.stat()
+    if (owner := status.st_uid) == os.getuid():
+        return
+    if os.getuid() != 0:
+        raise ConfigError(f"{path}: belongs to another user; run this command with sudo")
+    try:
+        os.initgroups(pwd.getpwuid(owner).pw_name, status.st_gid)
+    except KeyError:  # the user of a container
+        os.setgroups([])
+    os.setgid(status.st_gid)
+    os.setresuid(owner, owner, 0)
 
 
 def seconds(option: str, text: str, least_s: int) -> int:
@@ -117,7 +115,7 @@ def run_node(node: NodeDirectory, *, systemd: bool) -> None:
     """Start the node with systemd, or else replace this process, whose command line can have a token, by it."""
     arguments = ["start", "--dir", str(node.path)]
     if systemd:
-        _start_unit([_program(), *arguments])
+        start_unit(node, _program())
     elif is_locked(node.data):
         typer.echo("The node is running already.")
     else:
@@ -133,21 +131,3 @@ def become_node(arguments: list[str]) -> None:
 def _program() -> str:
     is_actd = Path(sys.argv[0]).name == "actd"
     return str(Path(sys.argv[0] if is_actd else f"{sysconfig.get_path('scripts')}/actd").absolute())
-
-
-def _start_unit(command: list[str]) -> None:
-    is_root = os.geteuid() == 0
-    unit = (Path("/etc/systemd/system") if is_root else Path.home() / ".config/systemd/user") / "actd.service"
-    line = shlex.join(command).replace("%", "%%").replace("$", "$$")
-    if not unit.exists():
-        unit.parent.mkdir(parents=True, exist_ok=True)
-        write_if_changed(unit, UNIT.format(command=line).encode())
-    elif f"ExecStart={line}\n" not in unit.read_text():
-        raise ConfigError(f"{unit}: starts another node; remove it, and run this command again")
-    systemctl = ["systemctl", *([] if is_root else ["--user"])]
-    for arguments in (["daemon-reload"], ["enable", "--now", "--no-block", unit.name]):
-        if subprocess.run([*systemctl, *arguments], check=False).returncode:
-            raise ConfigError(f"systemd has not started {unit}; `actd start` runs the node without it")
-    typer.echo(f"systemd starts the node. To see its state and log: {' '.join(systemctl)} status actd")
-    if not is_root:
-        typer.echo("To keep it running while you are logged out: loginctl enable-linger")

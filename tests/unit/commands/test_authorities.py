@@ -267,7 +267,7 @@ def test_systemd_gets_a_valid_unit_and_another_one_is_not_replaced(
     systemctl.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setattr("os.getresuid", lambda: (1000, 1000, 1000))
     first, second = (make_node(tmp_path / name, Authorities.make(HOUR_S)) for name in ("50% a", "b"))
     for _ in range(2):
         assert CliRunner().invoke(start.app, ["--systemd", f"--dir={first.path}"]).exit_code == 0

@@ -1,7 +1,6 @@
 """The examples in deploy/ start nodes. They contain no unknown flags, and none without effect."""
 
 import re
-import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -40,24 +39,12 @@ def test_kubernetes_manifest_starts_node() -> None:
     assert text.count("path: /readyz") == 1, "only readiness waits for a snapshot: the other probes would end it"
 
 
-def test_systemd_unit_starts_node_with_variables() -> None:
-    unit = (DEPLOY / "actd.service").read_text()
-    assert "\nTimeoutStartSec=infinity\n" in unit, "a new member is ready only after its snapshot"
-    variables = dict(re.findall(r"^Environment=(\w+)=(.*)$", unit, re.MULTILINE))
-    (command,) = re.findall(r"^ExecStart=(.*)$", unit, re.MULTILINE)
-    assert shlex.split(command)[0].endswith("/bin/actd")
-    made = planned(
-        *shlex.split(command)[1:], environment={key: value.replace("%H", "h1") for key, value in variables.items()}
-    )
-    assert (made.node.name, str(made.data_dir)) == ("h1", "/var/lib/actd/default")
-    assert "Type=notify" in unit
-
-
 def test_systemd_accepts_unit(tmp_path: Path) -> None:
     need("systemd-analyze")
     unit = tmp_path / "actd.service"
     text = (DEPLOY / "actd.service").read_text()
-    unit.write_text(text.replace("/opt/actd/bin/actd", shutil.which("true") or "/bin/true"))
+    assert "\nTimeoutStartSec=infinity\n" in text, "a new member is ready only after its snapshot"
+    unit.write_text(text.replace("/usr/bin/actd", shutil.which("true") or "/bin/true"))
     done = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True, check=False)
     assert "actd.service" not in done.stderr, done.stderr
 
