@@ -27,7 +27,9 @@ INSTALLED_BY_CI = {
 """Debian's package of each program that `.ci/run` installs. On CI, a test fails without it."""
 PACKAGES = INSTALLED_BY_CI | {
     "cargo": "cargo",
+    "containerd": "containerd",
     "debootstrap": "debootstrap",
+    "host-local": "containernetworking-plugins",
     "java": "default-jdk-headless",
     "javac": "default-jdk-headless",
     "mvn": "maven",
@@ -39,7 +41,11 @@ PACKAGES = INSTALLED_BY_CI | {
     "runc": "runc",
     "systemd-analyze": "systemd",
 }
-OUTSIDE_OF_PATH = {"nginx": "/usr/sbin/nginx", "initdb": "/usr/lib/postgresql/*/bin/initdb"}
+OUTSIDE_OF_PATH = {
+    "nginx": "/usr/sbin/nginx",
+    "initdb": "/usr/lib/postgresql/*/bin/initdb",
+    "host-local": "/usr/lib/cni/host-local",
+}
 """Where Debian keeps the servers that are not on a user's PATH."""
 
 

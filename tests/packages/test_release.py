@@ -5,20 +5,40 @@ The tests build the checkout, unless the variable ACTD_RELEASE_FILES names a dir
 
 import json
 import os
+import shutil
 import subprocess
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+import yaml
 from clusters import ROOT, wait_until
 from containers import own_podman
+from flag_nodes import single_node
+from programs import need
 
-from tools.release import dependencies
+from protocol.versions import RELEASE
+from tools.release import dependencies, wheels
 from tools.release.installation import BASE_IMAGE
+
+sys.path.append(str(Path(__file__).parents[1] / "interop"))
+from built_programs import conda_program
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(7200)]
 
 READY_S = 180
+VOLUME = """
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: NAME}
+spec:
+  capacity: {storage: 10Gi}
+  accessModes: [ReadWriteOnce]
+  local: {path: /var/lib/NAME}
+  nodeAffinity: {required: {nodeSelectorTerms: [matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]]}}
+"""
 
 
 def run(*command: str | Path, status: int | None = 0) -> str:
@@ -30,7 +50,8 @@ def run(*command: str | Path, status: int | None = 0) -> str:
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    with own_podman():
+    with own_podman(), pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(conda_program('helm')).parent}")
         if not (directory := os.environ.get("ACTD_RELEASE_FILES")):
             directory = tmp_path_factory.mktemp("release")
             directory.chmod(0o755)
@@ -105,7 +126,7 @@ def test_deb_joins_in_another_directory_and_names_what_its_sandbox_forbids(debia
 
 
 def test_deb_runs_by_etcds_variables_with_a_zeromq_port(debian: Container) -> None:
-    """Libzmq aborts when it binds a TCP port without netlink sockets, which the unit forbids."""
+    """The unit forbids netlink sockets, without which libzmq would abort at a TCP port."""
     variables = "DAEMON_ARGS= ETCD_NAME=old ACTD_LISTEN_ZMQ_URLS=http://127.0.0.1:2390"
     debian.sh(f"printf '%s\\n' {variables} > /etc/default/actd")
     debian.await_unit()
@@ -121,3 +142,100 @@ def test_checksums_cover_all_files_and_sbom_lists_the_pinned_libraries_of_the_de
     contents = run("dpkg-deb", "--contents", *files.glob("*.deb")).lower().split()
     installed = {Path(each).stem.replace("_", "-") for each in contents if each.endswith(".dist-info/")}
     assert {each for each in installed if not each.startswith("actd")} == set(map("-".join, listed.items()))
+
+
+def block(page: str, language: str) -> str:
+    """Return the first block of code in this language."""
+    return (ROOT / "docs" / page).read_text().split(f"```{language}\n")[1].partition("```")[0]
+
+
+@pytest.mark.parametrize("python", [sys.executable, *wheels.other_pythons()], ids=os.path.basename)
+def test_wheels_install_as_their_page_says(files: Path, tmp_path: Path, python: str) -> None:
+    script = block("releasing.md", "sh").replace("python3", python).replace("~", str(tmp_path))
+    run("env", "--unset=PYTHONPATH", f"--chdir={files}", "sh", "-ec", f"{script}{tmp_path}/actd-env/bin/pip check")
+    programs = tmp_path / "actd-env/bin"
+    with closing(single_node(tmp_path, command=[programs / "actd"])) as node:
+        node.start()
+        node.await_ready()
+        run(programs / "actdctl", f"--endpoints={node.zmq}", "put", "a", "1")
+        assert run(programs / "actdctl", f"--endpoints={node.zmq}", "get", "a") == "1"
+        assert ("/raft/core.cpython" in Path(f"/proc/{node.pid}/maps").read_text()) == any(files.glob("*-linux_*"))
+
+
+@pytest.fixture(scope="module")
+def image(files: Path) -> str:
+    """The name of the image, which is loaded from its file."""
+    run("podman", "rmi", "--ignore", "localhost/actd", f"localhost/actd:{RELEASE}")
+    run("podman", "load", "--input", *files.glob("*-image.tar"))
+    return f"localhost/actd:{RELEASE}"
+
+
+def test_image_runs_the_commands_of_compose_files_for_etcd(image: str) -> None:
+    """Each container continues with the volume of the one before."""
+    service = yaml.safe_load(block("containers.md", "yaml"))["services"]["etcd"]
+    program, *flags = service["command"].split()
+    health = " ".join(service["healthcheck"]["test"][1:])
+    ways = ([image, program, *flags], [image, *flags], ["--env=ETCD_DATA_DIR=/etcd-data", image])
+    for count, way in enumerate(ways, 1):
+        node = Container("--volume", *service["volumes"], *way)
+        wait_until(lambda node=node: "is healthy" in node.sh(health, None), READY_S)
+        node.sh("/usr/local/bin/etcdctl put a 1")
+        assert json.loads(node.sh("actdctl get a --json"))["version"] == count
+        run("podman", "stop", "--time=60", node.id)
+        assert run("podman", "wait", node.id) == "0"
+
+
+@pytest.fixture
+def kubernetes(image: str, tmp_path: Path) -> Iterator[Callable[..., str]]:
+    """A function that runs a script in `tmp_path` on the only node of a cluster. It has the image and three volumes."""
+    need("containerd", "host-local", "curl", "etcd", "ip", "openssl")
+    pushed = image.replace("localhost", "registry.example")
+    run("podman", "tag", image, pushed)
+    pause = run("podman", "create", image).split()[-1]
+    run("podman", "commit", '--change=CMD ["sleep", "infinity"]', pause, "localhost/pause")
+    run("podman", "save", "--multi-image-archive", f"--output={tmp_path}/images.tar", pushed, "localhost/pause")
+    folders = [str(Path(each).parent) for each in (sys.executable, conda_program("kubelet"), conda_program("coredns"))]
+    path = ":".join([*folders, os.environ["PATH"]])
+    env = ["env", f"--chdir={tmp_path}", f"PATH={path}", f"HOME={tmp_path}", f"KUBECONFIG={tmp_path}/kubeconfig"]
+    unshare = ["unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child"]
+    with subprocess.Popen([*env, *unshare, Path(__file__).with_name("kubernetes_node.sh")]) as node:
+
+        def sh(script: str, status: int | None = 0) -> str:
+            enter = [
+                "nsenter",
+                f"--target={node.pid}",
+                "--mount",
+                "--net",
+                f"--pid=/proc/{node.pid}/ns/pid_for_children",
+            ]
+            return run(*enter, *env, "sh", "-ec", script, status=status)
+
+        try:
+            wait_until(lambda: (tmp_path / "started").exists() or node.poll() is not None, 2 * READY_S)
+            for name in ("a", "b", "c"):
+                sh(f"mkdir /var/lib/{name}; echo '{VOLUME.replace('NAME', name)}' | kubectl create -f -")
+            yield sh
+        finally:
+            node.kill()
+
+
+def test_chart_runs_three_members_that_keep_a_key_through_a_rollout(
+    files: Path, kubernetes: Callable[..., str], tmp_path: Path
+) -> None:
+    shutil.copy(*files.glob("*.tgz"), tmp_path)
+    ready = f"kubectl rollout status statefulset/actd --timeout={2 * READY_S}s || ! kubectl describe pods"
+    tls = "--cacert keys/ca.pem --cert keys/root.pem --key keys/root-key.pem"
+    actdctl = f"actdctl {tls} --command-timeout 60s --endpoints actd-{{}}.actd-members.default.svc:2379"
+    kubernetes("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
+    kubernetes(f"{block('containers.md', 'sh').strip()} --set spreadBy=,resources.requests.cpu=300m; {ready}")
+    kubernetes(f"{actdctl.format(0)} put a 1")
+    kubernetes(f"kubectl wait pdb/actd --for=jsonpath={{.status.disruptionsAllowed}}=1 --timeout={READY_S}s")
+
+    upgrade = "helm upgrade actd ./actd-*.tgz --reuse-values"
+    assert "keep members=3" in kubernetes(f"{upgrade} --set members=5", 1)
+    kubernetes(f"{upgrade} --set backup.url=file:///tmp --set-json flags.quota-backend-bytes=8000000000; {ready}")
+    assert kubernetes(f"{actdctl.format(2)} get a") == "1"
+    wait_until(lambda: "file:///tmp: restorable" in kubernetes(f"{actdctl.format(1)} status", None), READY_S)
+    assert kubernetes("kubectl get pods --output=jsonpath={..restartCount}") == "0 0 0"
+    kubernetes("helm uninstall actd; kubectl wait --for=delete pods --all --timeout=2m")
+    assert kubernetes("kubectl get pvc").count("Bound") == 3

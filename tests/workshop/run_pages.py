@@ -120,7 +120,7 @@ class Reader:
         give_up_at = time.monotonic() + TIMEOUT_S
         while True:
             terminal.start(command)
-            output = terminal.finished_output(BUILD_TIMEOUT_S if command.startswith("podman build") else TIMEOUT_S)
+            output = terminal.finished_output(BUILD_TIMEOUT_S if command.startswith("bin/release") else TIMEOUT_S)
             if "endpoint health" in command:  # it prints the members in the order of their answers
                 output = "".join(sorted(output.splitlines(keepends=True)))
             if self.values.matched(step.output, output) is not None:

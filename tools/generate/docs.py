@@ -33,7 +33,7 @@ DECISIONS: Final = ROOT / "docs" / "decisions"
 CONTRIBUTING: Final = ROOT / "CONTRIBUTING.md"
 OTHER_FOLDERS: Final = {
     "bin": "Scripts that set up, test and demonstrate a checkout.",
-    "deploy": "Examples for systemd, containers and Kubernetes, and the top of the package `actd-server`.",
+    "deploy": "The systemd unit, the Debian package, the image, the Helm chart, pinned libraries and monitoring.",
     "docs": "Pages for users, operators and developers.",
     "examples": "Programs that keep their configuration in actd.",
     "tests": "The tests; docs/testing.md describes its folders.",

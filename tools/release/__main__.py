@@ -66,7 +66,7 @@ def build(parts: Collection[Part], pythons: list[str], into: Path, *, untagged: 
         wheels.build_pure(into)
         for python in pythons:
             wheels.build_compiled(python, into)
-        shutil.copy(dependencies.CONSTRAINTS, into)
+        shutil.copy(dependencies.PINS, into)
     if Part.DEB in parts or Part.IMAGE in parts:
         with tempfile.TemporaryDirectory(prefix="actd-") as work:
             installation = Installation(Path(work), into)
@@ -85,7 +85,7 @@ def main(
     untagged: Annotated[bool, typer.Option("--untagged", help="build the checkout as it is")] = False,
     pure: Annotated[bool, typer.Option("--pure", help="compile no modules, which takes minutes")] = False,
     into: Annotated[Path, typer.Option(help="directory of the files")] = ROOT / "dist",
-    pin: Annotated[bool, typer.Option("--pin", help="only write the versions in .venv to constraints.txt")] = False,
+    pin: Annotated[bool, typer.Option("--pin", help="only write the versions in .venv to requirements.txt")] = False,
 ) -> None:
     if pin:
         dependencies.write_pins()

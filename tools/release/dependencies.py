@@ -1,6 +1,7 @@
 """The libraries in a release: their pinned versions, their installation, and the SBOM that lists them."""
 
 import json
+import re
 import subprocess
 import sys
 import tomllib
@@ -15,10 +16,8 @@ from packaging.utils import canonicalize_name
 from protocol.errors import ConfigError
 from tools.compile.import_compiled import ROOT
 
-CONSTRAINTS: Final = ROOT / "deploy" / "constraints.txt"
-HEADER: Final = (
-    "# The libraries of this release, for `pip install --constraint`. `bin/release --pin` writes this file.\n"
-)
+PINS: Final = ROOT / "deploy" / "requirements.txt"
+HEADER: Final = "# The libraries of this release, for `pip install -r`. `bin/release --pin` writes this file.\n"
 PIP_INSTALL: Final = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--root-user-action=ignore")
 
 Component = dict[str, Any]
@@ -33,29 +32,30 @@ def declared(*extras: str) -> list[Requirement]:
 
 
 def pins() -> dict[str, str]:
-    return dict(line.split("==") for line in CONSTRAINTS.read_text().removeprefix(HEADER).split())
+    return dict(re.findall(r"(?m)^(\S+)==([^;\s]+)", PINS.read_text()))
 
 
 def write_pins() -> None:
     """Pin the versions of this environment, with which the tests have run."""
     versions: dict[str, str] = {}
     waiting = declared("server", "cli", "settings")
+    markers = {each.name: f"; {each.marker}" for each in waiting if each.marker}
     while waiting:
         each = waiting.pop()
         name = canonicalize_name(each.name)
         if name not in versions and (each.marker is None or each.marker.evaluate({"extra": ""})):
             versions[name] = metadata.version(name)
             waiting += map(Requirement, metadata.requires(name) or ())
-    CONSTRAINTS.write_text(HEADER + "".join(f"{name}=={versions[name]}\n" for name in sorted(versions)))
+    PINS.write_text(HEADER + "".join(f"{name}=={versions[name]}{markers.get(name, '')}\n" for name in sorted(versions)))
 
 
 def install(target: Path) -> list[Component]:
     """Install the libraries of `actd` and `actdctl`, and return them. Raise `ConfigError` if one is not pinned."""
-    options = [f"--target={target}", f"--constraint={CONSTRAINTS}", "--only-binary=:all:", "--report=-"]
+    options = [f"--target={target}", f"--constraint={PINS}", "--only-binary=:all:", "--report=-"]
     report = subprocess.check_output([*PIP_INSTALL, *options, *map(str, declared("server", "cli"))])
     components = [_python_component(each) for each in json.loads(report)["install"]]
     if loose := {each["name"] for each in components} - pins().keys():
-        raise ConfigError(f"{CONSTRAINTS}: lacks {', '.join(sorted(loose))}; run `bin/release --pin`")
+        raise ConfigError(f"{PINS}: lacks {', '.join(sorted(loose))}; run `bin/release --pin`")
     return components
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from protocol.release import commit
 from tools.compile.import_compiled import INTERPRETED_VARIABLE, ROOT, place
-from tools.release.dependencies import CONSTRAINTS
+from tools.release.dependencies import PINS
 
 MINORS: Final = range(11, 30)
 HAS_HEADERS: Final = "import ensurepip, os, sysconfig; os.stat(sysconfig.get_path('include') + '/Python.h')"
@@ -30,7 +30,7 @@ def build_pure(into: Path) -> None:
 
 def build_compiled(python: str, into: Path) -> None:
     """Build in a copy of the checkout, because a checkout has one `.venv` and keeps the modules of one Python."""
-    environment = os.environ | {"PYTHON": python, "ACTD_COMMIT": commit(), "PIP_CONSTRAINT": CONSTRAINTS.as_uri()}
+    environment = os.environ | {"PYTHON": python, "ACTD_COMMIT": commit(), "PIP_CONSTRAINT": PINS.as_uri()}
     environment.pop(INTERPRETED_VARIABLE, None)
     with tempfile.TemporaryDirectory(prefix="actd-") as directory:
         copy = Path(directory, "actd")

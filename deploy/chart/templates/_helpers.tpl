@@ -1,0 +1,3 @@
+{{- define "actd.labels" -}}
+{app.kubernetes.io/name: actd, app.kubernetes.io/instance: {{ quote .Release.Name }}}
+{{- end }}
