@@ -78,9 +78,11 @@ def _prepare_packaged(node: NodeDirectory, line: str) -> None:
         mount = shlex.quote(str(node.path)).replace("%", "%%")
         _write(drop_in, f"[Unit]\nRequiresMountsFor={mount}\n\n[Service]\nExecStart=\nExecStart={line}\n", line)
     if not is_locked(node.data):
-        # Not what its configuration or its links name: the user can change those.
-        subprocess.run(["chown", "-RP", f"{USER}:", node.path.resolve()], check=True)
-    if obstacle := _obstacle(node.data if node.data.exists() else node.path):
+        # Only the node's own files, and not what its configuration or its links name: the user can change those.
+        own = (node.config, node.pki, node.retired, node.root.path.parent, node.path / "data")
+        subprocess.run(["chown", "-RP", f"{USER}:", *filter(Path.exists, own)], check=True)
+        subprocess.run(["chown", f"{USER}:", node.path], check=True)
+    if obstacle := _obstacle(node.data.resolve() if node.data.exists() else node.path):
         raise ConfigError(obstacle)
     url = node.settings().text("backup-url")
     if url.startswith("file://") and (obstacle := _obstacle(Path(url.removeprefix("file://")))):
