@@ -5,6 +5,7 @@ The gateway's entry point is in `actors.gateway`, which this module does not imp
 
 import os
 import random
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -81,7 +82,8 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
     """Stream snapshots to clients, at low CPU priority."""
     from actors.snapshot_export import SnapshotExporter
 
-    os.nice(EXPORTER_NICENESS)
+    with suppress(PermissionError):  # a sandbox can forbid it
+        os.nice(EXPORTER_NICENESS)
     # Once it has freed a large block, glibc reuses the memory of pieces instead of mapping each anew (mallopt(3)).
     bytes(CHECKPOINT_CACHE_BYTES)
     actor = SnapshotExporter(context.open_checkpoint)

@@ -72,6 +72,7 @@ def start_node(arguments: Sequence[str]) -> int:
         for problem in check_tls(node.node, is_alone=len(node.founding.initial_members) == 1):
             settings.warn("certificate_problem", reason=problem)
         check_keys(node.node)
+        check_unix_sockets()
         check_audit_file(node.config.usage.audit_file)
         wait_for_previous_process(directory, lambda: check_ports([node.node]))
         ignore_failed_output()
@@ -135,6 +136,13 @@ def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     if (named := NodeDirectory(config_file.parent)).config == config_file.absolute() and named.pki.exists():
         named.settings()  # refuses a copy that names the files of its original
     return Keeper(node.path, settings)
+
+
+def check_unix_sockets() -> None:
+    try:
+        socket.socket(socket.AF_UNIX).close()
+    except OSError as error:
+        raise NodeError(f"the node's processes need Unix sockets ({error.strerror}); allow AF_UNIX") from error
 
 
 def refuse(reason: str, status: int) -> int:

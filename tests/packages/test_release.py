@@ -133,6 +133,16 @@ def test_deb_runs_by_etcds_variables_with_a_zeromq_port(debian: Container) -> No
     debian.sh("actdctl --endpoints tcp://127.0.0.1:2390 put a 1; ls -d /var/lib/actd/old*")
 
 
+def test_node_in_a_stricter_sandbox_serves_or_says_in_one_line_what_it_needs(debian: Container) -> None:
+    start, node = "systemd-run --quiet -p User=actd -p StateDirectory=actd", "actd --data-dir /var/lib/actd/a"
+    (line,) = debian.sh(f"{start} --pipe -p RestrictAddressFamilies=AF_INET {node}", 1).splitlines()
+    assert "allow AF_UNIX" in line
+    limits = "-p ProtectSystem=strict -p ProcSubset=pid -p SystemCallFilter=~@resources -p SystemCallErrorNumber=EPERM"
+    debian.sh(f"{start} -u strict -p Type=notify {limits} {node} || ! journalctl -u strict")
+    debian.sh("actdctl put a 1; actdctl snapshot save a.db")
+    debian.sh("""python3 -c 'from urllib.request import *; urlopen("http://127.0.0.1:2379/metrics")'""")
+
+
 def test_checksums_cover_all_files_and_sbom_lists_the_pinned_libraries_of_the_deb(files: Path) -> None:
     checked = run("env", f"--chdir={files}", "sha256sum", "--check", "SHA256SUMS").splitlines()
     assert set(checked) == {f"{file.name}: OK" for file in files.iterdir() if file.name != "SHA256SUMS"}

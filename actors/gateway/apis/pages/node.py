@@ -72,6 +72,8 @@ class _CpuTicks:
 
 
 _CPU: Final = _CpuTicks()
+_BOOTED_S: Final = int(time.time() - time.clock_gettime(time.CLOCK_BOOTTIME))
+"""Not from /proc/stat, which systemd's `ProcSubset=pid` hides."""
 
 
 def read_processes(pids: list[int]) -> list[tuple[str, dict[str, str], float]]:
@@ -92,15 +94,11 @@ def read_processes(pids: list[int]) -> list[tuple[str, dict[str, str], float]]:
         except (OSError, IndexError, ValueError):
             continue
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    booted = 0
-    for line in Path("/proc/stat").read_text().splitlines():
-        if line.startswith("btime "):
-            booted = int(line.split()[1])
     metrics = {
         "process_cpu_seconds_total": _CPU.at_least(cpu_ticks) / _TICKS_PER_S,
         "process_resident_memory_bytes": resident,
         "process_virtual_memory_bytes": virtual,
-        "process_start_time_seconds": booted + started_ticks / _TICKS_PER_S,
+        "process_start_time_seconds": _BOOTED_S + started_ticks / _TICKS_PER_S,
         "process_open_fds": descriptors,
         "process_max_fds": limit,
         "os_fd_used": descriptors,
