@@ -118,7 +118,7 @@ class PlantedBug(NamedTuple):
     """One planted bug, and how it is searched."""
 
     bug: str
-    """The description in `docs/planted-bugs.md`."""
+    """What the code does wrong with it."""
     make: Make
     setting: Setting
     rules: frozenset[str]

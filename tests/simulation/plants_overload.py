@@ -27,7 +27,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 class Defect(NamedTuple):
-    """A planted bug, with its description in `docs/planted-bugs.md` and the rule that it breaks."""
+    """A planted bug, with its description and the rule that it breaks."""
 
     bug: str
     rule: str

@@ -41,9 +41,8 @@ def test_all_rules_hold_without_a_defect(workload: str) -> None:
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_defect_breaks_its_rule(defect: str) -> None:
     failure, rule = run_with(DEFECTS[defect].workload, defect).failure, DEFECTS[defect].rule
-    assert failure is not None
+    assert failure is not None, f"no rule detects {DEFECTS[defect].bug}"
     assert f"{rule}: " in str(failure)
-    assert f"- {DEFECTS[defect].bug}: {rule}\n" in (ROOT / "docs" / "planted-bugs.md").read_text()
 
 
 def test_goodput_of_costly_txns_holds() -> None:

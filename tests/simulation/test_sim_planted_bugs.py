@@ -16,12 +16,10 @@ import plants_version  # noqa: F401
 import plants_watch  # noqa: F401
 import pytest
 from plants import PARTITIONS, PLANTED_BUGS, PlantedBug
-from plants_store import DIFFERS, ProposesTwice
+from plants_store import ProposesTwice
 from seeds import first_failure, passed, run_until
 
 from testing.simulator.runs.report import Report
-
-TABLE = Path(__file__).parents[2] / "docs" / "planted-bugs.md"
 
 
 @pytest.mark.slow
@@ -45,17 +43,6 @@ def test_planted_bugs_are_unique() -> None:
     assert len({planted_bug.make.__name__ for planted_bug in PLANTED_BUGS}) == len(PLANTED_BUGS)
     assert len({planted_bug.bug for planted_bug in PLANTED_BUGS}) == len(PLANTED_BUGS)
     assert len(PLANTED_BUGS) >= 16
-
-
-def test_documentation_lists_every_planted_bug() -> None:
-    """The rows of `docs/planted-bugs.md` are generated from the code."""
-    listed = re.findall(r"^\| (?!bug|---).*$", TABLE.read_text(), re.MULTILINE)
-    assert sorted(listed) == sorted(row(planted_bug) for planted_bug in PLANTED_BUGS)
-
-
-def row(planted_bug: PlantedBug) -> str:
-    rules = "stores and responses" if planted_bug.rules == DIFFERS else ", ".join(sorted(planted_bug.rules))
-    return f"| {planted_bug.bug} | {planted_bug.setting.name} | {rules} |"
 
 
 def test_batch_proposed_twice_is_applied_once() -> None:
