@@ -31,6 +31,8 @@ LINK: Final = re.compile(r"(?<=\]\()[^\s)#:]+(?=[#)])")
 ROW: Final = re.compile(r"^\| \[(.+?)\]\((.+?)\)", re.MULTILINE)
 NOISE: Final = re.compile(r"\x1b\[[\d;]*m|Traceback .*Aborted because --strict flag is set", re.DOTALL)
 """Zensical prints colours also to a pipe, and a traceback after it has reported broken links."""
+NOT_SEARCHED: Final = "---\nsearch:\n  exclude: true\n---\n"
+"""Front matter of pages that would come before the one that says what to do. The list of decisions has their titles."""
 
 app = Command("docs", __doc__)
 
@@ -50,7 +52,8 @@ class Pages:
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(source, copy)
         if path.suffix == ".md":
-            copy.write_text(self._converted(path, source.read_text()))
+            is_background = path.match("decisions/0*.md") or path.name == "CHANGELOG.md"
+            copy.write_text((NOT_SEARCHED if is_background else "") + self._converted(path, source.read_text()))
         elif path.suffix not in PICTURES:
             language = LANGUAGES.get(path.suffix, path.suffix[1:])
             copy.write_text(f"# `{path}`\n\n````{language}\n{source.read_text()}````\n")

@@ -1,5 +1,6 @@
 """The documentation site is built, and what is broken fails its build."""
 
+import json
 import re
 from pathlib import Path
 
@@ -29,6 +30,12 @@ def test_site_has_tabs_by_reader_and_pages_for_linked_sources(site: Path) -> Non
     assert tabs == ["Home", "Learn", "Build an application", "Operate", "Look inside"]
     assert 'href="../../deploy/actd.service.html"' in article(site / "docs" / "workshop" / "04-installing.html")
     assert "ExecStart" in article(site / "deploy" / "actd.service.html")
+
+
+def test_search_has_the_list_of_decisions_but_not_their_texts(site: Path) -> None:
+    pages = {item["location"].partition("#")[0] for item in json.loads((site / "search.json").read_text())["items"]}
+    assert "docs/production.html" in pages
+    assert {page for page in pages if "decisions" in page or "CHANGELOG" in page} == {"docs/decisions/index.html"}
 
 
 def test_reference_has_signatures_and_docstrings_of_the_client(site: Path) -> None:
