@@ -27,6 +27,7 @@ ELSEWHERE = {
     "fuzz-found/",
     "keys/",
     "keys/clients",
+    "localhost/actd",
     "logs/",
     "manifests/",
     "shop/",

@@ -23,7 +23,7 @@ from tools.release.installation import BASE_IMAGE, PYTHON
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1800)]
 
 NEW_CLUSTER, OLD_CLUSTER = (ROOT / "docs" / "production.md").read_text().split("\n## Upgrade from 0.3.0\n")
-SHOWS_STATE = ("actdctl status", "actdctl doctor", "actd backup", "journalctl", "promtool")
+SHOWS_STATE = ("actdctl status", "actdctl doctor", "actdctl backup", "actd backup", "journalctl", "promtool")
 """Commands that are repeated until their output is that of the page. An alert counts once it is pending."""
 BOOTABLE = ("--cap-add=SYS_ADMIN,MKNOD,SYS_PTRACE", "--security-opt=seccomp=unconfined", "--systemd=always")
 
