@@ -20,7 +20,7 @@ from actors.feeder.position import Position, feed_after
 from actors.feeder.settings import FeederSettings, read_settings
 from actors.feeder.standby import BackupFeeds, ends_of
 from actors.supervisor.data_dir import RESTORING_DIR
-from backup.catalog import ENTRY_PREFIX, Target, point_text
+from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
 from backup.names import Point
 from backup.reading import open_archive
 from commands.backup import END, Chosen, Identities, Source, revision_by_clock
@@ -267,11 +267,11 @@ class Promotion:
             has_moved = planned.is_paused and self._to == HERE and position.index != planned.index
             if has_moved or position.unix_ms > self._until_ms:
                 raise NodeError(f"the standby has gone on to {_text(state)}; `actd restore` gives an earlier moment")
-            feed = (
-                feeds.make(state, self._until_ms, is_exact=self._until_ms < math.inf)
-                if feeds and self._to != HERE
-                else None
-            )
+            try:
+                is_exact = self._until_ms < math.inf
+                feed = feeds.make(state, self._until_ms, is_exact=is_exact) if feeds and self._to != HERE else None
+            except ArchiveError as error:  # the plan has promised more
+                raise NodeError(f"{error}. It has {_text(state)}; to go on from there, use --to here") from error
             if feed is None:
                 if position.index < self._promised and not (feeds and feeds.held_ms):
                     raise NodeError(f"the backup leads only to {_text(state)}; repeat this command")

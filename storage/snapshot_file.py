@@ -302,6 +302,7 @@ class StoreBuilder:
         self._index = index
         self._revision = 1
         self._keys = 0
+        self.has_met_bump = False
         self.built_bytes = self._written_bytes = 0
 
     def build(
@@ -342,10 +343,6 @@ class StoreBuilder:
         self._finish(compacted, last_time_in(file))
         return RestoredStore(self._revision, compacted, self._keys, leases, users)
 
-    def build_empty(self) -> None:
-        self._unwritten.changes[VERSION_KEY] = pack_cluster_version(ClusterVersion(NEWEST, is_held=False))
-        self._finish(-1)
-
     def build_with_root(self) -> None:
         """Make a store without keys, in which authentication is enabled, and root logs in only by a certificate."""
         root, changes = ROOT.encode(), self._unwritten.changes
@@ -361,6 +358,7 @@ class StoreBuilder:
         main, _, sub = _REVISION.unpack_from(revision)
         self._revision = main
         if not value and len(revision) == _REVISION.size:
+            self.has_met_bump = True
             return  # a restore with a bumped revision leaves an empty record for the current revision
         pair = KeyValue.FromString(value)
         changes = self._unwritten.changes

@@ -24,6 +24,7 @@ from storage.snapshot_file import auth_state_in, compacted_in
 
 TIMELY_S: Final = 1.0
 """The most by which the time of a revision is later than in etcd."""
+FENCE_STANDS: Final = "etcd refuses writes behind the fence of a switch; finish `actd migrate switch`, or --undo it"
 BLIND_S_MAX: Final = 8.0
 """Nobody lifts the fence, writes and stops etcd so fast. A connection to a machine that is off lasts 5 s."""
 
@@ -68,7 +69,7 @@ class EtcdFeeds:
             if not disk.exists(snapshot_file(first)):
                 raise SourceProblem(f"the cluster lacks entries that it has had before; {ATTACH_AGAIN}")
             return self._catch_up(state, first)
-        if entries and position.is_partial:
+        if entries and position.partial:
             raise SourceProblem(f"the feeder was replaced in the middle of a snapshot; {COPY_ANEW}")
         fed = _some(self._translated(entry) for entry in entries)
         if not fed:
@@ -88,26 +89,26 @@ class EtcdFeeds:
 
     def _catch_up(self, state: SourceState, index: int) -> Feed:
         file = self._open_file(snapshot_file(index))
-        if state.alarms or not Position.of(state).is_partial:
+        if state.alarms or Position.of(state).partial != index:
             # Alarms would refuse the revisions, and a user that was deleted meanwhile must not see them.
             lifting = [_alarm(rpc.AlarmRequest.DEACTIVATE, *each) for each in state.alarms]
             entries, users = (
                 [SourceEntry(index=index, commands=lifting)],
                 _tables(file).model_copy(update={"leases": None}),
             )
-            return feed_after(state, {"is_partial": True}, entries=entries, tables=users)
+            return feed_after(state, {"partial": index}, entries=entries, tables=users)
         if compacted_in(file) > state.revision:
             raise SourceProblem(f"etcd has compacted revisions while the feeder was away; {COPY_ANEW}")
         known, self._missed = self._missed, None
         missed = known[2] if known and known[:2] == (index, state.revision) else _revisions(file, index, state.revision)
         if fed := _some(missed):
             self._missed = index, state.revision + len(fed), missed
-            return feed_after(state, {"is_partial": True}, entries=fed)
+            return feed_after(state, {}, entries=fed)
         compaction = rpc.CompactionRequest(revision=compacted_in(file)).SerializeToString()
         alarms = [rpc.AlarmMember.FromString(key) for key, _ in file.pairs(b"alarm")]
         raising = [_alarm(rpc.AlarmRequest.ACTIVATE, each.alarm, each.memberID) for each in alarms]
         last = SourceEntry(index=index, commands=[as_node(CommandKind.COMPACT, compaction), *raising])
-        return feed_after(state, {"index": index, "is_partial": False}, entries=[last], tables=_tables(file))
+        return feed_after(state, {"index": index, "partial": 0}, entries=[last], tables=_tables(file))
 
     def has_seen_end(self, state: SourceState, stopped: Collection[EtcdMember], now: float) -> bool:
         """Return `FeederReport.has_seen_end`. Call it often while the fence stands, with the members found `stopped`.

@@ -5,6 +5,7 @@ index beyond that message; an entry is on disk before it is acknowledged, becaus
 """
 
 from collections import deque
+from hashlib import sha256
 from typing import Final
 
 from actors.feeder.position import SourceProblem
@@ -45,6 +46,8 @@ class Learner:
         self.first: int = wal.mark.index
         self._first_term: int = wal.mark.term
         """0 if it is unknown."""
+        self._first_digest = wal.mark.configuration
+        """Empty if it is unknown."""
         self.commit: int = max(wal.hard_state.commit, self.first)
         self.term: int = wal.hard_state.term
         self.leader = 0
@@ -105,12 +108,21 @@ class Learner:
             raise _rolled_back()
         return is_same
 
+    def _check_same(self, index: int, data: bytes) -> None:
+        """An etcd that starts from a copy of its directories elects the same term again."""
+        if index == self.first and self._first_digest not in (b"", sha256(data).digest()):
+            raise _rolled_back()
+        if index > self.first and self._entries[index - self.first - 1].data != data:
+            raise _rolled_back()
+
     def _append(self, message: PeerMessage) -> None:
         if not self._holds(message.index, message.log_term):
             self._reply(APPEND_REPLY, index=message.index, reject=True, reject_hint=self.commit)
             return
         for index, each in enumerate(message.entries, message.index + 1):
-            if not self._holds(index, each.term):
+            if self._holds(index, each.term):
+                self._check_same(index, each.data)
+            else:
                 entry, at = Entry(Term(each.term), Index(index), each.type, each.data), index - self.first - 1
                 self._bytes += _bytes_of([entry]) - _bytes_of(self._entries[at:])
                 self._entries[at:] = [entry]
@@ -129,6 +141,7 @@ class Learner:
             self._write()
             self._wal.set_mark(LogMark(Index(index), Term(term), b"", snapshot_file(index)))
             self._entries, self._bytes, self.first, self._first_term = [], 0, index, term
+            self._first_digest = b""
         self.commit = max(self.commit, index)
         self._reply(APPEND_REPLY, index=index)
 
@@ -168,11 +181,11 @@ class Learner:
         if done := self._entries[: max(0, index - self.first)]:
             del self._entries[: len(done)]
             self.first, self.commit = done[-1].index, max(self.commit, done[-1].index)
-            self._first_term = done[-1].term
+            self._first_term, self._first_digest = done[-1].term, sha256(done[-1].data).digest()
             self._bytes -= _bytes_of(done)
             self._released_bytes += _bytes_of(done)
             if self._released_bytes >= SEGMENT_BYTES:
-                self._wal.set_mark(LogMark(done[-1].index, done[-1].term, b"", ""))
+                self._wal.set_mark(LogMark(done[-1].index, done[-1].term, self._first_digest, ""))
                 self._released_bytes = 0
 
     def close(self) -> None:

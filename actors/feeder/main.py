@@ -17,7 +17,7 @@ import structlog
 from actors.feeder import peers
 from actors.feeder.client import LocalClient, NodeUnreachable
 from actors.feeder.comparison import CompactionHashes, compare, is_small
-from actors.feeder.etcd import EtcdFeeds, is_fenced
+from actors.feeder.etcd import FENCE_STANDS, EtcdFeeds, is_fenced
 from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW, Learner
 from actors.feeder.position import Position, SourceProblem, feed_after
 from actors.feeder.settings import FeederSettings, read_settings
@@ -135,6 +135,7 @@ class EtcdFeeder(Feeder):
         self._feeds = EtcdFeeds(learner, rules, lambda name: BoltFile(mapped(directory / name)))
         self._compactions = CompactionHashes(self.node, settings)
         self._hashing_s = 0.0
+        self._unfenced_at = time.monotonic()
         self._transport.start(listener)
         for task in (self._feed, self._compare, self._watch):
             self.spawn(task)
@@ -171,7 +172,7 @@ class EtcdFeeder(Feeder):
             return REFRESH_S
         position, leader = Position.of(state), self._transport.learner.leader
         members = sorted(position.others, key=lambda each: each.id == leader)
-        if position.mismatch:
+        if position.mismatch or position.is_bumped:
             return COMPARISON_S
         try:
             if is_small(self.node):
@@ -189,7 +190,7 @@ class EtcdFeeder(Feeder):
     def _watch(self) -> float:
         state = self.state
         if state is None or not is_fenced(state):
-            self.has_seen_end = False
+            self.has_seen_end, self._unfenced_at = False, time.monotonic()
             return TURN_S
         members = Position.of(state).others
         if not state.is_following:
@@ -220,6 +221,8 @@ class EtcdFeeder(Feeder):
             )
         if self.state is not None and (mismatch := Position.of(self.state).mismatch):
             yield f"{mismatch}; {COPY_ANEW}"
+        if self.current_at > self._unfenced_at + SILENT_S:  # a leader that has hung can raise it after an undo
+            yield FENCE_STANDS
         if learner.problem:
             yield learner.problem
         elif learner.is_full:

@@ -44,8 +44,10 @@ class Position(Document):
     members: tuple[EtcdMember, ...] = ()
     version: str = ""
     """That of etcd's cluster, such as 3.5."""
-    is_partial: bool = False
-    """The cluster has revisions after `index`, of a snapshot that it does not have completely."""
+    partial: int = 0
+    """The index of a snapshot of which the cluster has the users, and only some of the revisions after `index`."""
+    is_bumped: bool = False
+    """etcd was once restored with --bump-revision. Its hashes cover a record of that, so only pairs can be compared."""
     equal: tuple[int, int] | None = None
     """The revision and the Unix time of the last equal hash."""
     mismatch: str = ""

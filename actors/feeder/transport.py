@@ -52,8 +52,9 @@ ROUTES: Final = re.compile(r"/raft/stream/(message|msgapp)/([0-9a-f]{1,16})")
 
 
 def listen(url: str) -> socket.socket:
-    """Return the learner's socket, or raise `ConfigError`. For a host name it listens on all addresses."""
-    address, host = parse_url(url), "0.0.0.0"  # noqa: S104
+    """Return the learner's socket, or raise `ConfigError`. With a name and TLS it listens on all addresses."""
+    address = parse_url(url)
+    host = "0.0.0.0" if address.secure else address.host  # noqa: S104
     with suppress(ValueError):
         host = parse_listen_url(url).host
     try:

@@ -153,6 +153,7 @@ def status(data_dir: DataDir = None) -> None:
         revision, unix_s = position.equal or (0, 0)
         equal = f"revision {revision}, {duration_text(max(time.time() - unix_s, 0))} ago" if revision else "none yet"
         equal += "" if is_small(node) else " (a large store has only those of compactions; the switch compares pairs)"
+        equal = "none, after etcd's --bump-revision (the switch compares pairs)" if position.is_bumped else equal
         typer.echo(f"Last equal hash: {equal}.")
         found, command = list(blockers(node, state)), f"actd migrate switch{place}"
         if is_fenced(state):

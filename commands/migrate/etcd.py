@@ -93,7 +93,7 @@ class Etcd:
 
     def compare(self, node: LocalClient, position: Position) -> None:
         """Compare the hashes or the pairs, and then users and roles. Raise `NodeError` if they differ."""
-        if is_small(node):
+        if is_small(node) and not position.is_bumped:
             position = compare(node, self.settings, position.others)
         elif mismatch := self._compare_pairs(node):
             position = Position.of(node.note(mismatch=mismatch))

@@ -32,6 +32,7 @@ from protocol.urls import parse_url
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk, mapped
 from storage.engine.rocksdb import RocksEngine
+from storage.etcd.takeover import consistent_index
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import StoreBuilder
 
@@ -49,8 +50,11 @@ class Start:
     def __init__(self, etcd: Etcd, own_learner: int = 0) -> None:
         """Check all that can be checked without a change. `own_learner` is that of a cluster which follows already."""
         self._etcd, settings = etcd, etcd.settings
+        try:
+            etcd.client.auth.users()  # the switch needs root
+        except (actd.AuthenticationFailed, actd.PermissionDenied) as error:
+            raise ConfigError(f"{error}; give --user NAME:PASSWORD of a user with the role root") from error
         self._status, members = etcd.client.status(), etcd.members()
-        etcd.client.auth.users()  # the switch needs root
         started = [each for each in members if each.name]
         peer = parse_url(started[0].peer_urls[0])
         url = settings.learner_url or peer._replace(host=address_towards(peer), port=LEARNER_PORT).url
@@ -114,24 +118,32 @@ class Start:
             learner = Learner(PosixDisk(directory), settings.cluster, settings.learner)
             with closing(EtcdTransport(settings, learner, directory)) as transport:
                 transport.start(listener)
-                first = self._await_log(transport)
+                first = self._await_log(transport) or self._fetch_snapshot(directory)
                 with closing(RocksEngine(target / RESTORING_DIR, STORE_DIR, node.config.storage)) as engine:
                     builder = StoreBuilder(engine, Term(learner.term), Index(max(first, 1)))
                     engine.on_progress = _progress(builder)
-                    if first:
-                        file = BoltFile(mapped(directory / snapshot_file(first)))
-                        typer.echo(f"Copied {summary(builder.build(file, keep_alarms=True))}.")
-                    else:  # etcd still has its whole log
-                        builder.build_empty()
+                    file = BoltFile(mapped(directory / snapshot_file(first)))
+                    typer.echo(f"Copied {summary(builder.build(file, keep_alarms=True))}.")
                 position = Position(
                     source="etcd",
                     cluster=settings.cluster,
                     index=first,
                     learner=learner.member,
+                    is_bumped=builder.has_met_bump,
                     members=transport.members,
                 )
                 write_follower(target, node, position, Origin.TAKEOVER)
                 settings.write(target)
+
+    def _fetch_snapshot(self, directory: Path) -> int:
+        """Ask for one, and return its index. A replay of the whole log would serve with the users of the past."""
+        typer.echo("Asking etcd for a snapshot...", err=True)
+        client, path = self._etcd.client, directory / "fetched"
+        client.range(b"\0", keys_only=True)  # the member that answers has caught up
+        client.snapshot(path)
+        index = consistent_index(BoltFile(mapped(path)))
+        path.rename(directory / snapshot_file(index))
+        return index
 
     def _await_log(self, transport: EtcdTransport) -> int:
         """Return the index of etcd's snapshot when that has arrived, or 0 when its first entry has."""

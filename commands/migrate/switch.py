@@ -13,7 +13,7 @@ from typing import Final
 import actd
 from actd.units import duration_text
 from actors.feeder.client import LocalClient
-from actors.feeder.etcd import is_fenced
+from actors.feeder.etcd import FENCE_STANDS, is_fenced
 from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW
 from actors.feeder.position import EtcdMember, Position, feed_after
 from commands.follower import obstacles
@@ -38,8 +38,8 @@ def blockers(node: LocalClient, state: SourceState) -> Iterator[str]:
     if report is None:
         yield f"no feeder runs on this member; use the one that has it, or if that is lost, {ATTACH_AGAIN}"
         yield from [f"{position.mismatch}; {COPY_ANEW}"] * bool(position.mismatch)
-    elif report.problems:
-        yield from report.problems
+    elif problems := [each for each in report.problems if each != FENCE_STANDS]:
+        yield from problems
     elif report.lag_s > LAG_S_MAX or not report.current_at:
         yield "actd has not caught up with etcd; wait"
     if any(kind == rpc.CORRUPT and member != position.learner for kind, member in state.alarms):

@@ -16,7 +16,7 @@ from actors.feeder.client import LocalClient
 from actors.feeder.position import feed_after
 from protocol.commands import CommandKind
 from protocol.feed import SourceEntry
-from protocol.protobuf.rpc_pb2 import NOSPACE, PutRequest
+from protocol.protobuf.rpc_pb2 import CORRUPT, NOSPACE, PutRequest
 from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -304,3 +304,15 @@ def test_init_takes_a_snapshot_of_etcd(tmp_path: Path) -> None:
         files: Any = {"ca": root / "ca.pem", "cert": root / "client.pem", "key": root / "client.pem"}
         with actd.Client([f"https://127.0.41.1:{port}"], **files) as client:
             assert contents(client) == contents(site.old)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", OLDEST_AND_NEWEST)
+def test_young_etcd_is_copied_with_its_users_and_a_stray_fence_is_reported(tmp_path: Path, version: str) -> None:
+    with running_etcd(tmp_path, version, is_secure=True) as site:
+        assert re.search(r"users [1-9].*Asking etcd for a snapshot", site.follow(), re.DOTALL)
+        await_equal(site)
+        (learner,) = [each.id for each in site.old.members() if each.is_learner]
+        site.old.arm(actd.Alarm(member_id=learner, kind=CORRUPT))
+        wait_until(lambda: site.new.member_status().feeder.problems, START_S)
+        assert "actd takes writes" in site.migrate("switch", site.stop_option(), "--yes")
