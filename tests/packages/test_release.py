@@ -139,7 +139,7 @@ def test_node_in_a_stricter_sandbox_serves_or_says_in_one_line_what_it_needs(deb
     assert "allow AF_UNIX" in line
     limits = "-p ProtectSystem=strict -p ProcSubset=pid -p SystemCallFilter=~@resources -p SystemCallErrorNumber=EPERM"
     debian.sh(f"{start} -u strict -p Type=notify {limits} {node} || ! journalctl -u strict")
-    debian.sh("actdctl put a 1; actdctl snapshot save a.db")
+    debian.sh("actdctl put a 1; actdctl snapshot a.db")
     debian.sh("""python3 -c 'from urllib.request import *; urlopen("http://127.0.0.1:2379/metrics")'""")
 
 
