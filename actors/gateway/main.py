@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 import uvloop
 import zmq
@@ -32,10 +33,14 @@ from actors.runtime.sockets import addresses_by_socket, listen_address_of
 from actors.runtime.tuning import tune_garbage_collection
 from actors.tls.certificates import open_tls
 from actors.tls.expiry import CertificateExpiry
+from config.cluster import LimitsConfig
 from protocol.documents.status import MemberStatus
 from protocol.messages import gateway_raft
 from protocol.urls import Address
 from storage.volumes import Volumes
+
+METRICS_CONNECTIONS_MAX: Final = 128
+"""Anybody may reach a port for metrics, and the kernel keeps a page for each connection that does not read."""
 
 
 def run_gateway(context: ProcessContext) -> int:
@@ -113,7 +118,9 @@ def _client_ports(
     http, limits = context.config.http, context.config.limits
     tls = open_tls(context.node, context.data_dir, core.metrics)
 
-    def port(addresses: Sequence[Address], state: GrpcServerState, pages: PageQueue) -> ClientPort:
+    def port(
+        addresses: Sequence[Address], state: GrpcServerState, pages: PageQueue, limits: LimitsConfig = limits
+    ) -> ClientPort:
         secure = [address.secure for address in addresses]
         where = listen_address_of(addresses[0])
         return ClientPort(where, state, pages, limits, tls if any(secure) else None, tls_is_optional=not all(secure))
@@ -132,5 +139,6 @@ def _client_ports(
         # Only after a switch: etcd must be able to start again, and its clients must not find another store.
         inherited.may_listen = lambda: core.watermark.is_caught_up and core.has_followed and not core.is_following
         yield inherited
+    few = limits.model_copy(update={"max_connections": min(limits.max_connections, METRICS_CONNECTIONS_MAX)})
     for address in context.node.metrics_listeners:
-        yield port((address,), GrpcServerState(shared.dispatcher, {}, limits, shared.health), monitoring_pages)
+        yield port((address,), GrpcServerState(shared.dispatcher, {}, limits, shared.health), monitoring_pages, few)

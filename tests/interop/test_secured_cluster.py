@@ -25,6 +25,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from typer.testing import CliRunner
 
 import actd
+from actors.gateway.main import METRICS_CONNECTIONS_MAX
 from actors.supervisor.systemd import READY_EVENT
 from actors.tls.expiry import DAY_S
 from actors.tls.x509 import issue, make_key, signing_request
@@ -136,6 +137,14 @@ def test_nodes_compact_and_serve_metrics_without_a_certificate(machines: Machine
         url = node.settings().text("listen-metrics-urls")
         assert b"etcd_server_has_leader" in subprocess.check_output(["curl", "-sf", f"{url}/metrics"])
         assert subprocess.run(["curl", "-sf", f"{url}/v3/kv/range", "-d", '{"key":"YQ=="}']).returncode
+
+
+def test_stranger_holds_few_connections_at_the_port_for_metrics(machines: Machines) -> None:
+    with ExitStack() as stack:
+        address = machines.hosts[0], machines.port + 2
+        held = [stack.enter_context(socket.create_connection(address)) for _ in range(300)]
+        wait_until(lambda: len(select.select(held, [], [], 0)[0]) >= 300 - METRICS_CONNECTIONS_MAX, 30)
+        subprocess.run(["curl", "-sf", "--interface", machines.hosts[3], "{}:{}/livez".format(*address)], check=True)
 
 
 def test_full_store_takes_writes_again_without_an_operator(tmp_path: Path) -> None:

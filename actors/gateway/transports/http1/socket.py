@@ -176,6 +176,8 @@ class Http1Socket:
 
     def write(self, data: bytes) -> None:
         """Send data at the end of the turn, or now if there is much of it, so that a slow client pauses the writer."""
+        if len(data) >= WRITE_LOW_BYTES:
+            self._write_output()  # joined with its head, a page that thousands share would be copied for each
         self._output.append(data)
         self._output_bytes += len(data)
         if self._output_bytes >= WRITE_LOW_BYTES:
