@@ -14,14 +14,13 @@ from typing import Annotated, Final
 import typer
 
 from actd import AlreadyExists, Client
+from actd.ctl.user_names import NAMES_ROLE, check_never_deleted, noted_names
 from commands.command import Command
 from commands.pki import console
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
 
 CALL_S_MAX: Final = 15.0
-NAMES_ROLE: Final = "actd:users"
-"""Nobody has it. Its keys are the names that were given out, because a user's own role is often deleted with it."""
 UNLESS_ROTATED: Final = "unless they have expired, or `actd rotate --grace 0s` has followed its deletion"
 
 app = Command("user", __doc__)
@@ -36,13 +35,8 @@ def make_user(client: Client, name: str, role: str) -> bool:
     if NAMES_ROLE not in roles:
         with suppress(AlreadyExists):  # scripts make several users at once
             client.auth.role_add(NAMES_ROLE)
-    noted = {each.key.decode(errors="replace") for each in client.auth.role_permissions(NAMES_ROLE)}
-    has_role = role in roles
-    if is_new and (has_role or name in noted):
-        raise ConfigError(
-            f"a user {name} was deleted, and every copy of its credentials would work for the new one; choose another "
-            "name, or see docs/security.md: A deleted user"
-        )
+    check_never_deleted(client, name)
+    noted, has_role = noted_names(client), role in roles
     if is_new:
         client.auth.user_add(name, no_password=True)
     earlier = [each.removeprefix("user:") for each in roles if each.startswith("user:")]  # release 0.3 noted none

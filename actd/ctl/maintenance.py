@@ -1,7 +1,7 @@
 """The commands `snapshot`, `compact`, `defrag` and `alarm`."""
 
 from contextlib import ExitStack
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -25,6 +25,8 @@ alarm = typer.Typer(help="Show and end the alarms that stop writes.", no_args_is
 @with_connection
 def snapshot(connection: Connection, file: Path, yes: Yes = False) -> None:
     """Save the whole store as a file, for `actd restore` or for etcd."""
+    if str(file) in ("save", "status", "restore"):
+        raise Failure("give only the file: `actdctl snapshot FILE` saves one, and `actd restore` reads it", Exit.USAGE)
     if file.exists():
         confirm(f"Replace {file}?", yes)
     with connection.client() as client:
@@ -34,10 +36,12 @@ def snapshot(connection: Connection, file: Path, yes: Yes = False) -> None:
 @with_connection
 def compact(
     connection: Connection,
-    to: Annotated[Any, moment_option(help="the oldest moment to keep; by default the present")] = 0,
+    to: Annotated[Any, moment_option(help="the oldest moment to keep; by default the present")] = None,
     yes: Yes = False,
 ) -> None:
     """Delete the history before a moment."""
+    if to == 0 or (isinstance(to, datetime) and to > datetime.now(UTC)):
+        raise Failure("--to: give a revision from 1 on, or a time in the past", Exit.USAGE)
     with connection.client() as client:
         revision = client.revision_at(to) if isinstance(to, datetime) else to or client.status().revision
         confirm(f"Delete the history before revision {revision}? `history`, `undo` and watches lose it.", yes)

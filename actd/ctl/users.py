@@ -12,6 +12,7 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.keys import Key, Prefix
 from actd.ctl.output import Yes, confirm, print_line
+from actd.ctl.user_names import check_never_deleted
 
 user = typer.Typer(
     help="Manage users. `actd user` makes one with a certificate.", no_args_is_help=True, rich_markup_mode=None
@@ -57,7 +58,10 @@ def add_user(
     no_password: Annotated[bool, typer.Option("--no-password", help="it has only a certificate")] = False,
 ) -> None:
     """Add a user without roles. Its password is asked for, or read from standard input."""
+    if ":" in name:
+        raise Failure("give only the name: the password is asked for", Exit.USAGE)
     with connection.client() as client:
+        check_never_deleted(client, name)
         client.auth.user_add(name, "" if no_password else _new_password(), no_password=no_password)
 
 
@@ -124,8 +128,12 @@ def delete_role(connection: Connection, name: str, yes: Yes = False) -> None:
 
 @role.command("grant")
 @with_connection
-def grant_permission(connection: Connection, name: str, right: Right, key: Key, prefix: Prefix = False) -> None:
+def grant_permission(
+    connection: Connection, name: str, right: Right, key: Key, prefix: Prefix = False, yes: Yes = False
+) -> None:
     """Give a role a permission."""
+    if prefix and not key:
+        confirm(f"The prefix is empty. Give the role {name} ALL keys?", yes)
     with connection.client() as client:
         client.auth.role_grant(name, right.value, *_range(key, is_prefix=prefix))
 

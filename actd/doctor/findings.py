@@ -707,7 +707,7 @@ def _backup(reading: Reading) -> Iterator[Finding]:
     if state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
         remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."
         yield Finding("backup_late", "bad", "The backup is late", state.text, remedy)
-    elif set(state.failing) - {"log", "check"}:
+    elif set(state.failing) - {"log", "check"} or ("log" in state.failing and state.to_revision is None):
         yield Finding("backup_failing", "warn", "A task of the backup fails", state.text, f"{in_log} backup_failed.")
     if state.gap_time is not None and reading.time - (state.from_time or 0) < DAY_S:
         evidence = f"No moment between {time_text(state.gap_time)} and {time_text(state.from_time or 0)} is restorable."

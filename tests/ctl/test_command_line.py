@@ -318,6 +318,20 @@ def test_users_and_roles_are_managed(client: Client) -> None:
     assert not client.auth.users() + client.auth.roles()
 
 
+def test_slips_give_no_rights_and_delete_no_history(client: Client) -> None:
+    client.auth.role_add("user:bob")
+    assert "was deleted" in ctl("user", "add", "bob", "--no-password", code=Exit.REFUSED).err
+    for line in (
+        ["user", "add", "ann:secret", "--no-password"],
+        ["role", "grant", "user:bob", "read", "", "--prefix"],
+        ["compact", "--to=0", "--yes"],
+        ["compact", "--to=2999-01-01", "--yes"],
+        ["snapshot", "status"],
+    ):
+        ctl(*line, code=Exit.USAGE)
+    client.auth.role_delete("user:bob")
+
+
 def test_member_with_a_wrong_url_costs_no_quorum(client: Client) -> None:
     assert ",n2=http://127.0.0.1:9 " in ctl("member", "add", "n2", "http://127.0.0.1:9").lines[1]
     (added,) = [line.split()[2] for line in ctl("member", "list").lines if "not started" in line]
