@@ -5,6 +5,7 @@ or lost their leases. Each element of a queue has at most one claim at a time, a
 """
 
 import asyncio
+import re
 import uuid
 from contextlib import suppress
 from typing import NamedTuple
@@ -290,6 +291,8 @@ class _Queue(Recipe[AnyClient]):
             for pair in await self._driver.call(
                 calls.get_prefix(ranks[0], limit=limit, order="ascend", sort_by="create")
             ):
+                if not re.fullmatch(rb"[0-9a-f]{4}/[0-9a-f]{32}", pair.key.removeprefix(self._prefix)):
+                    raise ActdError(f"{pair.key!r} is no element of this queue; keep other keys out of its prefix")
                 if self._claim_of(pair.key) not in claimed:
                     return pair
 

@@ -144,6 +144,7 @@ def test_abandoned_wait_for_lock_leaves_no_key(client: Client) -> None:
 def test_ctrl_c_ends_wait_for_lock_and_leaves_no_key(node: Servers, client: Client) -> None:
     program = f"""
 import signal
+from actd import ActdError
 from actd import Client, recipes
 signal.signal(signal.SIGINT, signal.default_int_handler)
 client = Client({node.endpoint!r}, timeout_s={TIMEOUT_S})
@@ -310,6 +311,13 @@ def test_queue_gives_each_element_to_one_consumer_in_order(node: Servers, client
     assert all(mine == sorted(mine) for mine in taken)
     assert sorted(int(value) for mine in taken for _, value in mine) == list(range(count))
     assert queue.try_dequeue() is None
+
+
+def test_queue_takes_no_element_of_one_below_its_name(client: Client) -> None:
+    PriorityQueue(client, "nested/dead").enqueue("kept")
+    with pytest.raises(ActdError, match="no element of this queue"):
+        PriorityQueue(client, "nested").try_dequeue()
+    assert PriorityQueue(client, "nested/dead").dequeue().value == b"kept"
 
 
 def test_claimed_element_returns_to_its_place_and_is_acknowledged_once(client: Client) -> None:
