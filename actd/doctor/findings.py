@@ -470,7 +470,11 @@ def _setup(reading: Reading) -> Iterator[Finding]:
 def _alarms(reading: Reading) -> Iterator[Finding]:
     if "NOSPACE" in reading.alarms:
         evidence = "A store has reached its quota or filled its disk, and the alarm NOSPACE is active."
-        remedy = "See what fills it, delete keys if the history is small, free the space, and clear the alarm:"
+        change = advice.QUOTA.text(reading.newest, int(2 * reading.newest.quota_bytes) or "BYTES")
+        remedy = (
+            f"Nothing is lost if you make room on the disk, or restart all members with {change}. Or see what fills "
+            "it, and delete keys or history; `compact` ends `undo` for all that its --to does not keep:"
+        )
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "actdctl alarm disarm")
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
     disputes = [each.state.dispute for each in reading.answering]

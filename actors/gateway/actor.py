@@ -10,10 +10,10 @@ from actors.gateway.services.kv import range_stream
 from actors.gateway.services.kv.large_txns import LargeTxns
 from actors.gateway.services.lease import LeaseService
 from actors.gateway.services.maintenance import service as maintenance
+from actors.gateway.services.maintenance.alarms import AlarmWatch
 from actors.gateway.services.maintenance.compaction import AutoCompaction
 from actors.gateway.services.maintenance.corruption import HashChecks
 from actors.gateway.services.maintenance.snapshot import SnapshotService
-from actors.gateway.services.maintenance.space import SpaceWatch
 from actors.gateway.services.readiness import Readiness
 from actors.gateway.services.source import SourceService
 from actors.gateway.services.trace import TraceService
@@ -42,7 +42,7 @@ class Gateway(Core):
         maintenance.register(self)
         SnapshotService(self)
         AutoCompaction(self)
-        SpaceWatch(self)
+        AlarmWatch(self)
         HashChecks(self, self.watch.hub.cancel_all)
         AuthService(self, authenticator)
         self.flows = Flows(self, self.watch.hub)

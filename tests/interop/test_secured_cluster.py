@@ -159,7 +159,7 @@ def test_full_store_takes_writes_again_without_an_operator(tmp_path: Path) -> No
         with node.client(WAIT_S) as client:
             with pytest.raises(actd.NoSpace):
                 [client.put("k", bytes(100_000)) for _ in range(1000)]
-            wait_until(lambda: "nospace_disarmed" in process.log and not client.alarms(), WAIT_S)
+            wait_until(lambda: "alarm_ended" in process.log and not client.alarms(), WAIT_S)
             client.put("k", "v")
     finally:
         machines.kill()

@@ -105,20 +105,24 @@ def test_cancelled_put_over_the_quota_gets_no_answer(full: Gateway) -> None:
         (True, QUOTA - 100, QUOTA, (rpc.NOSPACE, ME), False),
         (True, 100, -1, (rpc.NOSPACE, ME), False),
         (True, 100, QUOTA, (rpc.NOSPACE, OTHER), False),
+        (True, 100, QUOTA, (rpc.NOSPACE, NO_MEMBER), False),
+        (True, 100, QUOTA, (rpc.NOSPACE, MemberId(99)), True),
         (True, 100, QUOTA, (rpc.CORRUPT, ME), False),
     ],
 )
-def test_member_with_room_disarms_only_its_own_nospace(
+def test_member_with_room_disarms_nospace_unless_another_member_has_it(
     is_on: bool, size: int, spare_bytes: int, alarm: tuple[int, MemberId], is_disarmed: bool
 ) -> None:
     gateway = make_core(quota_bytes=QUOTA, auto_disarm_nospace=is_on)
-    lead(gateway, 1)
+    lead(gateway, 1, ME)
     gateway.quota.spare_bytes = lambda: spare_bytes
     stands(gateway, size, alarm)
     with patch.object(gateway, "propose") as propose:
         gateway.wake(Millis(1000))
         gateway.wake(Millis(2000))
-    disarm = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=ME, alarm=rpc.NOSPACE).SerializeToString()
+    disarm = rpc.AlarmRequest(
+        action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm[1], alarm=rpc.NOSPACE
+    ).SerializeToString()
     assert [each.args[1] for each in propose.mock_calls] == [disarm] * is_disarmed
 
 
