@@ -17,7 +17,7 @@ import pytest
 from client_servers import GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
 from clusters import ROOT, wait_until
 
-from actd import AsyncClient, CallTimedOut, Client, LeaseLost, Put
+from actd import ActdError, AsyncClient, CallTimedOut, Client, LeaseLost, Put
 from actd.recipes import (
     AsyncBarrier,
     AsyncDoubleBarrier,
@@ -144,7 +144,6 @@ def test_abandoned_wait_for_lock_leaves_no_key(client: Client) -> None:
 def test_ctrl_c_ends_wait_for_lock_and_leaves_no_key(node: Servers, client: Client) -> None:
     program = f"""
 import signal
-from actd import ActdError
 from actd import Client, recipes
 signal.signal(signal.SIGINT, signal.default_int_handler)
 client = Client({node.endpoint!r}, timeout_s={TIMEOUT_S})
