@@ -7,6 +7,11 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} does not answer."}
+      - alert: ActdMostMembersDown
+        expr: avg by (job) (up{job=~".*(actd|etcd).*"}) <= 0.5
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "Half of {{ $labels.job }} or more does not answer."}
       - alert: ActdNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
@@ -32,6 +37,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} has writes that its backup lacks."}
+      - alert: ActdBackupStopped
+        expr: count by (job) (actd_backup_info) unless on (job) actd_backup_lag_seconds
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "No member of {{ $labels.job }} writes its backup."}
       - alert: ActdBackupFailing
         expr: actd_backup_failing > 0
         for: 10m

@@ -23,12 +23,13 @@ ALERTS = ROOT / "deploy" / "alerts.yaml"
 RULES = {each["alert"]: each for each in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]}
 QUERIES = [each["targets"][0]["expr"] for each in json.loads((ROOT / "deploy" / "grafana.json").read_text())["panels"]]
 CASES = [
-    ("MemberDown", "up=1", "up=0"),
+    ("MemberDown MostMembersDown", "up=1", "up=0"),
     ("NoLeader", "etcd_server_has_leader=1", "etcd_server_has_leader=0"),
     ("Alarm", "etcd_debugging_server_alarms=0", "etcd_debugging_server_alarms=1"),
     ("StoreFills", *(f"etcd_mvcc_db_total_size_in_bytes=9 etcd_server_quota_backend_bytes={n}" for n in (0, 10))),
     ("DiskFills", *(f"actd_disk_size_bytes=10 actd_disk_free_bytes={n}" for n in (2, 1))),
     ("BackupBehind", "actd_backup_lag_seconds=90 actd_backup_interval_seconds=60", "actd_backup_lag_seconds=90"),
+    ("BackupStopped", "actd_backup_info=1 actd_backup_lag_seconds=0", "actd_backup_info=1"),
     ("BackupFailing", "actd_backup_failing=0", "actd_backup_failing=1"),
     ("BackupDamaged", "actd_backup_vanished_timestamp_seconds=0", "actd_backup_vanished_timestamp_seconds=6000"),
     ("RepairWaits", "actd_repair_held_info=0", "actd_repair_held_info=1"),
@@ -58,7 +59,7 @@ def test_rules_and_panels_name_only_metrics_that_exist() -> None:
     known = (ROOT / "docs" / "reference" / "metrics.md").read_text()
     names = re.findall(r"\b(?:actd|etcd|process)_\w+", " ".join([*QUERIES, *(each["expr"] for each in RULES.values())]))
     assert not [name for name in names if f"| `{name}` |" not in known]
-    assert {f"Actd{name}" for name, *_ in CASES} == RULES.keys()
+    assert {f"Actd{name}" for names, *_ in CASES for name in names.split()} == RULES.keys()
 
 
 @pytest.mark.long
@@ -73,7 +74,7 @@ def test_each_alert_fires_only_for_its_cause(tmp_path: Path) -> None:
         query = {"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "2h", "exp_samples": firing}
         return {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
 
-    tests = [each for name, well, ill in CASES for each in (case(well), case(ill, name))]
+    tests = [each for name, well, ill in CASES for each in (case(well), case(ill, *name.split()))]
     (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": tests}))
     subprocess.run(["promtool", "test", "rules", tmp_path / "tests.yaml"], check=True)
 
