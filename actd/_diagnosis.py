@@ -44,6 +44,8 @@ def diagnose(endpoint: str, tls: TlsFiles, *, has_curve: bool) -> str | None:
     """Return why a client gets no answer from `endpoint`, or None if nothing is found. It blocks for some seconds."""
     address = endpoint.partition("://")[2]
     try:
+        if endpoint.startswith("https") and _speaks_tls(address):  # the member would log the greeting as a fault
+            return _diagnose_http(endpoint, address, tls)
         greeting = _answer(tls, f"tcp://{address}", _GREETING, _MECHANISM.stop)
         if greeting.startswith(b"\xff"):
             if not is_zmq(endpoint):

@@ -102,4 +102,4 @@ def remove(connection: Connection, name: Name, yes: Yes = False) -> None:
         place = f" at {member.peer_urls[0]}" if member.peer_urls else ", which has not returned"
         confirm(f"Remove {name}{place}? Voters that remain: {voters}.", yes)
         client.member_remove(member.id)
-    print_line(f"{name} is removed.")
+    print_line(f"{name} is removed. Disable its node. Its keys stay valid until `actd rotate`, or new CAs.")

@@ -102,7 +102,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         *_diverged(now),
         *(finding for finding in _passing(now) if finding.title in earlier),
     ]
-    found += [*_lost_disks(now), *_damage(now), *_feeders(now)]
+    found += [*_lost_disks(now), *_damage(now), *_feeders(now), *_retentions(now)]
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
@@ -139,9 +139,28 @@ def _passing(reading: Reading) -> Iterator[Finding]:
     yield from _links(reading)
     yield from _second_cluster(reading)
     yield from _rotation(reading)
+    yield from _unlisted(reading)
     if reading.leader is not None:  # without one, the requests of every client pile up
         for member in reading.answering:
             yield from _flood(member)
+
+
+def _unlisted(reading: Reading) -> Iterator[Finding]:
+    for each in reading.answering if len(reading.members) > 1 else ():
+        if url := each.state.unlisted_url:
+            evidence = f"It is at {url}, and the member list has {','.join(each.member.peer_urls)}."
+            remedy = "The others lose it at their next restart. Move it now, or correct the list:"
+            steps = (f"actdctl member update {each.id} {url}",)
+            yield Finding("unlisted", "bad", f"{each.name} has another peer URL", evidence, remedy, steps)
+
+
+def _retentions(reading: Reading) -> Iterator[Finding]:
+    kept = {each.name: each.state.retention for each in reading.answering if each.state.retention}
+    if len(set(kept.values())) > 1:
+        shown = ", ".join(f"{name} keeps {retention}" for name, retention in kept.items())
+        evidence = f"Whichever leads compacts by its own setting: {shown}."
+        remedy = "Give every member the same automatic compaction, and restart them one by one."
+        yield Finding("retention", "warn", "The members keep different histories", evidence, remedy)
 
 
 def _feeders(reading: Reading) -> Iterator[Finding]:

@@ -586,6 +586,8 @@ class Timelines:
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )
+        is_unlisted = state == "active" and self.is_elsewhere(core) and not self._is_at_member
+        status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
 
 

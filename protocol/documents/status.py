@@ -232,6 +232,8 @@ class MemberStatus(EtcdStatus):
     election_timeout_s: Annotated[float, Gauge("actd_election_timeout_seconds")] = 0
     has_auth: Annotated[bool | None, Gauge("actd_auth_enabled")] = None
     has_auto_compaction: Annotated[bool | None, Gauge("actd_auto_compaction_enabled")] = None
+    retention: Annotated[str | None, Gauge("actd_auto_compaction_info", "retention")] = None
+    unlisted_url: Annotated[str | None, Gauge("actd_peer_url_unlisted_info", "url")] = None
     exposed_ports: Annotated[tuple[ExposedPort, ...], Gauge("actd_exposed_port_info")] = ()
     certificates: tuple[Certificate, ...] = ()
     is_renewal_overdue: Annotated[bool, Gauge("actd_tls_certificate_renewal_overdue")] = False

@@ -341,3 +341,10 @@ def test_advised_setting_means_the_same_as_a_flag_in_yaml_and_in_the_cluster_fil
 def test_notes(size: int, lines: str, expected: str) -> None:
     reading = Reading(NOW, tuple(member(number + 1, lines) for number in range(size)))
     assert [each.kind for each in notes(reading)] == expected.split()
+
+
+def test_wrong_peer_url_and_different_retentions_are_found_before_they_harm() -> None:
+    keeps = 'actd_auto_compaction_info{{retention="{}"}} 1'.format
+    assert kinds(member(1, keeps("all")), member(2, keeps("all")), member(3)) == []
+    assert kinds(member(1, keeps("all")), member(2, keeps("5 s")), member(3)) == ["retention"]
+    assert kinds(member(1), member(2), member(3, 'actd_peer_url_unlisted_info{url="u"} 1')) == ["unlisted"]

@@ -303,6 +303,8 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_recent_leader_changes": "Leader changes in the last ten minutes.",
             "actd_recent_fsync_seconds": "Median of the log's last syncs; absent if ten minutes had hardly any.",
             "actd_election_timeout_seconds": "The election timeout of this member.",
+            "actd_auto_compaction_info": "How much history this member keeps while it leads.",
+            "actd_peer_url_unlisted_info": "This node's peer URL, if that in the member list does not lead to it.",
             "actd_setup_info": "How the node is configured: `kind` is init, flags or cluster_file.",
             "actd_auth_enabled": "Whether authentication is enabled: 1 is yes.",
             "actd_auto_compaction_enabled": "Whether this member compacts the history when it leads: 1 is yes.",

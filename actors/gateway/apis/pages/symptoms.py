@@ -66,6 +66,9 @@ def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, status: 
         status.setup = "init" if renews_itself(node.client_transport_security.cert_file) else "flags"
     status.backup_settings = BackupSettings.model_validate(config.backup.labels) if config.backup else None
     status.has_auto_compaction = config.compaction.auto_mode != "off"
+    kept_s, revisions = config.compaction.auto_retention_ms // 1000, config.compaction.auto_retention_revisions
+    kept = {"periodic": f"{kept_s} s", "revision": f"{revisions} revisions"}
+    status.retention = kept.get(config.compaction.auto_mode, "all")
     for directory in dict.fromkeys(filter(None, (str(data_dir), node.wal_dir))):
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(directory)
