@@ -19,7 +19,7 @@ import msgpack
 
 from protocol.errors import Corruption, UnsupportedVersion
 
-RELEASE: Final = "0.4.0.dev0"
+RELEASE: Final = "0.4.0"
 ETCD_VERSION: Final = "3.7.5"
 """The version of etcd that actd behaves like; clients use it to decide which requests they can send."""
 STORAGE_VERSION: Final = "3.7.0"
