@@ -137,7 +137,7 @@ class Follower:
         self.has_data = has_identity(self.data_dir) and not (self.data_dir / RESTORING_DIR).exists()
         self.is_running = self.has_data and is_locked(self.data_dir)
         if self.has_data:
-            console.act_as_owner(self.data_dir)
+            console.act_as_owner(self.data_dir.resolve())
         if self.has_data and not self.is_running and not (self.data_dir / FEEDER_DIR).exists():
             raise ConfigError(f"{self.data_dir}: has data; give a new directory, or start its node if that is a copy")
         if not self.has_data:

@@ -108,9 +108,8 @@ def main(
     # Every rotation ends the tokens, so one that fits shows that the node has missed none.
     if not node.has_data or node.authorities().token(parsed.end_s).text != parsed.text:
         join(node, own, keeper, parsed, known)
-    typer.echo(
-        f"This machine is the member {own.name}. To use actdctl or etcdctl as root:\n\n    . {node.root.variables}\n"
-    )
+    typer.echo(f"This machine is the member {own.name}. To use actdctl or etcdctl as root:\n")
+    typer.echo(f"    {console.login_line(node.root)}\n")
     console.run_node(node, systemd=systemd)
 
 

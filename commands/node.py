@@ -123,6 +123,8 @@ def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
     if (node := directory_of(settings)) is None:
         return None
+    if os.getuid() == 0 and node.pki.stat().st_uid:  # its owner could not read the new files
+        raise ConfigError(f"{node.path}: belongs to another user; run `actd start --dir {node.path}`")
     node.check_forked(data_dir_of(settings))
     if not node.authorities_file.exists():
         return None

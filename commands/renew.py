@@ -46,7 +46,7 @@ def main(directory: Annotated[Path, typer.Argument(help="a copy of the directory
             failures.append(f"{keeper.host_port}: its new certificate is not valid now, so one of the clocks is wrong")
             continue
         replace_file(credentials.ca, cas, 0o644)
-        replace_file(credentials.certificate, chain + key_pem(key), 0o600)
+        replace_file(credentials.certificate, chain + key_pem(key), credentials.certificate.stat().st_mode & 0o660)
         credentials.write_variables(endpoints_of(reply.members))
         typer.echo(f"{credentials.certificate} is valid until {issued.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}")
         return

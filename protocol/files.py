@@ -29,9 +29,11 @@ def publish(file: IO[Any], temporary: Path, path: Path) -> None:
 
 
 def replace_file(path: Path, data: bytes, mode: int) -> None:
-    """Write `data` to `path` atomically, with the permissions `mode`."""
+    """Write `data` to `path` atomically, with the permissions `mode`. Root leaves it to its owner."""
     temporary = path.with_name(f".{path.name}.new")
     temporary.unlink(missing_ok=True)
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        if os.geteuid() == 0 and os.path.lexists(path):
+            os.fchown(file.fileno(), (old := path.lstat()).st_uid, old.st_gid)
         file.write(data)
         publish(file, temporary, path)

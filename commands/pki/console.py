@@ -19,6 +19,7 @@ from actd.endpoints import default_directory
 from actors.supervisor.ports import is_locked
 from commands.pki.directory import (
     CLIENT_PORT,
+    Credentials,
     NodeDirectory,
     listen_address,
     metrics_url,
@@ -26,7 +27,7 @@ from commands.pki.directory import (
 )
 from commands.pki.keeper import listen
 from commands.pki.port import ABOVE_CLIENT_PORT, keeper_address
-from commands.pki.unit import start_unit
+from commands.pki.unit import PACKAGED_PROGRAM, start_unit
 from protocol.durations import duration_s
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
@@ -50,7 +51,9 @@ Systemd = Annotated[
 def open_directory(directory: Path | None) -> NodeDirectory:
     node = NodeDirectory(directory or default_directory())
     if node.pki.exists():
-        act_as_owner(node.pki)
+        # Root stays root only if no other user has made the links or the settings that it follows.
+        paths = filter(os.path.lexists, (node.pki.resolve(), node.pki, node.config))
+        act_as_owner(next((each for each in paths if each.lstat().st_uid), node.pki))
     return node
 
 
@@ -59,7 +62,7 @@ def act_as_owner(path: Path) -> None:
 
     Root stays the saved user, for `start_unit`. A program that replaces this process does not inherit that.
     """
-    status = path.stat()
+    status = path.lstat()
     if (owner := status.st_uid) == os.getuid():
         return
     if os.getuid() != 0:
@@ -102,6 +105,15 @@ def own_member(node: NodeDirectory, host: str, port: int) -> Member:
 def check_ports(own: Member) -> None:
     for url in (own.client_urls[0], own.peer_urls[0], metrics_url(own), keeper_address(own.peer_urls[0]).url):
         listen(listen_address(url)).close()
+
+
+def login_line(credentials: Credentials) -> str:
+    """Return the command that sets a user's variables. Root must not run a file that the node's user can write."""
+    if 0 in os.getresuid() and (os.getuid() or Path(_program()) == PACKAGED_PROGRAM):
+        files = {"CACERT": credentials.ca, "CERT": credentials.certificate, "KEY": credentials.certificate}
+        values = {"ENDPOINTS": ",".join(credentials.endpoints()), **files}
+        return shlex.join(["export", *(f"ETCDCTL_{name}={value}" for name, value in values.items())])
+    return f". {shlex.quote(str(credentials.variables))}"
 
 
 def join_command(node: NodeDirectory, ttl_s: int) -> str:

@@ -144,7 +144,7 @@ class _Holder(NamedTuple):
     def is_due(self, authorities: Authorities) -> bool:
         try:
             old = load_pem_x509_certificate(self.path.read_bytes())
-        except (FileNotFoundError, ValueError):
+        except (FileNotFoundError, PermissionError, ValueError):
             return True
         is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
         fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]

@@ -24,7 +24,7 @@ PACKAGED_PROGRAM: Final = Path("/usr/bin/actd")
 PACKAGED_PART: Final = "\n# Only with the Debian package"
 ROOTS_UNIT: Final = Path("/etc/systemd/system/actd.service")
 USER: Final = "actd"
-PROTECTED: Final = ("/boot", "/dev", "/etc", "/home", "/root", "/run/user", "/tmp", "/usr", "/var/tmp")  # noqa: S108
+PROTECTED: Final = ("/boot", "/dev", "/etc", "/home", "/root", "/run/user", "/usr")
 """The directories that the packaged unit hides or makes read-only."""
 
 

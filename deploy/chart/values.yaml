@@ -38,3 +38,4 @@ serviceAccountName: ""
 
 flags: # any of `actd --help-flags`
   auto-compaction-retention: 24h
+  auto-disarm-nospace: true

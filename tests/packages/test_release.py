@@ -90,6 +90,9 @@ def test_deb_serves_in_its_sandbox_and_keeps_the_data_through_upgrade_and_purge(
     assert debian.sh("systemctl is-enabled actd") == "enabled"
     debian.await_unit()
     debian.sh("actdctl put a 1; actd user shop --prefix /shop/; actd token; actd start --systemd")
+    debian.sh("actd renew /var/lib/actd/users/shop")
+    assert "/env" not in debian.sh("actd user shop"), "root is to run no script of the user actd"
+    assert "another user" in debian.sh("actd --config-file /var/lib/actd/actd.yaml", 1)
     assert debian.sh("find /var/lib/actd ! -user actd") == ""
     wait_until(lambda: "restorable from" in debian.sh("actdctl status", None), READY_S)
 
@@ -105,6 +108,9 @@ def test_deb_serves_in_its_sandbox_and_keeps_the_data_through_upgrade_and_purge(
     assert debian.sh("systemctl is-active actd") == "active"
     assert debian.sh("systemctl show --value -p MainPID actd") != pid
     assert debian.sh("journalctl -u actd | grep -E 'Traceback|not permitted|denied|Failed with'", 1) == ""
+    debian.sh("echo 'quota-backend-bytes: much' >> /var/lib/actd/actd.yaml")
+    assert "upgrade no other" in debian.sh("dpkg --install /release/actd_*.deb", 1)
+    debian.sh("sed -i /much/d /var/lib/actd/actd.yaml; dpkg --configure actd")
     debian.sh("cd /usr/share/actd; test -s alerts.yaml -a -s grafana.json")
     debian.sh("apt-get purge --yes actd; test ! -e /usr/lib/actd; ! systemctl is-active actd")
     debian.sh("dpkg --install /release/actd_*.deb; actd start --systemd")
@@ -127,10 +133,10 @@ def test_deb_joins_in_another_directory_and_names_what_its_sandbox_forbids(debia
 
 def test_deb_runs_by_etcds_variables_with_a_zeromq_port(debian: Container) -> None:
     """The unit forbids netlink sockets, without which libzmq would abort at a TCP port."""
-    variables = "DAEMON_ARGS= ETCD_NAME=old ACTD_LISTEN_ZMQ_URLS=http://127.0.0.1:2390"
+    variables = "DAEMON_ARGS= ETCD_DATA_DIR=/var/tmp/old ACTD_LISTEN_ZMQ_URLS=http://127.0.0.1:2390"
     debian.sh(f"printf '%s\\n' {variables} > /etc/default/actd")
     debian.await_unit()
-    debian.sh("actdctl --endpoints tcp://127.0.0.1:2390 put a 1; ls -d /var/lib/actd/old*")
+    debian.sh("actdctl --endpoints tcp://127.0.0.1:2390 put a 1; ls /var/tmp/old")
 
 
 def test_node_in_a_stricter_sandbox_serves_or_says_in_one_line_what_it_needs(debian: Container) -> None:
@@ -243,9 +249,10 @@ def test_chart_runs_three_members_that_keep_a_key_through_a_rollout(
 
     upgrade = "helm upgrade actd ./actd-*.tgz --reuse-values"
     assert "keep members=3" in kubernetes(f"{upgrade} --set members=5", 1)
-    kubernetes(f"{upgrade} --set backup.url=file:///tmp --set-json flags.quota-backend-bytes=8000000000; {ready}")
+    assert "share no file system" in kubernetes(f"{upgrade} --set backup.url=file:///tmp", 1)
+    kubernetes(f"{upgrade} --set backup.url=s3://absent --set-json flags.quota-backend-bytes=8000000000; {ready}")
     assert kubernetes(f"{actdctl.format(2)} get a") == "1"
-    wait_until(lambda: "file:///tmp: restorable" in kubernetes(f"{actdctl.format(1)} status", None), READY_S)
+    wait_until(lambda: "Backup to s3://absent" in kubernetes(f"{actdctl.format(1)} status", None), READY_S)
     assert kubernetes("kubectl get pods --output=jsonpath={..restartCount}") == "0 0 0"
     kubernetes("helm uninstall actd; kubectl wait --for=delete pods --all --timeout=2m")
     assert kubernetes("kubectl get pvc").count("Bound") == 3

@@ -10,6 +10,15 @@
 {{- if ne $founded $peers }}
   {{- fail (printf "the chart cannot change the members or their URLs; keep %s" $founded) }}
 {{- end }}
+{{- if eq (mod (len $members) 2) 0 }}
+  {{- fail "give an odd number of members, such as 3" }}
+{{- end }}
+{{- if and .Values.tls.serverSecret (eq .Values.tls.serverSecret .Values.tls.peerSecret) }}
+  {{- fail "give tls.peerSecret a CA of its own, or each client could act as a member" }}
+{{- end }}
+{{- if hasPrefix "file:" .Values.backup.url }}
+  {{- fail "the pods share no file system; give backup.url as s3://, gs:// or az://" }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
