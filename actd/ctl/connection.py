@@ -91,11 +91,13 @@ def _connection(
     curve_key: Annotated[Path | None, _file("curve-key", "this client's .key_secret file, for tcp://")] = None,
     curve_servers: Annotated[Path | None, _file("curve-servers", "the members' .key file, for tcp://")] = None,
 ) -> Connection:
-    is_given = endpoints or cacert or cert or login or curve_key or os.environ.get(ENDPOINTS_VARIABLE)
+    is_given = cacert or cert or login or curve_key or os.environ.get(ENDPOINTS_VARIABLE)
     root = Path(os.environ.get("ACTD_DIR") or default_directory()) / "users" / "root"
     if not is_given and os.access(root / "env", os.R_OK):
-        endpoints, cacert = ",".join(endpoints_in(root / "env")), root / "ca.pem"
-        cert = cert_key = root / "client.pem"
+        own = endpoints_in(root / "env")
+        if not endpoints or set(endpoints.split(",")) <= set(own):
+            endpoints, cacert = endpoints or ",".join(own), root / "ca.pem"
+            cert = cert_key = root / "client.pem"
     if endpoints:
         scheme = "https" if cacert or cert else "http"
     elif endpoints := os.environ.get(ENDPOINTS_VARIABLE, ""):

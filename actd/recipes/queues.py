@@ -1,7 +1,8 @@
 """Barriers and queues.
 
 Invariants: clients pass a double barrier only when all of the round have entered, and leave it only when all have left
-or lost their leases. Each element of a queue has at most one claim at a time, and is removed once.
+or lost their leases. Each element of a queue has at most one claim at a time, and is removed once. A write is
+repeated only if no other client can make its condition true again.
 """
 
 import asyncio
@@ -35,15 +36,14 @@ class _Barrier(Recipe[AnyClient]):
 
         With a lease, the barrier opens when the lease ends.
         """
-        done = await repeatable_txn(
-            self._driver, create_revision(self._name) == 0, then=(Put(self._name, lease=lease),)
-        )
-        return done.succeeded
+        parts = TxnParts()
+        parts.add((create_revision(self._name) == 0,), (Put(self._name, lease=lease),), ())
+        return (await self._driver.call(parts.call())).succeeded
 
     @shared
     async def release(self) -> bool:
         """Open the barrier. Return False if it was already open."""
-        return bool((await self._driver.call(calls.delete(self._name)._replace(repeatable=True))).deleted)
+        return bool((await self._driver.call(calls.delete(self._name))).deleted)
 
     @shared
     async def wait(self, *, timeout_s: float | None = None) -> int:
@@ -182,21 +182,24 @@ class _Queue(Recipe[AnyClient]):
 
     @shared
     async def enqueue(self, value: Key, priority: int = 0, *, lease: LeaseLike = 0) -> int:
-        """Add an element and return its revision. With a lease, the element is deleted when the lease ends."""
+        """Add an element and return its revision. With a lease, the element is deleted when the lease ends.
+
+        Raises:
+            ActdError: with `outcome_unknown`, it may have been added, and even taken.
+        """
         if priority and not self._has_priorities:
             raise ValueError("a queue has no priorities")
         if not 0 <= as_int(priority, "priority") <= 0xFFFF:
             raise ValueError("a priority is between 0 and 65535")
         key = self._prefix + f"{priority:04x}/{uuid.uuid4().hex}".encode()
-        done = await repeatable_txn(
-            self._driver, create_revision(key) == 0, then=(Put(key, value, lease=lease),), otherwise=(Get(key),)
-        )
-        if done.succeeded:
-            return done.revision
-        # An earlier copy of the request has added it. If it was taken meanwhile, its revision is unknown.
-        found = done.results[0]
-        assert isinstance(found, RangeResult), "the else branch reads"
-        return found.pairs[0].create_revision if found.pairs else done.revision
+        try:
+            # Sent only once: a second copy could not tell that a consumer has taken the first.
+            return (await self._driver.call(calls.put(key, value, lease=lease))).revision
+        except ActdError as error:
+            with suppress(ActdError):
+                if error.outcome_unknown and (found := await self._driver.call(calls.get(key))):
+                    return found.create_revision
+            raise
 
     @shared
     async def dequeue(self, *, timeout_s: float | None = None) -> Taken:

@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import islice
 from typing import Any
 
@@ -18,6 +18,7 @@ from client_servers import GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
 from clusters import ROOT, wait_until
 
 from actd import ActdError, AsyncClient, CallTimedOut, Client, LeaseLost, Put
+from actd.calls import Call
 from actd.recipes import (
     AsyncBarrier,
     AsyncDoubleBarrier,
@@ -309,6 +310,27 @@ def test_queue_gives_each_element_to_one_consumer_in_order(node: Servers, client
     assert revisions == sorted(revisions)
     assert all(mine == sorted(mine) for mine in taken)
     assert sorted(int(value) for mine in taken for _, value in mine) == list(range(count))
+    assert queue.try_dequeue() is None
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_element_is_added_once_if_its_reply_is_lost(
+    client: Client, monkeypatch: pytest.MonkeyPatch, is_taken: bool
+) -> None:
+    queue, send = PriorityQueue(client, "lost reply"), client._driver.call
+
+    async def lose_reply(call: Call) -> object:
+        monkeypatch.undo()
+        await send(call)
+        if is_taken:
+            queue.dequeue()
+        if not call.repeatable:
+            raise ActdError("no reply", outcome_unknown=True)
+        return await send(call)
+
+    monkeypatch.setattr(client._driver, "call", lose_reply)
+    with pytest.raises(ActdError, match="no reply") if is_taken else nullcontext():
+        assert queue.enqueue("once") == queue.dequeue().enqueued_at
     assert queue.try_dequeue() is None
 
 
