@@ -2,12 +2,16 @@
 
 import os
 import re
+import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 ENDPOINTS_VARIABLE: Final = "ACTD_ENDPOINTS"
 """Environment variable with endpoints for clients that are created without any, separated by commas."""
+DROP_IN: Final = Path("/etc/systemd/system/actd.service.d/directory.conf")
+"""Points the Debian package's unit to a node with another `--dir`."""
 LOCAL_ENDPOINTS: Final = ("tcp://127.0.0.1:2381", "tcp://127.0.0.1:22381", "tcp://127.0.0.1:32381")
 """The nodes of the shipped `cluster.toml`. A single node with default settings has the first one."""
 _ENDPOINT: Final = re.compile(
@@ -64,7 +68,10 @@ def initial_endpoints(endpoints: str | Sequence[str] | None, *, has_tls: bool = 
 
 
 def default_directory() -> Path:
-    """Return where `actd init` keeps this machine's node."""
+    """Return where this machine's node is: where its unit says, or where `actd init` makes it."""
+    with suppress(OSError, ValueError, IndexError):
+        if os.geteuid() == 0:
+            return Path(shlex.split(DROP_IN.read_text().partition("RequiresMountsFor=")[2])[0].replace("%%", "%"))
     return Path("/var/lib/actd" if os.geteuid() == 0 else os.path.expanduser("~/.local/state/actd"))  # noqa: PTH111 - a user can lack a home
 
 

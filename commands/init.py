@@ -173,7 +173,7 @@ def finish(node: NodeDirectory) -> None:
     typer.echo(f"The settings are in {node.config}.\n")
     join = console.join_command(node, console.TOKEN_TTL_S)
     typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
-    typer.echo(f"To use actdctl or etcdctl as root:\n\n    {console.login_line(node.root)}\n")
+    typer.echo(f"To use actdctl or etcdctl as root:\n\n    {console.login_line(node, node.root)}\n")
 
 
 @app.command()

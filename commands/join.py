@@ -109,7 +109,7 @@ def main(
     if not node.has_data or node.authorities().token(parsed.end_s).text != parsed.text:
         join(node, own, keeper, parsed, known)
     typer.echo(f"This machine is the member {own.name}. To use actdctl or etcdctl as root:\n")
-    typer.echo(f"    {console.login_line(node.root)}\n")
+    typer.echo(f"    {console.login_line(node, node.root)}\n")
     console.run_node(node, systemd=systemd)
 
 

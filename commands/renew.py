@@ -4,6 +4,7 @@ The user proves who it is with its current certificate, and gets one for a new k
 trusted authorities, the endpoints and the paths in the file `env` are updated as well.
 """
 
+import os
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,10 +15,11 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from actors.tls.x509 import key_pem, make_key, signing_request
 from commands.command import Command
+from commands.pki.console import act_as_owner
 from commands.pki.directory import Credentials, endpoints_of
 from commands.pki.port import ABOVE_CLIENT_PORT, Renew, ask, keeper_address, tls_context
 from protocol.errors import ConfigError
-from protocol.files import replace_file
+from protocol.files import is_only_roots, replace_file
 
 COPY_AGAIN: Final = "if the certificate has ended or its authority is replaced, copy DIR/users/NAME from a member again"
 
@@ -28,6 +30,10 @@ app = Command("renew", __doc__)
 def main(directory: Annotated[Path, typer.Argument(help="a copy of the directory that `actd user` has made")]) -> None:
     """Replace a user's key and certificate."""
     credentials, key = Credentials(directory.absolute()), make_key()
+    if os.getuid() == 0:  # whoever can put a link on the way could make root renew the certificate of another user
+        file = credentials.certificate
+        paths = [*file.parents[::-1], *file.resolve().parents[::-1], *[file] * (not is_only_roots(directory))]
+        act_as_owner(next((each for each in paths if each.lstat().st_uid), Path("/")))
     try:
         keepers = [keeper_address(url, ABOVE_CLIENT_PORT) for url in credentials.endpoints()]
         context = tls_context(ssl.PROTOCOL_TLS_CLIENT, credentials.ca.read_bytes(), credentials.certificate)

@@ -412,7 +412,7 @@ def summary(store: RestoredStore) -> str:
 def restore_from_file(snapshot: Path, nodes: list[NewNode], bump: int, *, mark_compacted: bool, skip: bool) -> None:
     with snapshot.open("rb") as opened:
         if not snapshot.stat().st_size:
-            raise Corruption(f"{snapshot}: is empty, or a pipe; give a file that `etcdctl snapshot save` has written")
+            raise Corruption(f"{snapshot}: is empty, or a pipe; give a file that `actdctl snapshot` has written")
         # The map is not closed: that fails as long as an exception refers to a view of it.
         data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     file = BoltFile(check_digest(data, skip=skip))
@@ -444,7 +444,7 @@ def restore_moment(source: Source, place: NewNode | Path, bump: int | None, *, d
 
 @app.command()
 def main(
-    source: Annotated[str, typer.Argument(help="URL of a backup, or a file of `etcdctl snapshot save`")],
+    source: Annotated[str, typer.Argument(help="URL of a backup, or a file of `actdctl snapshot`")],
     cluster_file: Annotated[Path | None, typer.Argument(help="cluster file of the new cluster")] = None,
     to: To = END,
     identity: Identities = None,

@@ -86,7 +86,7 @@ def main(
     rights = rights if is_new else f"now {rights}"
     granted = f"{name} can {rights} the keys below {', '.join(prefix)}. " if prefix else ""
     typer.echo(f"{granted}To use actdctl or etcdctl as {name}:\n")
-    typer.echo(f"    {console.login_line(credentials)}\n")
+    typer.echo(f"    {console.login_line(node, credentials)}\n")
     typer.echo("For another machine, copy that directory, and run `actd renew DIRECTORY` there now and once a day.")
 
 

@@ -18,7 +18,7 @@ user = typer.Typer(
     help="Manage users. `actd user` makes one with a certificate.", no_args_is_help=True, rich_markup_mode=None
 )
 role = typer.Typer(help="Manage roles and their permissions.", no_args_is_help=True, rich_markup_mode=None)
-auth = typer.Typer(help="Turn authentication on.", no_args_is_help=True, rich_markup_mode=None)
+auth = typer.Typer(help="Turn authentication on or off.", no_args_is_help=True, rich_markup_mode=None)
 
 
 class Right(StrEnum):
@@ -153,3 +153,12 @@ def enable(connection: Connection, yes: Yes = False) -> None:
     with connection.client() as client:
         confirm("Refuse all clients without a user?", yes)
         client.auth.enable()
+
+
+@auth.command()
+@with_connection
+def disable(connection: Connection, yes: Yes = False) -> None:
+    """Check no permissions. Users and roles are kept."""
+    with connection.client() as client:
+        confirm("Let every client do everything?", yes)
+        client.auth.disable()

@@ -53,7 +53,7 @@ def setup_of(state: MemberStatus) -> str:
 def start_text(state: MemberStatus, name: str) -> str:
     """Return how the member `name` is started, to follow "start it with"."""
     return {
-        "init": "`systemctl start actd` or `actd start`",
+        "init": "`actd start --systemd` or `actd start`",
         "cluster_file": f"`actd launch CLUSTER_FILE --node {shlex.quote(name)}`",
     }.get(setup_of(state), "its usual flags")
 

@@ -212,7 +212,8 @@ def _absent(reading: Reading) -> Iterator[Finding]:
     if not has_majority and reading.leader is None:
         evidence = f"Of {len(reading.voters)} voters, {_names(lost)} did not answer. No write is served."
         survivor = max(reading.answering, key=lambda each: (each in reading.voters, each.state.applied))
-        remedy = f"Start them again. Only if they are lost for good, run this on the machine of {survivor.name}:"
+        remedy = "If this machine may be cut off, run doctor on theirs first. "
+        remedy += f"Start them again. Only if they are lost for good, run this on the machine of {survivor.name}:"
         first_steps: tuple[str, ...] = (advice.recover_step(survivor.state),)
         if replaced := [each for each in lost if causes.get(each.id) == "removed"]:
             evidence += f" {_names(replaced)} run on directories that a repair has replaced by newer ones."

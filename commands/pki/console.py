@@ -107,11 +107,11 @@ def check_ports(own: Member) -> None:
         listen(listen_address(url)).close()
 
 
-def login_line(credentials: Credentials) -> str:
+def login_line(node: NodeDirectory, credentials: Credentials) -> str:
     """Return the command that sets a user's variables. Root must not run a file that the node's user can write."""
     if 0 in os.getresuid() and (os.getuid() or Path(_program()) == PACKAGED_PROGRAM):
         files = {"CACERT": credentials.ca, "CERT": credentials.certificate, "KEY": credentials.certificate}
-        values = {"ENDPOINTS": ",".join(credentials.endpoints()), **files}
+        values = {"ENDPOINTS": ",".join(dict.fromkeys([*node.member().client_urls, *credentials.endpoints()])), **files}
         return shlex.join(["export", *(f"ETCDCTL_{name}={value}" for name, value in values.items())])
     return f". {shlex.quote(str(credentials.variables))}"
 

@@ -13,7 +13,7 @@ from typing import Final
 
 import typer
 
-from actd.endpoints import default_directory
+from actd.endpoints import DROP_IN, default_directory
 from actors.supervisor.ports import is_locked
 from commands.pki.directory import NodeDirectory, write_if_changed
 from protocol.errors import ConfigError
@@ -71,12 +71,12 @@ def _prepare_packaged(node: NodeDirectory, line: str) -> None:
         raise ConfigError(obstacle)
     if node.pki.stat().st_uid == 0 and is_locked(node.data):
         raise ConfigError("the node is running as root; stop it, and run this command again")
-    drop_in, usual = Path(f"{ROOTS_UNIT}.d/directory.conf"), NodeDirectory(default_directory())
-    if node.path != usual.path and usual.config.exists() and not drop_in.exists():
+    usual = NodeDirectory(default_directory())
+    if node.path != usual.path and usual.config.exists() and not DROP_IN.exists():
         raise ConfigError(f"{TEXT.name} starts the node in {usual.path}; stop that one, and move its directory away")
-    if node.path != usual.path or drop_in.exists():
+    if node.path != usual.path or DROP_IN.exists():
         mount = shlex.quote(str(node.path)).replace("%", "%%")
-        _write(drop_in, f"[Unit]\nRequiresMountsFor={mount}\n\n[Service]\nExecStart=\nExecStart={line}\n", line)
+        _write(DROP_IN, f"[Unit]\nRequiresMountsFor={mount}\n\n[Service]\nExecStart=\nExecStart={line}\n", line)
     if not is_locked(node.data):
         # Only the node's own files, and not what its configuration or its links name: the user can change those.
         own = (node.config, node.pki, node.retired, node.root.path.parent, node.path / "data")

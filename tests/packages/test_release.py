@@ -91,6 +91,9 @@ def test_deb_serves_in_its_sandbox_and_keeps_the_data_through_upgrade_and_purge(
     debian.await_unit()
     debian.sh("actdctl put a 1; actd user shop --prefix /shop/; actd token; actd start --systemd")
     debian.sh("actd renew /var/lib/actd/users/shop")
+    debian.sh("cp -r /var/lib/actd/users/shop /srv; chown -R nobody /srv/shop; actd renew /srv/shop")
+    debian.sh("runuser -u nobody -- ln -sf /var/lib/actd/users/root/client.pem /srv/shop")
+    assert "denied" in debian.sh("actd renew /srv/shop", 2)
     assert "/env" not in debian.sh("actd user shop"), "root is to run no script of the user actd"
     assert "another user" in debian.sh("actd --config-file /var/lib/actd/actd.yaml", 1)
     assert debian.sh("find /var/lib/actd ! -user actd") == ""
@@ -127,8 +130,8 @@ def test_deb_joins_in_another_directory_and_names_what_its_sandbox_forbids(debia
     joined = debian.sh("$(actd token --dir /home/first) --host 127.0.0.3 --dir '/srv/a b' --systemd")
     assert "chown -R actd: /mnt" in joined
     debian.await_unit()
-    debian.sh("ACTD_DIR='/srv/a b' actdctl put a 1")
-    assert "starts another node" in debian.sh("actd init --host 127.0.0.4 --systemd", 2)
+    debian.sh("actdctl put a 1")
+    assert "starts another node" in debian.sh("actd init --host 127.0.0.4 --dir /var/lib/actd --systemd", 2)
 
 
 def test_deb_runs_by_etcds_variables_with_a_zeromq_port(debian: Container) -> None:
