@@ -101,7 +101,7 @@ def ask_for_copies(node: NodeDirectory, root: Root, directory: Path) -> dict[str
     with node.client(START_S) as client:
         client.snapshot(directory / "snapshot")
     pem = node.root.certificate
-    readings, findings = asyncio.run(health._examine(Connection([root.url], START_S, node.root.ca, pem, pem), 1))
+    readings, findings = asyncio.run(health.examine(Connection([root.url], START_S, node.root.ca, pem, pem), 1))
     health._write_bundle(directory / "bundle", readings, findings)
     pages = {path: root.http(path) for path in ("/metrics", "/debug/vars")}
     return pages | {name: (directory / name).read_bytes() for name in ("snapshot", "bundle")}

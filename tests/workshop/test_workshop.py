@@ -194,7 +194,7 @@ def test_repaired_members_listen_on_the_endpoints_of_the_dashboard() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_runbooks_show_what_their_commands_print() -> None:
     follow([ROOT / "docs" / "operations.md"])
