@@ -41,6 +41,9 @@ if TYPE_CHECKING:
 
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2
+UNITS_DIRECTORY: Final = Path("/var/lib/actd")
+IMAGES_DIRECTORY: Final = Path("/var/lib/etcd")
+"""The working directories of the package and the image."""
 DISCOVERY_PAUSE_S: Final = 1.0
 OUTSIDE: Final = ("192.0.2.1", 9)
 """An address outside of this machine's networks; it is reserved for documentation."""
@@ -63,8 +66,10 @@ def start_node(arguments: Sequence[str]) -> int:
             etcd_directory, settings.text("wal-dir"), force=settings.boolean("force-new-cluster")
         )
         directory = node_directory(etcd_directory)
-        settings.given["data-dir"] = str(directory)
         has_data = takes_over or has_identity(directory)
+        if not has_data and not settings.given.get("data-dir"):
+            check_default_directory()
+        settings.given["data-dir"] = str(directory)
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)
         node = plan(settings, resolve, has_data=has_data)
@@ -138,6 +143,14 @@ def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     if (named := NodeDirectory(config_file.parent)).config == config_file.absolute() and named.pki.exists():
         named.settings()  # refuses a copy that names the files of its original
     return Keeper(node.path, settings)
+
+
+def check_default_directory() -> None:
+    """Raise `ConfigError` where earlier units and images had another default: the node would serve an empty store."""
+    earlier = sorted(UNITS_DIRECTORY.glob(f"*/{IDENTITY_FILE}")) if Path.cwd() == IMAGES_DIRECTORY else []
+    if earlier or Path.cwd() == UNITS_DIRECTORY:
+        places = earlier[0].parent if earlier else "/var/lib/etcd/default or /var/lib/actd/default"
+        raise ConfigError(f"set ETCD_DATA_DIR, and ETCD_NAME as before; the data can be in {places}")
 
 
 def check_unix_sockets() -> None:

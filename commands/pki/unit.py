@@ -14,6 +14,7 @@ from typing import Final
 import typer
 
 from actd.endpoints import DROP_IN, default_directory
+from actors.feeder.settings import read_settings
 from actors.supervisor.ports import is_locked
 from commands.pki.directory import NodeDirectory, write_if_changed
 from protocol.errors import ConfigError
@@ -84,6 +85,11 @@ def _prepare_packaged(node: NodeDirectory, line: str) -> None:
         subprocess.run(["chown", f"{USER}:", node.path], check=True)
     if obstacle := _obstacle(node.data.resolve() if node.data.exists() else node.path):
         raise ConfigError(obstacle)
+    if feeder := read_settings(node.data):
+        for file in [*feeder.identities, *(Path(each) for _, each in feeder.peer_tls if each)]:
+            if file.is_relative_to("/home") or not _is_allowed("-r", file):
+                remedy = f"copy it with `install -o {USER} -m 600` below /etc, and repeat the command with that"
+                typer.echo(f"It will not follow: {TEXT.name} cannot read {file}; {remedy}", err=True)
     url = node.settings().text("backup-url")
     if url.startswith("file://") and (obstacle := _obstacle(Path(url.removeprefix("file://")))):
         typer.echo(f"The backup will fail: {obstacle}", err=True)  # no reason to keep a member down
@@ -94,8 +100,12 @@ def _protection(path: Path) -> str:
     return top and f"{path}: {TEXT.name} cannot write below {top}; use a directory below /var/lib, /srv or /mnt"
 
 
+def _is_allowed(test: str, path: Path) -> bool:
+    return not subprocess.run(["/sbin/runuser", "-u", USER, "--", "test", test, path], check=False).returncode
+
+
 def _obstacle(path: Path) -> str:
     """Return why the packaged unit cannot write to a directory, with the remedy; nothing if it can."""
-    is_denied = subprocess.run(["/sbin/runuser", "-u", USER, "--", "test", "-w", path], check=False).returncode
+    is_denied = not _is_allowed("-w", path)
     denial = f"{path}: the user {USER} cannot write there; run `chown -R {USER}: {path}`" if is_denied else ""
     return _protection(path) or denial

@@ -143,3 +143,16 @@ def test_log_is_appended_to_file(tmp_path: Path) -> None:
     assert file.read_text() == "before\nafter\n"
     with pytest.raises(ConfigError, match="cannot be written"):
         open_outputs(LogPlan("zap", "info", (str(tmp_path / "none" / "log"),)))
+
+
+@pytest.mark.parametrize("place", ["UNITS_DIRECTORY", "IMAGES_DIRECTORY"])
+def test_default_directory_that_has_moved_gives_no_empty_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], place: str
+) -> None:
+    for name in ("UNITS_DIRECTORY", "IMAGES_DIRECTORY"):
+        (tmp_path / name / "old").mkdir(parents=True)
+        monkeypatch.setattr(f"commands.node.{name}", tmp_path / name)
+    (tmp_path / "UNITS_DIRECTORY/old/identity.json").touch()
+    monkeypatch.chdir(tmp_path / place)
+    assert main(["--name=a"]) == EXIT_REFUSED
+    assert "set ETCD_DATA_DIR" in capsys.readouterr().err
