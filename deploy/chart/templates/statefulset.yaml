@@ -6,9 +6,9 @@
   {{- $members = append $members (printf "%s-%d=%s://%s-%d.%s:2380" $name . $scheme $name . $domain) }}
 {{- end }}
 {{- $peers := printf "members=%d,tls.enabled=%t" (len $members) .Values.tls.enabled }}
-{{- $founded := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" "actd/peers" $peers }}
+{{- $founded := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) | dig "metadata" "annotations" "actd/peers" $peers }}
 {{- if ne $founded $peers }}
-  {{- fail (printf "the chart cannot change the members or their URLs; keep %s" $founded) }}
+  {{- fail (printf "the chart cannot change the members or their URLs; keep %s, or install under another name" $founded) }}
 {{- end }}
 {{- if eq (mod (len $members) 2) 0 }}
   {{- fail "give an odd number of members, such as 3" }}
@@ -24,7 +24,6 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{ include "actd.labels" . }}
-  annotations: {actd/peers: {{ quote $peers }}}
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ len $members }}
@@ -148,6 +147,7 @@ spec:
   volumeClaimTemplates:
     - metadata:
         name: data
+        annotations: {actd/peers: {{ quote $peers }}} # here, because volumes outlive `helm uninstall`
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
