@@ -1,5 +1,6 @@
 """What all commands share: they end with one line and `EXIT_FAILED`, never with a traceback."""
 
+import os
 import subprocess
 import sys
 import tempfile
@@ -21,6 +22,9 @@ def describe(error: Exception) -> str:
     """Return an error as a line for the user. The traceback of an unexpected one goes to a file that the line names."""
     import actd  # only here, because most commands need no client
 
+    if isinstance(error, PermissionError) and error.filename and os.getuid():
+        # Root's commands act as the node's user, and `restore` leaves its files to whoever runs it.
+        return f"{error.filename}: {error.strerror} for uid {os.getuid()}; `chown -R` it or its folder to that user"
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
     is_foreseen = isinstance(error, OSError | NodeError | actd.ActdError | subprocess.SubprocessError)

@@ -15,6 +15,7 @@ from actors.supervisor.data_dir import has_identity, read_timeline
 from actors.supervisor.force_new_cluster import fork
 from commands.command import Command
 from commands.node import directory_of, resolve, settings_of
+from commands.pki.console import login_line
 from commands.pki.directory import NodeDirectory
 from commands.takeover.new_directory import node_directory
 from config.flags.sources import CommandLineError, HelpRequested
@@ -48,7 +49,7 @@ def main(
         keys.check_fork(settings)
     fork(node.data_dir, node.config, node.node.name, node.founding, keys.fork if keys else lambda: None)
     if keys is not None:
-        typer.echo(f"It has new authorities and certificates. To use it as root: . {keys.root.variables}")
+        typer.echo(f"It has new authorities and certificates. To use it as root: {login_line(keys, keys.root)}")
     typer.echo(f"{path} is a cluster of its own, on timeline {timeline_text(read_timeline(path))}. Start it:\n")
     typer.echo(f"    {shlex.join(['actd', *flags])}")
 

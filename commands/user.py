@@ -75,6 +75,8 @@ def main(
         for each in prefix or ():
             client.auth.role_grant_prefix(role, "read" if read_only else "readwrite", os.fsencode(each))
         members = client.members()
+        if not client.auth.status().enabled:
+            typer.echo(f"Authentication is OFF, so {name} can do EVERYTHING until it is on; see `actdctl doctor`.")
     credentials = node.credentials(name)
     if is_new and (credentials.certificate.exists() or (node.retired / name).exists()):
         credentials.certificate.unlink(missing_ok=True)  # the new user gets a key of its own

@@ -80,18 +80,24 @@ def _timeout(name: str, text: str) -> Any:
 
 
 def _connection(
-    endpoints: Annotated[str, _flag("endpoints", f"host:port or URLs, with commas; default {DEFAULT_ENDPOINT}")] = "",
+    endpoints: Annotated[
+        str | None, _flag("endpoints", f"host:port or URLs, with commas; default {DEFAULT_ENDPOINT}")
+    ] = None,
     cacert: Annotated[Path | None, _file("cacert", "the CA of the members' certificates")] = None,
     cert: Annotated[Path | None, _file("cert", "this client's certificate")] = None,
     cert_key: Annotated[Path | None, _file("key", "the key of that certificate")] = None,
-    login: Annotated[str, _flag("user", "NAME or NAME:PASSWORD; a missing password is asked for")] = "",
+    login: Annotated[str | None, _flag("user", "NAME or NAME:PASSWORD; a missing password is asked for")] = None,
     login_password: Annotated[str, _flag("password", "the password of the user")] = "",
     command_timeout: Annotated[float, _timeout("command-timeout", "time limit of each request")] = 5,
     dial_timeout: Annotated[float, _timeout("dial-timeout", "raises that limit, which includes connecting")] = 0,
     curve_key: Annotated[Path | None, _file("curve-key", "this client's .key_secret file, for tcp://")] = None,
     curve_servers: Annotated[Path | None, _file("curve-servers", "the members' .key file, for tcp://")] = None,
 ) -> Connection:
-    is_given = cacert or cert or login or curve_key or os.environ.get(ENDPOINTS_VARIABLE)
+    if endpoints == "":
+        raise typer.BadParameter("--endpoints is empty")
+    # An unset variable of a script must not mean root of this machine's cluster.
+    is_empty = "" in (login, *map(os.environ.get, ("ETCDCTL_ENDPOINTS", "ETCDCTL_USER", "ETCDCTL_CERT", "ACTD_DIR")))
+    is_given = is_empty or cacert or cert or login or curve_key or ENDPOINTS_VARIABLE in os.environ
     root = Path(os.environ.get("ACTD_DIR") or default_directory()) / "users" / "root"
     if not is_given and os.access(root / "env", os.R_OK):
         own = endpoints_in(root / "env")
@@ -115,7 +121,7 @@ def _connection(
     timeout_s = max(command_timeout, dial_timeout)
     if not timeout_s:
         raise typer.BadParameter("--command-timeout must be longer than 0")
-    return Connection(urls, timeout_s, cacert, cert, cert_key, *_credentials(login, login_password), curve)
+    return Connection(urls, timeout_s, cacert, cert, cert_key, *_credentials(login or "", login_password), curve)
 
 
 def _credentials(user: str, password: str) -> tuple[str, str]:

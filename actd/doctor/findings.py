@@ -472,6 +472,11 @@ def _setup(reading: Reading) -> Iterator[Finding]:
         yield Finding(
             "even_voters", "warn", "An even number of voters", evidence, "Add a member, or remove one:", steps
         )
+    if advice.setup_of(reading.newest) == "init" and reading.newest.has_auth is False and reading.leader:
+        evidence = "Each certificate of `actd user` can read and delete all keys, whatever its prefix."
+        remedy = "Give each application a user; in a copy that still follows, after the switch. Then:"
+        steps = ("actdctl user add root --no-password", "actdctl user grant root root", "actdctl auth enable")
+        yield Finding("no_users", "warn", "Authentication is off", evidence, remedy, steps)
     if len({each.release for each in reading.answering}) > 1:
         evidence = ", ".join(f"{each.name} runs {each.release}" for each in reading.answering) + "."
         remedy = "Finish the upgrade: restart the older members with the new release, one after the other."
@@ -496,6 +501,8 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
             "it, and delete keys or history; `compact` ends `undo` for all that its --to does not keep:"
         )
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "actdctl alarm disarm")
+        if len(reading.answering) < len(reading.members):
+            remedy = f"If the alarm is that of a member that is down, only disarm it, and restart no other. {remedy}"
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
     disputes = [each.state.dispute for each in reading.answering]
     if any(disputes):
@@ -594,8 +601,8 @@ def _slow_disk(member: MemberReading, old: MemberReading | None) -> Iterator[Fin
         took_s = total_s / syncs if syncs >= 5 else 0
     if took_s > SLOW_FSYNC_S:
         evidence = f"A sync of its log takes {duration_text(took_s)}; a good disk needs less than 10 ms."
-        remedy = f"Give the log a faster disk ({advice.WAL_DIR.text(member.state)}), or move other programs away. "
-        remedy += "Until then, let another lead:"
+        remedy = f"Give the log a faster disk (for a new member: {advice.WAL_DIR.text(member.state)}), "
+        remedy += "or move other programs away. Until then, let another lead:"
         steps = ("actdctl member lead MEMBER",)
         yield Finding("slow_disk", "warn", f"The disk of {member.name} is slow", evidence, remedy, steps)
 

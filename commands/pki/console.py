@@ -27,7 +27,7 @@ from commands.pki.directory import (
 )
 from commands.pki.keeper import listen
 from commands.pki.port import ABOVE_CLIENT_PORT, keeper_address
-from commands.pki.unit import PACKAGED_PROGRAM, start_unit
+from commands.pki.unit import PACKAGED_PROGRAM, is_packaged_users, start_unit
 from protocol.durations import duration_s
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
@@ -50,10 +50,10 @@ Systemd = Annotated[
 
 def open_directory(directory: Path | None) -> NodeDirectory:
     node = NodeDirectory(directory or default_directory())
-    if node.pki.exists():
-        # Root stays root only if no other user has made the links or the settings that it follows.
-        paths = filter(os.path.lexists, (node.pki.resolve(), node.pki, node.config))
-        act_as_owner(next((each for each in paths if each.lstat().st_uid), node.pki))
+    if is_packaged_users(node.path):  # who can exchange everything in it at any moment
+        act_as_owner(node.path.resolve())
+    elif node.pki.exists():
+        act_as_owner(node.pki.resolve())
     return node
 
 

@@ -8,6 +8,7 @@ import os
 import shlex
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -51,6 +52,12 @@ def start_unit(node: NodeDirectory, program: str) -> None:
     typer.echo(f"systemd starts the node. To see its state and log: {' '.join(systemctl)} status actd")
     if not is_root:
         typer.echo("To keep it running while you are logged out: loginctl enable-linger")
+
+
+def is_packaged_users(path: Path) -> bool:
+    with suppress(OSError, KeyError):
+        return path.owner() == USER
+    return False
 
 
 def _write(file: Path, text: str, line: str) -> None:

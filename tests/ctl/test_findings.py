@@ -348,3 +348,7 @@ def test_wrong_peer_url_and_different_retentions_are_found_before_they_harm() ->
     assert kinds(member(1, keeps("all")), member(2, keeps("all")), member(3)) == []
     assert kinds(member(1, keeps("all")), member(2, keeps("5 s")), member(3)) == ["retention"]
     assert kinds(member(1), member(2), member(3, 'actd_peer_url_unlisted_info{url="u"} 1')) == ["unlisted"]
+
+
+def test_cluster_of_init_without_authentication_is_a_finding() -> None:
+    assert [kinds(member(1, f"{SETUP('init')};actd_auth_enabled {on}")) for on in (0, 1)] == [["no_users"], []]

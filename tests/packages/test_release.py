@@ -94,6 +94,8 @@ def test_deb_serves_in_its_sandbox_and_keeps_the_data_through_upgrade_and_purge(
     debian.sh("cp -r /var/lib/actd/users/shop /srv; chown -R nobody /srv/shop; actd renew /srv/shop")
     debian.sh("runuser -u nobody -- ln -sf /var/lib/actd/users/root/client.pem /srv/shop")
     assert "denied" in debian.sh("actd renew /srv/shop", 2)
+    for slip in ("actdctl --endpoints ''", "actdctl --user ''", "ETCDCTL_ENDPOINTS= actdctl"):
+        debian.sh(f"! {slip} get a")
     assert "/env" not in debian.sh("actd user shop"), "root is to run no script of the user actd"
     assert "another user" in debian.sh("actd --config-file /var/lib/actd/actd.yaml", 1)
     assert debian.sh("find /var/lib/actd ! -user actd") == ""
@@ -257,5 +259,7 @@ def test_chart_runs_three_members_that_keep_a_key_through_a_rollout(
     assert kubernetes(f"{actdctl.format(2)} get a") == "1"
     wait_until(lambda: "Backup to s3://absent" in kubernetes(f"{actdctl.format(1)} status", None), READY_S)
     assert kubernetes("kubectl get pods --output=jsonpath={..restartCount}") == "0 0 0"
+    kubernetes("helm get values actd --output=yaml > values.yaml; helm uninstall actd")
+    assert "keep members=3" in kubernetes("helm install actd ./actd-*.tgz -f values.yaml --set members=7", 1)
     kubernetes("helm uninstall actd; kubectl wait --for=delete pods --all --timeout=2m")
     assert kubernetes("kubectl get pvc").count("Bound") == 3
