@@ -8,13 +8,12 @@ The name of a deleted user is refused, because its old certificates would be val
 
 import os
 import re
-from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
 
-from actd import AlreadyExists, Client
-from actd.ctl.user_names import NAMES_ROLE, check_never_deleted, noted_names
+from actd import Client
+from actd.ctl.user_names import check_never_deleted, note_names
 from commands.command import Command
 from commands.pki import console
 from protocol.caller import ROOT
@@ -31,17 +30,11 @@ def make_user(client: Client, name: str, role: str) -> bool:
 
     The user is made first, so a trace without it is always that of a deleted user, never of an interrupted run.
     """
-    is_new, roles = name not in client.auth.users(), client.auth.roles()
-    if NAMES_ROLE not in roles:
-        with suppress(AlreadyExists):  # scripts make several users at once
-            client.auth.role_add(NAMES_ROLE)
     check_never_deleted(client, name)
-    noted, has_role = noted_names(client), role in roles
+    is_new, has_role = name not in client.auth.users(), role in client.auth.roles()
     if is_new:
         client.auth.user_add(name, no_password=True)
-    earlier = [each.removeprefix("user:") for each in roles if each.startswith("user:")]  # release 0.3 noted none
-    for each in sorted({name, *earlier} - noted - {""}):
-        client.auth.role_grant(NAMES_ROLE, "read", each)
+    note_names(client, name)
     if role not in client.auth.user_roles(name):
         if has_role:  # it was revoked, or is that of an earlier user with this name
             client.auth.role_delete(role)

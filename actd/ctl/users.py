@@ -12,7 +12,7 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.keys import Key, Prefix
 from actd.ctl.output import Yes, confirm, print_line
-from actd.ctl.user_names import check_never_deleted
+from actd.ctl.user_names import check_never_deleted, note_names
 
 user = typer.Typer(
     help="Manage users. `actd user` makes one with a certificate.", no_args_is_help=True, rich_markup_mode=None
@@ -123,6 +123,8 @@ def delete_role(connection: Connection, name: str, yes: Yes = False) -> None:
     with connection.client() as client:
         users = [each for each in client.auth.users() if name in client.auth.user_roles(each)]
         confirm(f"Delete the role {name} (users: {', '.join(users) or 'none'})?", yes)
+        if name.startswith("user:"):
+            note_names(client)
         client.auth.role_delete(name)
 
 

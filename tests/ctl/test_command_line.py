@@ -329,7 +329,9 @@ def test_slips_give_no_rights_and_delete_no_history(client: Client) -> None:
         ["snapshot", "status"],
     ):
         ctl(*line, code=Exit.USAGE)
-    client.auth.role_delete("user:bob")
+    ctl("role", "delete", "user:bob", "--yes")
+    ctl("user", "add", "bob", "--no-password", code=Exit.REFUSED)
+    client.auth.role_delete("actd:users")
 
 
 def test_member_with_a_wrong_url_costs_no_quorum(client: Client) -> None:

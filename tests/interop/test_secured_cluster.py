@@ -280,7 +280,7 @@ def test_user_with_the_name_of_a_deleted_one_inherits_nothing(machines: Machines
         client.auth.user_delete("again")
         client.auth.role_delete(role)
         assert "choose another name" in command(user.app, *second, status=2)
-        client.auth.role_revoke(user.NAMES_ROLE, "again")
+        client.auth.role_revoke("actd:users", "again")
     assert "An earlier user had this name" in command(user.app, *second)
     assert node.credentials("again").certificate.read_bytes() != old_key
 
