@@ -23,8 +23,10 @@ def describe(error: Exception) -> str:
     import actd  # only here, because most commands need no client
 
     if isinstance(error, PermissionError) and error.filename and os.getuid():
-        # Root's commands act as the node's user, and `restore` leaves its files to whoever runs it.
-        return f"{error.filename}: {error.strerror} for uid {os.getuid()}; `chown -R` it or its folder to that user"
+        remedy = "this command acts as the node's user, so give that one a copy" if 0 in os.getresuid() else "try sudo"
+        if "NOTIFY_SOCKET" in os.environ:
+            remedy = "the unit's user needs it; for a node of `actd init`, run `actd start --systemd`"
+        return f"{error.filename}: {error.strerror}; {remedy}"
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
     is_foreseen = isinstance(error, OSError | NodeError | actd.ActdError | subprocess.SubprocessError)

@@ -6,6 +6,7 @@ trusted authorities, the endpoints and the paths in the file `env` are updated a
 
 import os
 import ssl
+from contextlib import chdir
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Final
@@ -15,11 +16,10 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from actors.tls.x509 import key_pem, make_key, signing_request
 from commands.command import Command
-from commands.pki.console import act_as_owner
 from commands.pki.directory import Credentials, endpoints_of
 from commands.pki.port import ABOVE_CLIENT_PORT, Renew, ask, keeper_address, tls_context
 from protocol.errors import ConfigError
-from protocol.files import is_only_roots, replace_file
+from protocol.files import replace_file
 
 COPY_AGAIN: Final = "if the certificate has ended or its authority is replaced, copy DIR/users/NAME from a member again"
 
@@ -29,14 +29,19 @@ app = Command("renew", __doc__)
 @app.command()
 def main(directory: Annotated[Path, typer.Argument(help="a copy of the directory that `actd user` has made")]) -> None:
     """Replace a user's key and certificate."""
-    credentials, key = Credentials(directory.absolute()), make_key()
-    if os.getuid() == 0:  # whoever can put a link on the way could make root renew the certificate of another user
-        file = credentials.certificate
-        paths = [*file.parents[::-1], *file.resolve().parents[::-1], *[file] * (not is_only_roots(directory))]
-        act_as_owner(next((each for each in paths if each.lstat().st_uid), Path("/")))
+    # Others may exchange files and links meanwhile. The new key is for exactly those who can read the one that proves.
+    credentials = Credentials(directory.absolute())
+    with chdir(directory), Path(credentials.certificate.name).open("rb") as proof:
+        credentials.variables = Path(credentials.variables.name)
+        _renew(credentials, Path(f"/proc/self/fd/{proof.fileno()}"))
+
+
+def _renew(credentials: Credentials, proof: Path) -> None:
+    directory, key, old, ca = credentials.path, make_key(), proof.stat(), Path(credentials.ca.name)
+    like = old if os.geteuid() == 0 or (old.st_uid == os.geteuid() and old.st_gid in os.getgroups()) else None
     try:
         keepers = [keeper_address(url, ABOVE_CLIENT_PORT) for url in credentials.endpoints()]
-        context = tls_context(ssl.PROTOCOL_TLS_CLIENT, credentials.ca.read_bytes(), credentials.certificate)
+        context = tls_context(ssl.PROTOCOL_TLS_CLIENT, ca.read_bytes(), proof)
     except (ValueError, ssl.SSLError) as error:
         raise ConfigError(f"{directory}: is damaged ({error}); copy DIR/users/NAME from a member again") from error
     failures = []
@@ -51,8 +56,10 @@ def main(directory: Annotated[Path, typer.Argument(help="a copy of the directory
         if not issued.not_valid_before_utc <= datetime.now(UTC) < issued.not_valid_after_utc:
             failures.append(f"{keeper.host_port}: its new certificate is not valid now, so one of the clocks is wrong")
             continue
-        replace_file(credentials.ca, cas, 0o644)
-        replace_file(credentials.certificate, chain + key_pem(key), credentials.certificate.stat().st_mode & 0o660)
+        replace_file(ca, cas, 0o644, like)
+        replace_file(
+            Path(credentials.certificate.name), chain + key_pem(key), old.st_mode & 0o660 if like else 0o600, like
+        )
         credentials.write_variables(endpoints_of(reply.members))
         typer.echo(f"{credentials.certificate} is valid until {issued.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}")
         return

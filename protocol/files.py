@@ -28,18 +28,13 @@ def publish(file: IO[Any], temporary: Path, path: Path) -> None:
     sync_directory(path.parent)
 
 
-def is_only_roots(directory: Path) -> bool:
-    """Return whether nobody else can make or rename a file there."""
-    status = directory.stat()
-    return status.st_uid == 0 and not status.st_mode & 0o022
-
-
-def replace_file(path: Path, data: bytes, mode: int) -> None:
-    """Write `data` to `path` atomically, with the permissions `mode`."""
+def replace_file(path: Path, data: bytes, mode: int, like: os.stat_result | None = None) -> None:
+    """Write `data` to `path` atomically, with the permissions `mode`, and the owner and group of `like`."""
     temporary = path.with_name(f".{path.name}.new")
     temporary.unlink(missing_ok=True)
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-        if os.geteuid() == 0 and os.path.lexists(path) and is_only_roots(path.parent):  # so root has chosen the owner
-            os.fchown(file.fileno(), (old := path.lstat()).st_uid, old.st_gid)
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if like else mode), "wb") as file:
+        if like is not None:
+            os.fchown(file.fileno(), like.st_uid, like.st_gid)
+            os.fchmod(file.fileno(), mode)
         file.write(data)
         publish(file, temporary, path)

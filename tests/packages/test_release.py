@@ -93,7 +93,7 @@ def test_deb_serves_in_its_sandbox_and_keeps_the_data_through_upgrade_and_purge(
     debian.sh("actd renew /var/lib/actd/users/shop")
     debian.sh("cp -r /var/lib/actd/users/shop /srv; chown -R nobody /srv/shop; actd renew /srv/shop")
     debian.sh("runuser -u nobody -- ln -sf /var/lib/actd/users/root/client.pem /srv/shop")
-    assert "denied" in debian.sh("actd renew /srv/shop", 2)
+    debian.sh("actd renew /srv/shop; ! runuser -u nobody -- test -r /srv/shop/client.pem")
     for slip in ("actdctl --endpoints ''", "actdctl --user ''", "ETCDCTL_ENDPOINTS= actdctl"):
         debian.sh(f"! {slip} get a")
     assert "/env" not in debian.sh("actd user shop"), "root is to run no script of the user actd"
@@ -254,6 +254,7 @@ def test_chart_runs_three_members_that_keep_a_key_through_a_rollout(
 
     upgrade = "helm upgrade actd ./actd-*.tgz --reuse-values"
     assert "keep members=3" in kubernetes(f"{upgrade} --set members=5", 1)
+    assert "is unknown" in kubernetes(f"{upgrade} --set backup.recipient=age1", 1)
     assert "share no file system" in kubernetes(f"{upgrade} --set backup.url=file:///tmp", 1)
     kubernetes(f"{upgrade} --set backup.url=s3://absent --set-json flags.quota-backend-bytes=8000000000; {ready}")
     assert kubernetes(f"{actdctl.format(2)} get a") == "1"
