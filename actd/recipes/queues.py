@@ -16,7 +16,7 @@ from actd._driver import Asyncio, Blocking, shared
 from actd.aio import AsyncClient
 from actd.calls import Key, LeaseLike, as_int, as_ttl, prefix_end
 from actd.client import Client
-from actd.errors import ActdError, Unavailable
+from actd.errors import ActdError, CallTimedOut, Unavailable
 from actd.leases import BaseLease
 from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, repeatable_txn
 from actd.recipes.locks import DEFAULT_TTL_S, LockQueue
@@ -284,6 +284,12 @@ class _Queue(Recipe[AnyClient]):
 
     async def _first_free(self) -> KeyValue | int:
         """Return the first element without a claim, or else a revision after which one can appear."""
+        try:
+            return await self._search()
+        except CallTimedOut as error:  # it must not look like an empty queue
+            raise Unavailable(str(error), retryable=True) from error
+
+    async def _search(self) -> KeyValue | int:
         while True:
             claims = await self._driver.call(calls.get_prefix(self._claims, keys_only=True))
             claimed, limit = {each.key for each in claims}, len(claims) + 1

@@ -255,6 +255,8 @@ def _from_file(path: str, read_text: Callable[[str], str]) -> Settings:
     content = read_config_file(path, text, FLAGS)
     settings = Settings()
     for key in content.unknown:
+        if key.startswith(("backup-", "backup_")):  # etcd has none, and the backup would be missing or in clear
+            raise ConfigError(f"{path}: {key}: is no setting of the backup; correct it")
         settings.warn("unrecognized key of the configuration file", path=path, key=key)
     for name, value in content.values.items():
         where = f"{path}: {name}"

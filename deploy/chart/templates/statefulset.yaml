@@ -16,6 +16,9 @@
 {{- if and .Values.tls.serverSecret (eq .Values.tls.serverSecret .Values.tls.peerSecret) }}
   {{- fail "give tls.peerSecret a CA of its own, or each client could act as a member" }}
 {{- end }}
+{{- range keys (omit .Values.backup "url" "keep" "recipients" "credentialsSecret") }}
+  {{- fail (printf "backup.%s is unknown; see values.yaml" .) }}
+{{- end }}
 {{- if hasPrefix "file:" .Values.backup.url }}
   {{- fail "the pods share no file system; give backup.url as s3://, gs:// or az://" }}
 {{- end }}

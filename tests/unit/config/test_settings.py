@@ -4,7 +4,7 @@ import pytest
 from node_plans import LISTEN, planned, settings_of, warned
 
 from config.flags import values
-from config.flags.sources import CommandLineError, HelpRequested
+from config.flags.sources import CommandLineError, HelpRequested, read_settings
 from protocol.errors import ConfigError
 from protocol.node import cluster_id_of, member_id_of
 
@@ -348,3 +348,8 @@ def test_initial_flags_are_ignored_if_there_is_data() -> None:
     assert planned(*arguments, has_data=True).node.name == "x"
     with pytest.raises(ConfigError):
         planned(*arguments)
+
+
+def test_misspelt_setting_of_the_backup_is_refused() -> None:
+    with pytest.raises(ConfigError, match="backup-recipient: is no setting"):
+        read_settings(["--config-file=a.yaml"], {}, lambda _path: "backup-recipient: age1")
