@@ -67,8 +67,8 @@ def start_node(arguments: Sequence[str]) -> int:
         )
         directory = node_directory(etcd_directory)
         has_data = takes_over or has_identity(directory)
-        if not has_data and not settings.given.get("data-dir"):
-            check_default_directory()
+        if not has_data and not (given := Path(settings.text("data-dir"))).is_absolute():
+            check_default_directory(given if given.name else Path(etcd_directory.name))
         settings.given["data-dir"] = str(directory)
         if not has_data:
             find_initial_members(settings, resolve, pause_discovery)
@@ -145,12 +145,15 @@ def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
     return Keeper(node.path, settings)
 
 
-def check_default_directory() -> None:
+def check_default_directory(relative: Path) -> None:
     """Raise `ConfigError` where earlier units and images had another default: the node would serve an empty store."""
-    earlier = sorted(UNITS_DIRECTORY.glob(f"*/{IDENTITY_FILE}")) if Path.cwd() == IMAGES_DIRECTORY else []
+    earlier = []
+    if Path.cwd() == IMAGES_DIRECTORY:  # older images of etcd work in /
+        earlier = [each for each in ("/" / relative, UNITS_DIRECTORY / relative) if each.exists()]
+        earlier += [each.parent for each in UNITS_DIRECTORY.glob(f"*/{IDENTITY_FILE}")]
     if earlier or Path.cwd() == UNITS_DIRECTORY:
-        places = earlier[0].parent if earlier else "/var/lib/etcd/default or /var/lib/actd/default"
-        raise ConfigError(f"set ETCD_DATA_DIR, and ETCD_NAME as before; the data can be in {places}")
+        places = earlier[0] if earlier else "/var/lib/etcd/default or /var/lib/actd/default"
+        raise ConfigError(f"set ETCD_DATA_DIR to an absolute path, and ETCD_NAME as before; is the data in {places}?")
 
 
 def check_unix_sockets() -> None:

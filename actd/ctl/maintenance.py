@@ -28,6 +28,8 @@ def snapshot(connection: Connection, file: Path, yes: Yes = False) -> None:
     if str(file) in ("save", "status", "restore"):
         raise Failure("give only the file: `actdctl snapshot FILE` saves one, and `actd restore` reads it", Exit.USAGE)
     if file.exists():
+        if not file.is_file() or file.is_symlink():
+            raise Failure(f"{file}: would be replaced, and is no plain file; give another name", Exit.USAGE)
         confirm(f"Replace {file}?", yes)
     with connection.client() as client:
         print_line(f"saved {size_text(client.snapshot(file).size_bytes)} as {file}")

@@ -56,7 +56,7 @@ def start_unit(node: NodeDirectory, program: str) -> None:
 
 def is_packaged_users(path: Path) -> bool:
     with suppress(OSError, KeyError):
-        return path.owner() == USER
+        return PACKAGED_UNIT.exists() and path.owner() == USER
     return False
 
 

@@ -4,6 +4,7 @@ image:
   pullSecrets: [] # as [{name: registry}]
 
 members: 3 # cannot be changed after the installation
+upgradeUnready: false # upgrade although a member is not ready, which can cost the quorum; set it back afterwards
 
 tls:
   enabled: true

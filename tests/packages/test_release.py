@@ -260,6 +260,9 @@ def test_chart_runs_three_members_that_keep_a_key_through_a_rollout(
     assert kubernetes(f"{actdctl.format(2)} get a") == "1"
     wait_until(lambda: "Backup to s3://absent" in kubernetes(f"{actdctl.format(1)} status", None), READY_S)
     assert kubernetes("kubectl get pods --output=jsonpath={..restartCount}") == "0 0 0"
+    kubernetes("kubectl cordon $(kubectl get nodes --output=name); kubectl delete pod actd-0")
+    kubernetes("kubectl wait statefulset/actd --for=jsonpath={.status.readyReplicas}=2")
+    assert "is not ready" in kubernetes(upgrade, 1)
     kubernetes("helm get values actd --output=yaml > values.yaml; helm uninstall actd")
     assert "keep members=3" in kubernetes("helm install actd ./actd-*.tgz -f values.yaml --set members=7", 1)
     kubernetes("helm uninstall actd; kubectl wait --for=delete pods --all --timeout=2m")

@@ -10,6 +10,10 @@
 {{- if ne $founded $peers }}
   {{- fail (printf "the chart cannot change the members or their URLs; keep %s, or install under another name" $founded) }}
 {{- end }}
+{{- $ready := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "status" "readyReplicas" 0 | int }}
+{{- if and (lt $ready (len $members)) (gt (mul $ready 2) (len $members)) (not .Values.upgradeUnready) }}
+  {{- fail "a member is not ready, and a rollout would stop others; if this one repairs it, set upgradeUnready=true" }}
+{{- end }}
 {{- if eq (mod (len $members) 2) 0 }}
   {{- fail "give an odd number of members, such as 3" }}
 {{- end }}

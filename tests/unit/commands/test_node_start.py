@@ -155,4 +155,6 @@ def test_default_directory_that_has_moved_gives_no_empty_store(
     (tmp_path / "UNITS_DIRECTORY/old/identity.json").touch()
     monkeypatch.chdir(tmp_path / place)
     assert main(["--name=a"]) == EXIT_REFUSED
-    assert "set ETCD_DATA_DIR" in capsys.readouterr().err
+    (tmp_path / "UNITS_DIRECTORY/old/identity.json").unlink()
+    assert main([f"--data-dir={tmp_path.relative_to('/')}"]) == EXIT_REFUSED
+    assert capsys.readouterr().err.count("set ETCD_DATA_DIR") == 2
