@@ -5,6 +5,7 @@ It needs no link to that cluster, and only the right to read the backup. `actd s
 """
 
 import math
+import os
 import time
 from contextlib import closing
 from datetime import datetime
@@ -113,7 +114,7 @@ def _copy(source: Source, position: Position, node: NewNode, settings: FeederSet
 
 def _attach(node: LocalClient, settings: FeederSettings, generation: int | None, delay_s: int | None) -> None:
     if known := read_settings(node.data_dir):  # after a rotation, the earlier files need the earlier key
-        keys = dict.fromkeys([*filter(Path.exists, known.identities), *settings.identities])
+        keys = dict.fromkeys([*(at for at in known.identities if os.access(at, os.R_OK)), *settings.identities])
         settings = settings.model_copy(update={"identities": tuple(keys)})
     state, feeds = node.state(), BackupFeeds(open_archive(settings.url, settings.identities))
     position = _position(state)
