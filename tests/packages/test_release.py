@@ -265,5 +265,5 @@ def test_chart_runs_three_members_that_keep_a_key_through_a_rollout(
     assert "is not ready" in kubernetes(upgrade, 1)
     kubernetes("helm get values actd --output=yaml > values.yaml; helm uninstall actd")
     assert "keep members=3" in kubernetes("helm install actd ./actd-*.tgz -f values.yaml --set members=7", 1)
-    kubernetes("helm uninstall actd; kubectl wait --for=delete pods --all --timeout=2m")
+    kubernetes("kubectl wait --for=delete pods --all --timeout=2m")
     assert kubernetes("kubectl get pvc").count("Bound") == 3
