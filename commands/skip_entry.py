@@ -1,6 +1,6 @@
 """Makes a stopped member skip a log entry that no member can apply: `actd skip-entry DATA_DIR INDEX`.
 
-The last resort if every member stops with `entry INDEX (...) cannot be applied`, also with the newest version of actd.
+The last resort if every member fails with `entry INDEX (...) cannot be applied`, also with the newest version of actd.
 The changes of the entry are lost, even if they were acknowledged. Run the command on every member with the same index;
 otherwise their stores differ.
 """

@@ -18,8 +18,8 @@ from storage.mvcc.records import META
 SKIP_PREFIX: Final = META + b"skip/"
 SKIP_END: Final = META + b"skip0"
 ADVICE: Final = (
-    "if a newer version of actd has written it, update this member; if other members have applied it, replace this "
-    "member; if all members stop at it, run `actd skip-entry DATA_DIR INDEX` on each (docs/operations.md)"
+    "if a newer version of actd has written it, update this member; if others have applied it, this one needs their "
+    "store; if all fail at it, stop them and run `actd skip-entry DATA_DIR INDEX` on each (docs/operations.md)"
 )
 
 

@@ -417,7 +417,7 @@ def _links(reading: Reading) -> Iterator[Finding]:
         if needed_s > timeout_s and one.name < other.name:
             evidence = f"Round trips take {duration_text(round_trip_s)}; the election timeout is {timeout_s:g} s."
             change = advice.TIMEOUTS.text(one.state, round(needed_s * 200), round(needed_s * 2000))
-            remedy = f"Repair the network. If the distance is the reason, restart all members with {change}."
+            remedy = f"Repair the network. If the distance is the reason, restart each member in turn with {change}."
             title = f"The link between {one.name} and {other.name} is slow"
             yield Finding("slow_link", "warn", title, evidence, remedy)
 
@@ -429,7 +429,7 @@ def _elections(reading: Reading) -> Iterator[Finding]:
         evidence = f"The leader has changed {changes:.0f} times in ten minutes, and each time requests wait."
         timeout_s = max(each.state.election_timeout_s for each in reading.answering)
         change = advice.TIMEOUTS.text(reading.newest, round(timeout_s * 200), round(timeout_s * 2000))
-        remedy = f"Look for a slow disk, link or processor. If it must stay, restart all members with {change}."
+        remedy = f"Look for a slow disk, link or processor. If it must stay, restart each member in turn with {change}."
         yield Finding("elections", "warn", "Frequent elections", evidence, remedy)
 
 
@@ -497,8 +497,8 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         evidence = "A store has reached its quota or filled its disk, and the alarm NOSPACE is active."
         change = advice.QUOTA.text(reading.newest, int(2 * reading.newest.quota_bytes) or "BYTES")
         remedy = (
-            f"Nothing is lost if you make room on the disk, or restart all members with {change}. Or see what fills "
-            "it, and delete keys or history; `compact` ends `undo` for all that its --to does not keep:"
+            f"Nothing is lost if you make room on the disk, or restart each member in turn with {change}. "
+            "Or see what fills it, and delete keys or history; `compact` ends `undo` for all that its --to does not keep:"
         )
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "actdctl alarm disarm")
         if len(reading.answering) < len(reading.members):
@@ -552,7 +552,8 @@ def _damage(reading: Reading) -> Iterator[Finding]:
         evidence = "The logs are whole, but no voter has a whole store to copy. "
         evidence += " ".join(f"{each.name}: {damage.reason.rstrip('.')}." for each, damage in damaged.values())
         remedy = (
-            "Keep the data directories: members that `actd recover` has removed can have an older whole store, also in "
+            "If all name the same entry, the fault is in that, and the stores are whole. Otherwise "
+            "keep the data directories: members that `actd recover` has removed can have an older whole store, also in "
             "a folder damaged.N. Or restore the backup (docs/backup.md):"
         )
         steps = ("actd backup list URL", "actd restore --help")
@@ -614,7 +615,7 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
         evidence = f"Its store has {size_text(size)} of {size_text(quota)}. At the quota, writes are refused"
         evidence += "." if full_in_s is None else f": at this rate in {duration_text(full_in_s)}."
         change = advice.QUOTA.text(member.state, int(2 * quota))
-        remedy = f"Restart all members with {change}. Or see what fills it, and delete keys or history:"
+        remedy = f"Restart each member in turn with {change}. Or see what fills it, and delete keys or history:"
         severity: Literal["bad", "warn"] = "bad" if full_in_s is not None and full_in_s < DAY_S else "warn"
         yield Finding(
             "quota", severity, f"{name} runs out of quota", evidence, remedy, ("actdctl du", _COMPACT, _DEFRAG)
@@ -651,7 +652,7 @@ def _history(reading: Reading) -> Iterator[Finding]:
     is_neglected = not is_automatic and (is_old or (is_automatic is False and not compacted))
     if is_large and is_neglected and revisions > REVISIONS_PER_KEY * keys:
         evidence = f"The store keeps {revisions:,.0f} revisions of {keys:,.0f} keys, {size_text(in_use)} in all."
-        remedy = f"Restart all members with {advice.COMPACTION.text(state)}. To drop the history now:"
+        remedy = f"Restart each member in turn with {advice.COMPACTION.text(state)}. To drop the history now:"
         steps = (_COMPACT,)
         yield Finding("no_compaction", "warn", "Nobody compacts the history", evidence, remedy, steps)
 

@@ -379,7 +379,7 @@ class ApplierActor:
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
-        """Return the effects of one message. A failed disk, or an entry that cannot be applied, halts the node."""
+        """Return the effects of one message. A failed disk halts the node."""
         if self._stopped:
             return []
         self._scheduler.now = now
@@ -581,13 +581,14 @@ class ApplierActor:
         self._damage.remember(UNREADABLE_FILE, reason)
         return [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.stop()]
 
-    def _lose_store(self, cause: Damage, reason: str) -> list[Effect]:
+    def _lose_store(self, cause: Damage, reason: str, *, is_lasting: bool = True) -> list[Effect]:
         """Stop using the store. It may be in the middle of an entry, so nothing is read from it any more."""
         store, self.store, self._is_store_lost = self.store, None, True
         damage = self._damage.note(cause, reason, is_usable=False)
         if store is None or damage is None:
             return []
-        self._damage.remember(DIFFERS_FILE if cause is Damage.DIFFERS else UNREADABLE_FILE, reason)
+        if is_lasting:
+            self._damage.remember(DIFFERS_FILE if cause is Damage.DIFFERS else UNREADABLE_FILE, reason)
         self._hash_checks.cancel()
         self._leases.on_own_leadership_changed(OwnLeadershipChanged(term=Term(0), leads=False), store)
         effects, self._damage_effects = self._damage_effects, []
@@ -648,7 +649,15 @@ class ApplierActor:
         effects, began = scheduler.effects, scheduler.clock()
         reports.unreported_bytes += len(entry.data)
         compacted, followed = store.compacted, store.follows
-        applied = store.apply(entry)
+        try:
+            applied = store.apply(entry)
+        except (Corruption, InvariantViolation) as error:
+            if isinstance(error, StoreDamaged) or store.version < V0_4:
+                raise
+            # Only the other members can show whether the store is at fault or the entry, so each start tries again.
+            failed = Log("critical", "entry_failed", _story(error))
+            self._emit([failed, *self._lose_store(Damage.STORE, str(error), is_lasting=False)])
+            return
         if store.follows != followed:
             effects.append(reports.update_gateway(store, scheduler.now))
             # A promotion skips revisions, and no watcher that waits for one of them may be carried over it.
@@ -954,12 +963,15 @@ class ApplierActor:
             self._applying.plan()  # the error may have ended its step
             return self._lose_store(Damage.STORE, str(error))
         self._stopped = True
-        reason = f"{type(error).__name__}: {error}"
-        fields: dict[str, object] = {"reason": reason}
-        if isinstance(error, InvariantViolation) and error.__cause__ is not None:
-            fields["cause"] = "".join(format_exception(error.__cause__))  # a bug: show where
-        unusable = Log("critical", "store_unusable", fields)
-        return [unusable, Halt(reason, failed=True, fatal=True)]
+        story = _story(error)
+        return [Log("critical", "store_unusable", story), Halt(str(story["reason"]), failed=True, fatal=True)]
+
+
+def _story(error: Exception) -> dict[str, object]:
+    fields: dict[str, object] = {"reason": f"{type(error).__name__}: {error}"}
+    if isinstance(error, InvariantViolation) and error.__cause__ is not None:
+        fields["cause"] = "".join(format_exception(error.__cause__))  # a bug: show where
+    return fields
 
 
 def _follows_entries(message: Message, source: Source) -> bool:

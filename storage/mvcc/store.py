@@ -153,7 +153,7 @@ class MvccStore(CommandHandlers):
             The responses, if this member proposed the batch; otherwise None.
 
         Raises:
-            Corruption | InvariantViolation: the entry cannot be applied, and the text names it. The node must halt.
+            Corruption | InvariantViolation: the entry cannot be applied, and the text names it. The store is unusable.
             DiskFailed: a disk error; the entry can be applied after it is fixed.
         """
         if entry.index <= self.applied:

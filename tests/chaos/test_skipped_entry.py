@@ -1,4 +1,4 @@
-"""An entry that no member can apply: all members stop with its index; after `actd skip-entry` they continue."""
+"""An entry that cannot be applied: members get the store of one that can, or else need `actd skip-entry`."""
 
 import contextlib
 import re
@@ -23,14 +23,14 @@ from commands.launch import app
 applied = MvccStore._txn
 
 def fail(store, body, encode):
-    if b"poison" in body:
+    if b"poison" in body and b"%x" % store._member not in body:
         raise ZeroDivisionError("planted")
     return applied(store, body, encode)
 
 MvccStore._txn = fail
 app(sys.argv[sys.argv.index("tools.launch") + 1 :])
 """
-"""Runs the launcher whose command line follows, with a bug in the store of all nodes."""
+"""Runs the launcher whose command line follows, with a bug in the stores of the members that a txn does not name."""
 
 
 def skip(directory: Path, index: str) -> subprocess.CompletedProcess[str]:
@@ -38,14 +38,34 @@ def skip(directory: Path, index: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-def test_skipped_entry_lets_members_continue_with_equal_stores(
-    tmp_path: Path, make_cluster: Callable[..., Cluster]
-) -> None:
-    """Each member stops and prints what to do; after the command was run on each, their stores are equal."""
+@pytest.fixture
+def faulty(tmp_path: Path) -> tuple[str, ...]:
     (tmp_path / "faulty.py").write_text(FAULTY)
-    faulty = (sys.executable, str(tmp_path / "faulty.py"))
+    return sys.executable, str(tmp_path / "faulty.py")
+
+
+def test_majority_that_cannot_apply_an_entry_gets_the_store_of_the_third(
+    faulty: tuple[str, ...], make_cluster: Callable[..., Cluster]
+) -> None:
     cluster = make_cluster()
-    launcher = cluster.launch(prefix=faulty)
+    cluster.launch(prefix=faulty)
+    whole = min(set(cluster.names) - {cluster.await_leader()})
+    value = f"poison, except for {cluster.member(whole):x}"
+    with cluster.client(whole) as client:
+        revision = client.txn().then(Put("key", value)).commit().revision
+    wait_until(lambda: cluster.log.count("snapshot_installed") >= 2, 60, lambda: cluster.log[-3000:])
+    for name in cluster.names:
+        cluster.await_serving(name)
+    assert len(set(cluster.hashes(revision).values())) == 1
+    assert "node_failed" not in cluster.log
+
+
+def test_skipped_entry_lets_members_continue_with_equal_stores(
+    faulty: tuple[str, ...], make_cluster: Callable[..., Cluster]
+) -> None:
+    """Each member prints what to do; after the command was run on each, their stores are equal."""
+    cluster = make_cluster()
+    cluster.launch(prefix=faulty)
     cluster.await_leader()
     with cluster.client(timeout_s=5) as client:
         client.put("before", "1")
@@ -53,11 +73,11 @@ def test_skipped_entry_lets_members_continue_with_equal_stores(
         assert (used.returncode, "in use by a running node" in used.stderr) == (2, True), used
         with contextlib.suppress(ActdError):
             client.txn().then(Put("key", "poison")).commit()
-    wait_until(lambda: launcher.poll() is not None, 60, "all nodes stop")
+    wait_until(lambda: cluster.log.count("repair_needed") == 3, 60, "all nodes fail")
+    cluster.stop()
     named = set(re.findall(r"entry (\d+) \(commands, \d+ bytes\) cannot be applied: ZeroDivisionError", cluster.log))
     assert len(named) == 1, named
     (index,) = named
-    assert len(re.findall("node_failed", cluster.log)) == 3
     for name in cluster.names:
         skipped = skip(cluster.data / name, index)
         assert f"skips entry {index} of term" in skipped.stdout, skipped

@@ -53,6 +53,8 @@ def check_log(process: object, line: Log) -> None:
     """Raise `SimulationFailed` if a process logs an internal error that was not injected."""
     if line.event == "internal_error" and line.fields["error"] != InjectedError.__name__:
         raise SimulationFailed("no internal error", f"{process!r}: {line.fields['traceback']}")
+    if line.event == "entry_failed":  # the repair would hide the bug
+        raise SimulationFailed("no internal error", f"{process!r}: {line.fields}")
 
 
 def count_failed_request(counts: Counter[str], request: str) -> None:
