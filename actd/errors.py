@@ -61,7 +61,7 @@ class DoubtfulTime(RequestRefused):
     """The cluster's clocks had jumped or did not agree, so the time can mean each revision from `first` to `last`."""
 
     def __init__(self, first: int, last: int) -> None:
-        reason = "the cluster's time was doubtful then, or a restore or recovery has left a gap"
+        reason = "the cluster's time was doubtful then, a restore or recovery has left a gap, or a copy may be behind"
         super().__init__(f"{reason}; give one of the revisions from {first} to {last}")
         self.first, self.last = first, last
 

@@ -82,6 +82,11 @@ class Replay:
                     self._advance(store, history, to, can_begin_again=True)
                     if to.unix_ms is not None and not store.unix_ms and store.revision != copy.point.revision:
                         raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
+                    if to.unix_ms is not None and store.follows:
+                        raise ArchiveError(
+                            "the cluster was a read-only copy then, whose writes have arrived later than they were "
+                            "made; give a revision, or use the backup of its source"
+                        )
                     if to.revision not in (None, store.revision):
                         raise ArchiveError(
                             f"revision {to.revision} is within one step of the log; use --to {store.revision}"

@@ -8,7 +8,10 @@ from test_archive import World
 
 from actors.feeder.position import Position, SourceProblem, feed_after
 from actors.feeder.standby import BackupFeeds, ends_of
-from protocol.commands import CommandKind, Origin, encode_batch
+from backup.catalog import ArchiveError
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.documents.history import RevisionAt, Time
+from protocol.documents.rpc import decode, encode
 from protocol.entries import EntryKind, GrantedLease, RemainingTtl
 from protocol.errors import ErrorCode
 from protocol.feed import Feed, SourceState
@@ -16,6 +19,8 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, LeaseId
 from raft.configuration import Configuration
 from storage.etcd.requests import as_node
+from storage.mvcc.reads import begin_read
+from storage.mvcc.status import StatusFields
 from testing.chaos.random_requests.kv_requests import RequestMaker
 from testing.simulator.storage.store_driver import MEMBER
 
@@ -93,6 +98,19 @@ def test_backup_of_a_copy_restores_a_revision_within_a_feed() -> None:
     standby.follow()
     standby.log()
     assert [standby.restore(revision=each).revision for each in revisions] == revisions
+
+
+def test_copy_takes_no_time_of_its_own_entries_for_that_of_a_write() -> None:
+    standby = Standby(source := World())
+    source.seconds(3)
+    standby.unix_ms = source.unix_ms + 20_000
+    body = encode(Time(unix_ms=source.unix_ms))
+    _, found = begin_read(standby.store, ReadKind.REVISION_AT, body, b"", StatusFields(0, 0))
+    assert decode(RevisionAt, found).between
+    standby.follow()
+    standby.log()
+    with pytest.raises(ArchiveError, match="was a read-only copy"):
+        standby.restore(unix_ms=source.unix_ms)
 
 
 @pytest.mark.parametrize("bucket_error_ms", [-30_000, 30_000])
