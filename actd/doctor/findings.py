@@ -498,7 +498,8 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         change = advice.QUOTA.text(reading.newest, int(2 * reading.newest.quota_bytes) or "BYTES")
         remedy = (
             f"Nothing is lost if you make room on the disk, or restart each member in turn with {change}. "
-            "Or see what fills it, and delete keys or history; `compact` ends `undo` for all that its --to does not keep:"
+            "Or see what fills it, and delete keys or history; "
+            "`compact` ends `undo` for all that its --to does not keep:"
         )
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "actdctl alarm disarm")
         if len(reading.answering) < len(reading.members):

@@ -429,7 +429,9 @@ class Core:
         self.is_joining, self._alone_from = message.is_joining, message.alone_from
         self._update_role()
         now = self.scheduler.now
-        self.streams.require_leader.on_leader_changed(message.leader, now, is_sudden=message.is_sudden)
+        # Clients require a leader so that no watch falls silent.
+        followed = NO_MEMBER if message.lacks_store else message.leader
+        self.streams.require_leader.on_leader_changed(followed, now, is_sudden=message.is_sudden)
         if message.leader != NO_MEMBER:
             self._election_timer.set(None)
         elif self._election_timer.due is None:

@@ -279,6 +279,13 @@ def test_member_fails_its_proposals_after_an_election_timeout_without_a_leader(
     assert gateway.metrics.counters["etcd_server_proposals_failed_total"] == 1
 
 
+def test_member_without_a_store_sends_away_those_who_require_a_leader(gateway: Gateway) -> None:
+    for lacks_store in (True, False):
+        tell(gateway, "raft", gateway_raft.LeadershipChanged(term=1, leader=OTHER, members=(), lacks_store=lacks_store))
+        required = gateway.streams.require_leader
+        assert (required.refuses_calls, required.streams_end_at is not None) == (lacks_store, lacks_store)
+
+
 def test_unsent_requests_wait_for_the_next_leader(gateway: Gateway) -> None:
     lead(gateway, 2, 0)
     ask(gateway, 1, "Put", put())
