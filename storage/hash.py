@@ -32,7 +32,7 @@ from protocol.protobuf.rpc_pb2 import HashKVRequest, HashRequest, HashResponse
 from protocol.types import Index
 from protocol.varint import varint
 from storage.alarms import ALARM_END, ALARM_PREFIX
-from storage.engine.engine import HASH, HASH_REVISION, SLICE_ROWS, Engine, SliceBudget
+from storage.engine.engine import HASH, HASH_REVISION, SLICE_ROWS, Engine, Rows, SliceBudget
 from storage.mvcc.postponed import Slices
 from storage.mvcc.range import check_revision
 from storage.mvcc.records import (
@@ -87,6 +87,7 @@ _COMMON_TABLES: Final = [
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
 ROWS_AHEAD_MAX: Final = 2048
 _U64: Final = Struct(">Q")
+_Pairs = Iterator[tuple[bytes, bytes]]
 
 
 class CompactedChanges(NamedTuple):
@@ -251,7 +252,7 @@ def next_hash_check(
 
 
 class CheckWalk:
-    """Runs the successive hash checks of one store. No compaction can write while one runs."""
+    """Runs the successive hash checks of one store, beside writes and compactions."""
 
     def __init__(self) -> None:
         self.spans_ahead: tuple[int, ...] = ()
@@ -261,11 +262,15 @@ class CheckWalk:
         self._next_key = KV
 
     def slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
-        """Return the hash, or `INCONSISTENT_STORE`. Call it right after the check's entry: leases have no history."""
+        """Return the hash, or `INCONSISTENT_STORE`. Call it right after the check's entry."""
         tables = _LEASE_TABLES if check.is_complete else []
-        return self._slices(engine, check, [engine.scan_keys(start, end) for start, end in tables])
+        scans = [engine.scan_keys(start, end) for start, end in tables]
+        history = engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0))
+        return self._slices(engine, check, scans, history, engine.snapshot())
 
-    def _slices(self, engine: Engine, check: HashCheck, scans: list[Iterator[bytes]]) -> Generator[None, None, int]:
+    def _slices(
+        self, engine: Engine, check: HashCheck, scans: list[Iterator[bytes]], history: _Pairs, rows: Rows
+    ) -> Generator[None, None, int]:
         self.spans_ahead, self._rows = (), 0
         crc, budget = check.state_crc, SliceBudget(engine.timings)
         while scans:
@@ -275,31 +280,32 @@ class CheckWalk:
                     return INCONSISTENT_STORE
                 if budget.is_spent_by(key, lookups=1):
                     yield
-        crc = yield from self._hash(engine, check, crc)
+        crc = yield from self._hash(history, rows, check, crc, budget)
         if not (yield from self._are_keys_logged(engine, check)):
             return INCONSISTENT_STORE
         if not check.is_complete:
             yield from self._look_ahead(engine, check.last if check.last < check.revision else 0, check.revision)
         return crc
 
-    def _hash(self, engine: Engine, check: HashCheck, crc: int) -> Generator[None, None, int]:
+    def _hash(
+        self, history: _Pairs, rows: Rows, check: HashCheck, crc: int, budget: SliceBudget
+    ) -> Generator[None, None, int]:
         parts: list[bytes] = []
-        budget = SliceBudget(engine.timings)
-        for key, row in engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0)):
+        for key, row in history:
             self._rows += 1
             version = trailer(row)
             superseded = 0
             counts = version.main > check.compacted
-            if counts and check.is_complete and not _is_indexed(engine, key, row):
+            if counts and check.is_complete and not _is_indexed(rows, key, row):
                 return INCONSISTENT_STORE
             if version.kind != TOMBSTONE:
-                superseded = _superseded_by(engine, row)
+                superseded = _superseded_by(rows, row)
                 counts = counts or not 0 < superseded <= check.revision
-            record = with_value(engine, row) if counts else row
+            record = with_value(rows, row) if counts else row
             if counts:
                 parts.append(record)
                 is_live = version.kind != TOMBSTONE and not superseded
-                if (row != record and row != stub_of(record)) or (is_live and engine.get(KV + record_key(row)) != row):
+                if (row != record and row != stub_of(record)) or (is_live and rows.get(KV + record_key(row)) != row):
                     return INCONSISTENT_STORE
             if budget.is_spent_by(record, lookups=2):
                 crc = int(google_crc32c.extend(crc, b"".join(parts)))
@@ -336,7 +342,7 @@ class CheckWalk:
         self.spans_ahead = (*spans, revision - checked) if count < ROWS_AHEAD_MAX else tuple(spans)
 
 
-def _is_indexed(engine: Engine, row_key: bytes, row: bytes) -> bool:
+def _is_indexed(engine: Rows, row_key: bytes, row: bytes) -> bool:
     """Return whether reads of the past find a change that is not compacted, and the version that it has ended."""
     key, (kind, main, sub, previous_main, previous_sub) = record_key(row), trailer(row)
     if kind == TOMBSTONE and engine.get(old_key(key, main, sub)) != pack_old_version(TOMBSTONE, 0):
@@ -353,7 +359,7 @@ def _is_stray(engine: Engine, attachment: bytes) -> bool:
     return (row is None or attachment_key(lease_of(row), key) != attachment) and engine.get(attachment) is not None
 
 
-def _superseded_by(engine: Engine, record: bytes) -> int:
+def _superseded_by(engine: Rows, record: bytes) -> int:
     """Return the main revision that has superseded a version, or 0."""
     main, sub = main_and_sub(record)
     old = engine.get(old_key(record_key(record), main, sub))

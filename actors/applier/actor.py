@@ -297,8 +297,7 @@ class ApplierActor:
         self._bulk_work: list[tuple[Callable[[MvccStore], bool], Task]] = []
         self._add_bulk_work(self._reads.has_work, self._advance_reads)
         self._add_bulk_work(self._v2_waits.has_work, self._v2_waits.advance)
-        # A compaction waits for the check, which can be one of the whole history.
-        self._add_bulk_work(lambda _store: self._hash_checks.busy, self._hash_checks.advance, _is_compacting)
+        self._add_bulk_work(lambda _store: self._hash_checks.busy, self._hash_checks.advance)
         self._add_bulk_work(self._may_compact, self._advance_compaction, self._is_walk_behind)
         self.compaction_slices_per_flush = COMPACTION_SLICES_PER_FLUSH
         self._unflushed_slices = 0
@@ -753,7 +752,7 @@ class ApplierActor:
         return min(self._reads.oldest_needed(store), self._event_publisher.oldest_needed(store, self._scheduler.now))
 
     def _may_compact(self, store: MvccStore) -> bool:
-        if not store.compacting or self._hash_checks.busy or self._is_walk_blocked:
+        if not store.compacting or self._is_walk_blocked:
             return False
         needed = self._oldest_needed(store)
         return needed == store.compacted or store.cursor <= needed
@@ -932,6 +931,7 @@ class ApplierActor:
             with suppress(StoreDamaged):
                 self.store.save_counts()
             self.store = None
+        self._hash_checks.cancel()
         self._opener.close()
         self._stopped = True
         return [*effects, Halt("stopped")]
@@ -978,7 +978,3 @@ def _follows_entries(message: Message, source: Source) -> bool:
     return isinstance(message, StopActor) or (
         source.actor == "raft" and not isinstance(message, EntriesDelayed | ReadBacklog)
     )
-
-
-def _is_compacting(store: MvccStore) -> bool:
-    return store.compacting

@@ -5,7 +5,7 @@ the engine's tables in background jobs. A hash check hashes the part of the stor
 time, and each member's gateway compares the hashes of the members.
 
 Invariants: an index that is reported as durable was applied before the flush began; one job rewrites one table, so
-other work waits for one table at most; one hash check runs at a time, and compaction pauses while it does.
+other work waits for one table at most; one hash check runs at a time.
 """
 
 from collections.abc import Callable, Generator

@@ -84,6 +84,12 @@ class Timings:
         return taken
 
 
+class Rows(Protocol):
+    """Lookups in a store."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+
 class Engine(Protocol):
     """Keys and values are bytes; keys are ordered bytewise."""
 
@@ -121,6 +127,10 @@ class Engine(Protocol):
 
         It raises `Corruption` as `scan` does. Drop it soon, because it holds memory.
         """
+        ...
+
+    def snapshot(self) -> Rows:
+        """Return the rows as of this call. Those that change stay on the disk until it is dropped."""
         ...
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:

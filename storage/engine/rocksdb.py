@@ -37,7 +37,7 @@ from config.cluster import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StoreDamaged
 from storage.engine.checkpoint import CURRENT, link_store, manifest_of
 from storage.engine.disk import DISK_HINTS
-from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Timings, no_report
+from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Rows, Timings, no_report
 
 _BACKGROUND_JOBS_MAX: Final = 3
 """One flush and two compactions. RocksDB starts the second compaction only when it falls behind."""
@@ -240,6 +240,9 @@ class RocksEngine:
 
         return first_from
 
+    def snapshot(self) -> Rows:
+        return _Snapshot(self._db.snapshot())
+
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
         self.on_progress()
         batch = WriteBatch(raw_mode=True)
@@ -336,6 +339,22 @@ class RocksEngine:
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
         return self._db.iter(options), options
+
+
+class _Snapshot:
+    """Only lookups: the iterators of rocksdict's snapshots show later writes."""
+
+    def __init__(self, snapshot: Any) -> None:
+        self._snapshot = snapshot
+
+    def get(self, key: bytes) -> bytes | None:
+        try:
+            value: bytes = self._snapshot[key]
+        except Exception as error:
+            if str(error) != "key not found":
+                raise
+            return None
+        return value
 
 
 def _forward(iterator: Any, bounds: ReadOptions, on_progress: ProgressCallback) -> Iterator[tuple[bytes, bytes]]:

@@ -15,6 +15,7 @@ import google_crc32c
 
 from protocol.errors import Corruption
 from protocol.varint import varint
+from storage.engine.engine import Rows
 from storage.mvcc.records import (
     REFERENCE,
     STUB,
@@ -27,7 +28,6 @@ from storage.mvcc.records import (
     record_key,
     without_value,
 )
-from storage.mvcc.write_batch import Reader
 
 LARGE_BYTES: Final = 512
 """A record is large from this size on, not counting its key."""
@@ -54,7 +54,7 @@ def separate(changes: dict[bytes, bytes | None], log_row_key: bytes, record: byt
     return stub_of(record)
 
 
-def with_value(reader: Reader, row: bytes) -> bytes:
+def with_value(reader: Rows, row: bytes) -> bytes:
     """Return the record of a row in `k` or `r`, with its value. No compaction must have walked past its successor.
 
     Raises:

@@ -114,6 +114,13 @@ def test_seeker_finds_pairs_as_of_its_creation(engine: Engine) -> None:
     assert [first_from(key) for key in (b"", b"a\0", b"a", b"b\0")] == [(b"a", b"1"), (b"b", b"2"), (b"a", b"1"), None]
 
 
+def test_snapshot_has_the_rows_of_its_creation(engine: Engine) -> None:
+    rows = engine.snapshot()
+    engine.write([(b"a", b"9"), (b"aa", b""), (b"b", None)])
+    engine.compact_range(None, None)
+    assert [rows.get(key) for key in (b"a", b"aa", b"b")] == [b"1", None, b"2"]
+
+
 def test_scan_can_be_closed_early(engine: Engine) -> None:
     scan = engine.scan(b"a", b"z")
     next(scan)

@@ -6,6 +6,7 @@ so that a power cut leaves the old one or the new one. Every row that is read or
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
 from typing import Any
 from weakref import WeakSet
 
@@ -14,7 +15,7 @@ import msgpack
 
 from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import Disk
-from storage.engine.engine import PROGRESS_ROWS, ProgressCallback, Timings, no_report
+from storage.engine.engine import PROGRESS_ROWS, ProgressCallback, Rows, Timings, no_report
 from testing.simulator.cpu import ROW_DELETE_US, ROW_LOOKUP_US, ROW_PUT_US, ROW_SCAN_US, Cpu, timeless_cpu
 
 IMAGE = "image"
@@ -96,6 +97,11 @@ class SimEngine:
             return None if pair is None else (pair[0], _checked(*pair))
 
         return first_from
+
+    def snapshot(self) -> Rows:
+        frozen = copy(self)
+        frozen._values = dict(self._values)
+        return frozen
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Apply `changes` atomically."""

@@ -1,6 +1,7 @@
 """Shared by tests of the gateway's core: a core, messages of other actors, and requests."""
 
 from random import Random
+from typing import Any
 
 from actors.gateway.actor import Gateway
 from actors.gateway.core.methods import Method
@@ -85,13 +86,13 @@ def lead(gateway: Gateway, term: int, leader: int = ME, now: int = 0) -> None:
     tell(gateway, "raft", message, now)
 
 
-def progress(gateway: Gateway, applied: int, logical_bytes: int = 0, copied_at: Index | None = None) -> None:
+def progress(gateway: Gateway, applied: int, logical_bytes: int = 0, **fields: Any) -> None:
     message = gateway_applier.StoreProgressed(
         applied=Index(applied),
         revision=Revision(applied),
         compacted=Revision(0),
         logical_bytes=logical_bytes,
-        copied_at=copied_at,
+        **fields,
     )
     tell(gateway, "applier", message)
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from core_parts import ME, MEMBERS, OTHER, lead, make_core, only_turn, progress, tell, turn, view
@@ -36,7 +37,7 @@ from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
 from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis, Revision, Term
-from storage.hash import LAST_HASH_CHECK_KEY, CheckWalk, next_hash_check
+from storage.hash import LAST_HASH_CHECK_KEY, CheckWalk, HashCheck, next_hash_check
 from storage.mvcc.records import ROLE, USER, attachment_key, lease_key
 from storage.mvcc.store import MvccStore
 from testing.simulator.storage.memory_engine import SimEngine
@@ -136,7 +137,7 @@ def test_copy_whose_hash_has_failed_asks_for_another_check_soon() -> None:
 
 @pytest.mark.parametrize(("revision_ms", "expected"), [(0.001, 50_000), (1, 500), (100, 5), (5000, 1)])
 def test_hash_checks_take_half_a_second_whatever_a_revision_costs(revision_ms: float, expected: int) -> None:
-    """50,000 large txns took longer than the interval: no check ended, and compaction waited for them."""
+    """50,000 large txns took longer than the interval: no check ended."""
     gateway = make_core()
     progress(gateway, 1)
     lead(gateway, 1)
@@ -157,6 +158,7 @@ def test_alarm_is_raised_once_and_only_for_hashes_of_the_same_check() -> None:
     assert len(MEMBERS) == 2
     log(gateway, 4, ME, 1)
     log(gateway, 3, OTHER, 2)
+    log(gateway, 5, OTHER, 2)
     assert turn(gateway) == []
     log(gateway, 4, OTHER, 2)
     ((kind, body),) = proposed(only_turn(gateway))
@@ -164,6 +166,29 @@ def test_alarm_is_raised_once_and_only_for_hashes_of_the_same_check() -> None:
     assert (kind, alarm.memberID, alarm.alarm) == (CommandKind.ALARM, NO_MEMBER, rpc.CORRUPT)
     log(gateway, 4, OTHER, 2)
     assert turn(gateway) == []
+
+
+@pytest.mark.sources
+def test_restart_during_a_dispute_and_a_disarm_each_compare_the_whole_stores() -> None:
+    gateway = make_core()
+    lead(gateway, 1)
+    for alarms in (((rpc.CORRUPT, NO_MEMBER),), ()):
+        with patch.object(gateway, "propose") as propose:
+            progress(gateway, 5, alarms=alarms)
+        assert [each.args[:2] for each in propose.mock_calls] == [(CommandKind.HASH_CHECK, encode_hash_check(None))]
+
+
+def test_compaction_during_a_check_does_not_change_its_hash() -> None:
+    driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
+    for number in range(20):
+        driver.put(b"%d" % (number % 3), bytes(1000 * number))
+    store = driver.store
+    check = HashCheck(Index(1), 1, store.revision, store.revision, store.compacted, is_complete=True)
+    expected, slices = finish(CheckWalk().slices(store.engine, check)), CheckWalk().slices(store.engine, check)
+    driver.compact(driver.put(b"1").response.header.revision)
+    while store.compacting:
+        store.compact_step(100)
+    assert finish(slices) == expected != INCONSISTENT_STORE
 
 
 def test_hash_check_entries_have_their_documented_bytes() -> None:

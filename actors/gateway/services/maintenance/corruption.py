@@ -20,11 +20,13 @@ from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_
 from protocol.commands import CommandKind
 from protocol.documents.status import DisputedHash
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
+from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, StoreCompared, StoreProgressed
 from protocol.messages.raft_applier import StoreScrubbed
 from protocol.messages.raft_backup import CompareStores
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Index, MemberId, Millis
+from protocol.versions import V0_4
 
 FIRST_REVISIONS: Final = 2_000
 REVISIONS_MAX: Final = 50_000
@@ -37,14 +39,16 @@ REPEAT_FACTOR_MAX: Final = 20
 MISSED_CHECKS_MAX: Final = 3
 """Then a follower starts one itself: a store that wrongly skips the leader's batches skips its checks too."""
 COMPUTING_MS_MAX: Final = 3_600_000
+COMPARISONS_MAX: Final = 64
+"""Of each kind. The hash of a slow member comes when the others have ended later checks."""
 
 
 class HashCheckSize:
     """The number of revisions in the next check that this member starts, from the time that the last one took.
 
     A revision can have one small pair or thousands of large ones. With a fixed number, a check of large txns would not
-    end before the next one replaces it. It would use a core all the time, and compaction, which waits for it, would
-    never run. Revisions without a row cost nothing, so a check also reaches at least as many rows, if it can.
+    end before the next one replaces it. It would use a core all the time.
+    Revisions without a row cost nothing, so a check also reaches at least as many rows, if it can.
     """
 
     def __init__(self) -> None:
@@ -144,8 +148,10 @@ class HashChecks:
         self._size = HashCheckSize()
         self._missed = 0
         self._compared_at: Millis | None = None
-        """When this member has last hashed its whole store."""
-        self._partial, self._complete = HashComparison(Index(0)), HashComparison(Index(0))
+        """When the log has last brought the hash of a whole store."""
+        self._partial: dict[Index, HashComparison] = {}
+        self._complete = {Index(0): HashComparison(Index(0))}
+        self._compare_timer = Timer(core.scheduler, self._compare)
         self._timer = Timer(core.scheduler, self._begin)
         self._copied_at: Index | None = None
         self._copy_timer = Timer(core.scheduler, self._check_copy)
@@ -158,7 +164,7 @@ class HashChecks:
         core.handlers.add(HashComputed, self._on_computed)
         core.handlers.add(HashFailed, lambda _message: self._repeat_for_copy(is_complete=False))
         core.handlers.add(MemberHashLogged, self._on_logged)
-        core.handlers.add(CompareStores, self._on_compare)
+        core.handlers.add(CompareStores, lambda _message: self._compare())
         core.handlers.add(StoreScrubbed, self._on_scrubbed)
         core.on_progress.append(self._on_progress)
         core.on_restart.append(lambda _message: self._on_copy(self._copied_at))
@@ -166,6 +172,10 @@ class HashChecks:
     def _on_progress(self, message: StoreProgressed) -> None:
         if self._alarms and all(kind != rpc.CORRUPT for kind, _ in message.alarms):
             self._show_dispute([])
+        # Only equal hashes end a dispute: neither a disarm does, nor a restart, which forgets the sides.
+        dispute = rpc.CORRUPT, NO_MEMBER
+        if (dispute in self._alarms) != (dispute in message.alarms) and not self._disputing:
+            self._compare()
         self._alarms = message.alarms
         if self._interval_ms and self._timer.due is None:
             self._timer.set(Millis(self._core.scheduler.now + self._interval_ms))
@@ -179,22 +189,30 @@ class HashChecks:
         if core.is_leader or (self._missed % MISSED_CHECKS_MAX == 0 and core.has_leader()):
             core.propose(CommandKind.HASH_CHECK, encode_hash_check(self._size.begin(now)), _ignore)
 
-    def _on_compare(self, _message: CompareStores) -> None:
-        if self._interval_ms:
-            self._core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), _ignore)
+    def _compare(self) -> None:
+        """Have all members hash their whole stores, as soon as the cluster takes the request."""
+        core = self._core
+        self._compare_timer.set(None)
+        if not core.watermark.is_caught_up:
+            self._compare_again(ErrorCode.NO_LEADER, b"")
+        elif self._interval_ms and core.version >= V0_4:
+            core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), self._compare_again)
+
+    def _compare_again(self, code: int, _body: bytes) -> None:
+        if code:
+            self._compare_timer.set(Millis(self._core.scheduler.now + self._core.config.raft.election_timeout_ms))
 
     def _on_scrubbed(self, _message: StoreScrubbed) -> None:
         """Compare everything about as often: the parts have no rights and leases, and can fall behind the writes."""
         core, last = self._core, self._compared_at
         is_due = last is None or core.scheduler.now - last > core.config.storage.scrub_interval_ms // 2
         if is_due and len(core.members) > 1:
-            self._on_compare(CompareStores())
+            self._compare()
 
     def _on_computed(self, message: HashComputed) -> None:
         core, now = self._core, self._core.scheduler.now
         self._missed = 0
         if message.hash.is_complete:
-            self._compared_at = now
             self._size.forget()
         self._size.ended(now)
         self._size.spans_ahead = message.spans_ahead
@@ -232,13 +250,18 @@ class HashChecks:
 
     def _check_copy(self) -> None:
         """Ask for a complete check. Raft knows whether the members that are missing in the last one are silent."""
-        core, last = self._core, self._complete
+        core, last = self._core, self._last_complete()
         if not last.is_settled and len(last.found) > 1 and last.is_unopposed(core.identity.member):
             missing = tuple(voter for voter in self._voters() if voter not in last.found)
             core.scheduler.send("applier", StoreCompared(number=last.number, result="unopposed", missing=missing))
         now = self._copy_began = core.scheduler.now
         self._copy_timer.set(Millis(now + COMPUTING_MS_MAX))
         core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), partial(self._on_proposed, now))
+
+    def _last_complete(self) -> HashComparison:
+        """Return the last one with this member's hash, if there is one."""
+        own = self._core.identity.member
+        return max(self._complete.values(), key=lambda each: (own in each.found, each.number))
 
     def _on_proposed(self, began: Millis, code: int, _body: bytes) -> None:
         core = self._core
@@ -249,13 +272,12 @@ class HashChecks:
 
     def _on_logged(self, message: MemberHashLogged) -> None:
         core, logged = self._core, message.hash
-        if logged.is_complete and logged.number > self._complete.number:
-            self._complete = HashComparison(logged.number)
-        elif not logged.is_complete and logged.number > self._partial.number:
-            self._partial = HashComparison(logged.number)
-        comparison = self._complete if logged.is_complete else self._partial
-        if logged.number != comparison.number:
-            return
+        recent = self._complete if logged.is_complete else self._partial
+        comparison = recent.setdefault(logged.number, HashComparison(logged.number))
+        if len(recent) > COMPARISONS_MAX:
+            del recent[min(recent)]
+        if logged.is_complete and core.watermark.is_caught_up:
+            self._compared_at = core.scheduler.now
         comparison.found[logged.member] = logged
         own, voters = core.identity.member, self._voters()
         self._note_difference(comparison, voters, is_complete=logged.is_complete)
