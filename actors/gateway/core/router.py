@@ -65,6 +65,8 @@ from storage.spool import Body
 BARRIER: Final = linearizable(ReadKind.BARRIER)
 """A read of nothing: after its answer, this member has applied all that was committed before."""
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
+_HEALTH: Final = rpc.RangeRequest(key=b"health").SerializeToString()
+"""The request of `etcdctl endpoint health`, after which a rollout stops the next member."""
 _RANGE: Final = int(ReadKind.RANGE)
 _AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
 
@@ -228,6 +230,12 @@ class Core:
             raise ClientError(ErrorCode.MALFORMED) from None
         if self._is_restricted and not credentials.is_node and not self._learner_serves(method.at_learner, route):
             raise ClientError(ErrorCode.NOT_SUPPORTED_FOR_LEARNER)
+        if (self.is_joining or not self.watermark.is_caught_up) and method.name == "Range" and call.body == _HEALTH:
+            if self.is_joining:
+                raise ClientError(ErrorCode.UNHEALTHY)
+            if not credentials.has_caught_up:
+                self._route_after_barrier(call)
+                return
         if route is not None:
             self.ask(call, route, call.body)
         elif method.access is RequiredAccess.ROOT and not credentials.has_caught_up:

@@ -286,6 +286,13 @@ def test_member_without_a_store_sends_away_those_who_require_a_leader(gateway: G
         assert (required.refuses_calls, required.streams_end_at is not None) == (lacks_store, lacks_store)
 
 
+def test_member_that_does_not_vote_yet_fails_the_health_check_of_etcdctl(gateway: Gateway) -> None:
+    tell(gateway, "raft", gateway_raft.LeadershipChanged(term=1, leader=OTHER, members=(), is_joining=True))
+    ask(gateway, 1, "Range", get(b"health"))
+    ask(gateway, 2, "Range", get())
+    assert gateway.answers == [(1, ErrorCode.UNHEALTHY, b"")]
+
+
 def test_unsent_requests_wait_for_the_next_leader(gateway: Gateway) -> None:
     lead(gateway, 2, 0)
     ask(gateway, 1, "Put", put())
