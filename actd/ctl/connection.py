@@ -4,12 +4,15 @@ import functools
 import getpass
 import inspect
 import os
+import re
+import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
+from urllib.parse import urlsplit
 
 import typer
 
@@ -48,6 +51,7 @@ class Connection:
     user: str = ""
     password: str = field(default="", repr=False)
     curve: CurveKeys | None = None
+    discover: bool = True
 
     def options(self) -> dict[str, Any]:
         """Return the keyword arguments of a client: all but the endpoints and its name."""
@@ -99,10 +103,11 @@ def _connection(
     is_empty = "" in (login, *map(os.environ.get, ("ETCDCTL_ENDPOINTS", "ETCDCTL_USER", "ETCDCTL_CERT", "ACTD_DIR")))
     is_given = is_empty or cacert or cert or login or curve_key or ENDPOINTS_VARIABLE in os.environ
     root = Path(os.environ.get("ACTD_DIR") or default_directory()) / "users" / "root"
+    discover = True
     if not is_given and os.access(root / "env", os.R_OK):
-        own = endpoints_in(root / "env")
-        if not endpoints or set(endpoints.split(",")) <= set(own):
-            endpoints, cacert = endpoints or ",".join(own), root / "ca.pem"
+        known = endpoints_in(root / "env")
+        if not endpoints or set(endpoints.split(",")) <= set(known):
+            endpoints, cacert, discover = endpoints or _local_endpoints(root.parents[1], known), root / "ca.pem", False
             cert = cert_key = root / "client.pem"
     if endpoints:
         scheme = "https" if cacert or cert else "http"
@@ -121,7 +126,28 @@ def _connection(
     timeout_s = max(command_timeout, dial_timeout)
     if not timeout_s:
         raise typer.BadParameter("--command-timeout must be longer than 0")
-    return Connection(urls, timeout_s, cacert, cert, cert_key, *_credentials(login or "", login_password), curve)
+    return Connection(
+        urls, timeout_s, cacert, cert, cert_key, *_credentials(login or "", login_password), curve, discover
+    )
+
+
+def _local_endpoints(directory: Path, known: list[str]) -> str:
+    """Return this machine's node, and then the others if it is at a member's address.
+
+    A copy of the directory has the credentials and the endpoints of its original's cluster.
+    """
+    settings = directory / "actd.yaml"
+    found = re.search(r"^advertise-client-urls:\W*([^\s,'\"]+)", settings.read_text(), re.MULTILINE)
+    own = found[1] if found else ""
+    with suppress(OSError, ValueError):
+        for family, kind, _, _, address in socket.getaddrinfo(urlsplit(own).hostname or "", 0, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(address)
+                return ",".join(dict.fromkeys([own, *known])) if own in known else own
+    raise typer.BadParameter(
+        f"{settings} advertises no address of this machine, so it can be a copy. If you mean the cluster that it is "
+        f"from, add --endpoints {','.join(known)}"
+    )
 
 
 def _credentials(user: str, password: str) -> tuple[str, str]:

@@ -48,7 +48,7 @@ async def examine(
 
 
 def _role(reading: Reading, member: MemberReading) -> str:
-    if member.refuses_entries:
+    if member.refuses_entries or (member.state.damage and not member.state.damage.usable):
         return "no store"
     if not reading.works(member):
         return (
@@ -118,8 +118,9 @@ def _summary(reading: Reading) -> dict[str, Any]:
 @with_connection
 def status(connection: Connection, as_json: Json = False) -> None:
     """Show the members, and how many more failures the cluster tolerates."""
-    (reading,), _ = asyncio.run(examine(connection, 1))
+    (reading,), findings = asyncio.run(examine(connection, 1))
     summary = _summary(reading)
+    summary["bad"] = [each.title for each in findings if each.severity == "bad"]
     if as_json:
         print_json(summary)
     else:
@@ -139,9 +140,11 @@ def status(connection: Connection, as_json: Json = False) -> None:
         lines += [f"{READ_ONLY}: it follows etcd or a backup."] * summary["is_read_only"]
         lines += [state.text] if (state := backup_state(reading)) else []
         lines += [f"{each.name}: {each.error}" for each in reading.members if each.error]
+        lines += [f"BAD: {title}; see `actdctl doctor`." for title in summary["bad"]]
         for line in (*lines, *map(_story, summary["repairs"])):
             print_line(line)
-    is_well = all(each.answers and reading.works(each) for each in reading.members) and not reading.alarms
+    is_well = all(each.answers and reading.works(each) and not each.state.damage for each in reading.members)
+    is_well &= not (reading.alarms or summary["bad"])
     raise typer.Exit(Exit.OK if is_well else Exit.UNAVAILABLE if reading.failures_tolerated < 0 else Exit.NO)
 
 

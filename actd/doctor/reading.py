@@ -111,8 +111,10 @@ class Reading:
 
     @property
     def failures_tolerated(self) -> int:
-        """How many more voters can fail; negative if there is no quorum."""
-        return sum(map(self.works, self.voters)) - (len(self.voters) // 2 + 1)
+        """How many more voters can fail; negative if there is no quorum. The last whole store is needed too."""
+        working = list(filter(self.works, self.voters))
+        spare_stores = max(0, sum(not each.state.damage for each in working) - 1)
+        return min(len(working) - (len(self.voters) // 2 + 1), spare_stores)
 
     def lag(self, member: MemberReading) -> int | None:
         """Return how many entries a member has applied fewer than the most advanced one."""

@@ -256,6 +256,11 @@ def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -
     assert "stores_damaged" in kinds(member(1, damaged()), member(2, empty))
 
 
+def test_last_whole_store_may_not_fail() -> None:
+    readings = [Reading(NOW, (member(1), member(2, second), member(3, damaged()))) for second in ("", damaged())]
+    assert [each.failures_tolerated for each in readings] == [1, 0]
+
+
 def test_member_without_a_store_that_acknowledges_nothing_counts_for_no_quorum() -> None:
     full = damaged().replace("}", ',acknowledges="false",copy_failure="make room"}')
     reading = Reading(NOW, (member(1), member(2, full), member(3)))
