@@ -5,6 +5,8 @@ leader's whole log; a transfer ends within an election timeout. `transfer_immedi
 steps down does not wait for the target's log.
 """
 
+from collections.abc import Collection
+
 from protocol.messages.peer import TimeoutNow
 from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.state import FAR_FUTURE, MemberState
@@ -44,14 +46,14 @@ class LeadershipTransfer:
         """Start a transfer to the most up-to-date follower; False if there is none."""
         return self._state.leading is not None and self.start(self._most_up_to_date_follower())
 
-    def start_to_whole(self) -> bool:
-        """As `start_to_best`, but only to a follower with a whole store."""
+    def start_to_whole(self, without: Collection[MemberId] = ()) -> bool:
+        """As `start_to_best`, but only to a follower with a whole store that is not among `without`."""
         if self._state.leading is None:
             return False
-        target = self._most_up_to_date_follower()
+        target = self._most_up_to_date_follower(without)
         return target != NO_MEMBER and not self._state.is_damaged(target) and self.start(target)
 
-    def _most_up_to_date_follower(self) -> MemberId:
+    def _most_up_to_date_follower(self, without: Collection[MemberId] = ()) -> MemberId:
         """Return the active voter with the longest matching log, if possible one with a whole store; or NO_MEMBER."""
         state = self._state
         leading = state.leading
@@ -60,7 +62,8 @@ class LeadershipTransfer:
         best, best_rank = NO_MEMBER, (-1, -1)
         for member, progress in sorted(leading.progress.items()):
             rank = (int(not state.is_damaged(member)), int(progress.matched))
-            if state.configuration.is_voter(member) and progress.replied_since(since) and rank > best_rank:
+            is_eligible = state.configuration.is_voter(member) and member not in without
+            if is_eligible and progress.replied_since(since) and rank > best_rank:
                 best, best_rank = member, rank
         return best
 

@@ -207,6 +207,7 @@ class RaftActor(ActorEffects):
             self.probes,
             self.snapshots,
             self.recovery,
+            self.backup,
         )
         self._trace = RaftTrace(identity)
         self._is_traced = False
@@ -447,7 +448,8 @@ class RaftActor(ActorEffects):
     def _on_applied(self, message: raft_applier.EntriesApplied, core: Raft, now: Millis) -> None:
         core.applied_to(message.applied, now)
 
-    def _on_delayed(self, message: raft_applier.EntriesDelayed, core: Raft, _now: Millis) -> None:
+    def _on_delayed(self, message: raft_applier.EntriesDelayed, core: Raft, now: Millis) -> None:
+        self.backup.on_behind(core.member, message.behind_ms, core, now)
         for member in sorted(core.configuration.members.keys() - {core.member}):
             self.send_peer(member, peer.ApplierBehind(behind_ms=message.behind_ms))
 

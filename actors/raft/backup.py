@@ -28,7 +28,7 @@ from protocol.messages.raft_backup import (
     ReadLog,
 )
 from protocol.timeline import Origin
-from protocol.types import Index, Millis, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -45,6 +45,10 @@ RESTART_MS_MAX: Final = 60_000
 """The pause before the actor starts again doubles with each crash, until one has run for this long."""
 CHECK_MS: Final = 600_000
 """Between two checks that this member sees the backup, if the last one has passed."""
+BEHIND_MS: Final = 1000
+BEHIND_FOR_MS: Final = 3000
+"""A leader whose applier is that far behind for this long hands over, because the backup gets only applied entries."""
+HANDOVER_PAUSE_MS: Final = 30_000
 
 
 class BackupFeed:
@@ -84,6 +88,9 @@ class BackupFeed:
         self._checked = 0
         """The generation of the last check."""
         self._check_at = Millis(0)
+        self._behind: dict[MemberId, tuple[Millis, Millis]] = {}
+        """The first and the last time of the present or last stretch in which a voter's applier was behind."""
+        self._handover_at = Millis(0)
         self._hook = actor.hook("backup", self._end_turn)
         """Planned from the first point on."""
 
@@ -126,6 +133,20 @@ class BackupFeed:
                 self._spawn(now, {"check": generation, "revision": self.points[-1][2]})
         elif term == self.points[-1][1] and now >= self._spawn_at:
             self._spawn(now, {})
+
+    def on_behind(self, member: MemberId, behind_ms: int, core: Raft, now: Millis) -> None:
+        """Note how long entries wait in a voter's applier, and let one that keeps up lead."""
+        if not self.points or behind_ms < BEHIND_MS:
+            return
+        first, last = self._behind.get(member, (now, now))
+        first = first if now - last <= behind_ms else now
+        self._behind[member] = first, now
+        if member != core.member or core.leading is None or now < max(first + BEHIND_FOR_MS, self._handover_at):
+            return
+        slow = [each for each, (_, at) in self._behind.items() if now - at < BEHIND_FOR_MS]
+        if core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=slow):
+            self._handover_at = Millis(now + HANDOVER_PAUSE_MS)
+            self._actor.log("slow_leader_transfers", {"behind_ms": behind_ms})
 
     def finish(self, now: Millis) -> bool:
         """Have the last entries archived, because raft is to stop. Return whether that has ended."""
@@ -236,7 +257,7 @@ class BackupFeed:
         lag_s = None
         if self._term is not None:
             if self._awaited is None or self._awaited[0] <= self._report.restorable:
-                self._awaited = (core.applied, core.now) if core.applied > self._report.restorable else None
+                self._awaited = (core.commit, core.now) if core.commit > self._report.restorable else None
             lag_s = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
         self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | {"lag_s": lag_s})
 
