@@ -346,7 +346,7 @@ def _parts(kind: int, body: bytes) -> Iterator[tuple[int, bytes]]:
     feed = Feed.unpack(body[1:]) if kind == CommandKind.AS_NODE and body[0] == CommandKind.FEED else None
     if feed is not None:
         for entry in feed.entries[:-1]:
-            part = Feed(number=feed.number, position=b"", action="part", entries=[entry], is_timely=feed.is_timely)
+            part = feed.model_copy(update={"position": b"", "action": "part", "entries": [entry], "tables": None})
             yield kind, body[:1] + part.pack()
         body = body[:1] + feed.model_copy(update={"entries": feed.entries[-1:]}).pack()
     yield kind, body

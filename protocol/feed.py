@@ -64,6 +64,8 @@ class Feed(_Packed):
     tables: Tables | None = None
     is_timely: bool = False
     """The source has just applied these entries. Otherwise their revisions get no time."""
+    timely_until_ms: Count = 0
+    """If it is given, that holds only if the feed enters the log by this time of day."""
     skip_to: Count = 0
     """With `end`: the revision at which to go on, with all before it compacted, because the source can have more."""
 

@@ -17,7 +17,7 @@ import structlog
 from actors.feeder import peers
 from actors.feeder.client import LocalClient, NodeUnreachable
 from actors.feeder.comparison import CompactionHashes, compare, is_small
-from actors.feeder.etcd import FENCE_STANDS, EtcdFeeds, is_fenced
+from actors.feeder.etcd import FENCE_STANDS, TIMELY_S, EtcdFeeds, is_fenced
 from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW, Learner
 from actors.feeder.position import Position, SourceProblem, feed_after
 from actors.feeder.settings import FeederSettings, read_settings
@@ -32,6 +32,8 @@ from protocol.feed import SourceState
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk, mapped
 from storage.etcd.requests import AppliedRules
+from storage.wal.end import END_FILE
+from storage.wal.reader import WAL_DIR
 
 TURN_S: Final = 0.05
 REFRESH_S: Final = 0.5
@@ -148,12 +150,15 @@ class EtcdFeeder(Feeder):
         position = Position.of(state)
         if not state.is_following or self.is_needless:
             transport.close()
+            with transport.lock:  # etcd logs tokens, and 3.4 also passwords
+                (LOCKED_DIR / FEEDER_DIR / END_FILE).unlink(missing_ok=True)
+                shutil.rmtree(LOCKED_DIR / FEEDER_DIR / WAL_DIR, ignore_errors=True)
             return REFRESH_S
         if not transport.has_members:
             transport.members = position.members
         with transport.lock:
             first, entries = self._feeds.take(state)
-        self.current_at = self._feeds.current_at
+        self.current_at, until_ms = self._feeds.current_at, int((time.time() + TIMELY_S) * 1000)
         version = transport.version.get("etcdcluster", "").rpartition(".")[0] or position.version
         if transport.learner.problem.endswith(COPY_ANEW) and not position.mismatch:  # it must outlast this process
             feed = feed_after(state, {"mismatch": transport.learner.problem.partition(";")[0]})
@@ -162,7 +167,7 @@ class EtcdFeeder(Feeder):
         elif not (made := self._feeds.make(state, first, entries, time.monotonic())):
             return TURN_S
         else:
-            feed = made
+            feed = made.model_copy(update={"timely_until_ms": until_ms})
         self.state = self.node.feed(feed) or self.node.state()
         return 0 if not entries or not feed.is_timely or Position.of(self.state).index < entries[-1].index else TURN_S
 

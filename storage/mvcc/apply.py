@@ -211,7 +211,7 @@ class CommandHandlers:
             raise ClientError(ErrorCode.FEED_OUTDATED)
         stamps, room = self._stamps, self._room
         stamps.end_entry(self.revision)
-        stamps.is_muted = not feed.is_timely
+        stamps.is_muted = not feed.is_timely or 0 < feed.timely_until_ms < stamps.unix_ms
         try:
             for entry in feed.entries:
                 self._apply_source_entry(entry, origin)

@@ -20,6 +20,7 @@ from protocol.types import ClusterId, Incarnation, LeaseId
 from raft.configuration import Configuration
 from storage.etcd.requests import as_node
 from storage.mvcc.reads import begin_read
+from storage.mvcc.stamps import stamp_of
 from storage.mvcc.status import StatusFields
 from testing.chaos.random_requests.kv_requests import RequestMaker
 from testing.simulator.storage.store_driver import MEMBER
@@ -98,6 +99,16 @@ def test_backup_of_a_copy_restores_a_revision_within_a_feed() -> None:
     standby.follow()
     standby.log()
     assert [standby.restore(revision=each).revision for each in revisions] == revisions
+
+
+@pytest.mark.parametrize("late_ms", [0, 1])
+def test_feed_that_has_waited_for_the_log_gives_its_revisions_no_time(late_ms: int) -> None:
+    standby = Standby(source := World())
+    source.seconds(1)
+    standby.feeds.look(Position.of(standby.state))
+    feed = standby.feeds.make(standby.state, math.inf, is_exact=False)
+    standby.feed(feed.model_copy(update={"is_timely": True, "timely_until_ms": standby.unix_ms - late_ms}))
+    assert (stamp_of(standby.store.engine, source.store.revision) is None) == bool(late_ms)
 
 
 def test_copy_takes_no_time_of_its_own_entries_for_that_of_a_write() -> None:
