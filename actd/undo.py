@@ -110,9 +110,8 @@ class Undo:
         The first change of a key after that moment is the mistake. So a key has changed meanwhile if it has another
         value after several changes, or is new and has a lease, as a lock that somebody holds.
         """
-        await self._choose_present()
         compared = 0
-        async for key, old, now in _joined(self._pairs_at(moment), self._stored_at(self.revision)):
+        async for key, old, now in _joined(self._pairs_at(moment), self._present()):
             if self.only_backup:
                 has_changed = now is not None
             elif now is None or old is None:
@@ -125,8 +124,8 @@ class Undo:
 
     async def plan_revert(self, revision: int) -> None:
         """Plan to revert the changes of one revision. A key has changed meanwhile if that is not its last change."""
-        await self._choose_present()
         changes = await self._changes_of(revision) if revision > 1 else []
+        await self._choose_present()
         self._deleted = {key for key, _, made in changes if made is None}
         changed = await self._changed_after(revision)
         for at in range(0, len(changes), BATCH_KEYS):
@@ -152,7 +151,13 @@ class Undo:
         if batch:
             await self._write(batch)
 
+    async def _present(self) -> _Pairs:
+        await self._choose_present()
+        async for pair in self._stored_at(self.revision):
+            yield pair
+
     async def _choose_present(self) -> None:
+        """Call it when the past is read: a backup can take longer than the cluster keeps a revision."""
         self.revision = self.revision or (await self.client.range(self._range[0])).revision
 
     async def _is_in_history(self, moment: Moment) -> bool:
@@ -180,7 +185,8 @@ class Undo:
                 yield pair
 
     async def _changes_of(self, revision: int) -> list[_Versions]:
-        if await self._is_in_history(revision):
+        # etcd 3.4 drops the deletions of the compacted revision itself.
+        if await self._is_in_history(revision) and await self._is_in_history(revision - 1):
             with contextlib.suppress(Compacted, TimeoutError):
                 return await self._watch(revision)
         both = _joined(self._pairs_at(revision - 1), self._pairs_at(revision))
@@ -258,7 +264,12 @@ class Undo:
             action, key, value, lease, replaces = batch[0]
             if len(batch) > 1 or _revision_of(await self.client.get(key)) != replaces:
                 return False
-            await (self.client.delete(key) if action == "delete" else self.client.put(key, value, lease=lease))
+            try:
+                await (self.client.delete(key) if action == "delete" else self.client.put(key, value, lease=lease))
+            except TooLarge as error:
+                remedy = "raise --max-key-bytes or --max-request-bytes of the members"
+                error.args = (f"the key that begins with {key[:60]!r} is too large to be written again; {remedy}",)
+                raise
             return True
 
 
