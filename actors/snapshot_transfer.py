@@ -21,7 +21,6 @@ from typing import Final, cast
 
 import google_crc32c
 
-from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
@@ -34,6 +33,7 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile
 from storage.engine.engine import Engine
+from storage.kept_data import KEPT_DIR
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import PARTIAL_SUFFIX, STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
 
@@ -289,6 +289,7 @@ class SnapshotReceiver:
         self.spare_bytes: Callable[[], int] = disk.free_bytes
         """As `Volumes.spare_bytes`; set by the process."""
         self._sender = cast("MemberId", arguments["sender"])
+        self._is_repair = bool(arguments.get("is_repair"))
         self._transfer = cast("int", arguments["transfer"])
         self._snapshot = str(arguments["name"])
         self._index = cast("Index", arguments["index"])
@@ -337,7 +338,8 @@ class SnapshotReceiver:
         self._delete_partial()
         self._disk.remove_tree(stage_path(self._snapshot))
         needed, free = sum(size for _, size, _ in self._files), self._disk.free_bytes()
-        if self._disk.exists(UNREADABLE_FILE):  # that store is kept, so the alarm NOSPACE would follow and last
+        # Damaged data is kept, so the alarm NOSPACE would follow and last.
+        if self._is_repair or any(map(KEPT_DIR.fullmatch, self._disk.list(""))):
             free = max(0, min(free, self.spare_bytes()))
         if needed > free:
             raise DiskFailed(f"the snapshot has {needed} bytes, and the disk only {free} free ones: make room")

@@ -120,7 +120,8 @@ def _earlier_revision(store: MvccStore, entries: Sequence[Entry], after: int) ->
     doubt, revision = last_doubt(store.engine), int(store.revision)
     while (stamp := stamp_of(store.engine, revision)) is not None and stamp.unix_ms > shared_ms:
         revision = stamp.first - 1
-    is_doubtful = doubt is not None and doubt.until_ms >= shared_ms
+    is_own_gap = doubt is not None and doubt.last < doubt.first and doubt.after_ms <= shared_ms  # that of the recovery
+    is_doubtful = doubt is not None and doubt.until_ms >= shared_ms and not is_own_gap
     is_timed = not is_doubtful and 0 < shared_ms < (time_of(later) or 0) and shared_ms <= store.unix_ms
     # A restore begins the log, at a revision that has no time.
     oldest = stamp_of(store.engine, revision + 1)

@@ -126,7 +126,8 @@ class Repairs:
             return "wait", "a person: the only voter is not at its address, so it may be a drill (`member update`)"
         is_empty_and_awaited = request.damage == Damage.EMPTY.value and member in committed.returning
         if is_empty_and_awaited and not record.is_allowed and self._is_contested():
-            return "wait", "the other members of its timeline, which have not left it (`actd timeline show`)"
+            waits_for = "the other members of its timeline, which have not left it (`actd timeline show`)"
+            return "wait", f"{waits_for}; if its data is really gone, run `actdctl repair allow {member:x}`"
         # Its settings can be older than the table, so they count only if it gets no answers.
         if is_unreached and member in committed.returning and request.old_store == record.store != NO_STORE:
             peer_urls = moved_urls(record, parse_peer_urls(request.peer_urls) or ())
@@ -162,9 +163,9 @@ class Repairs:
         record = core.configuration.members.get(member)
         if record is None:
             return (
-                "a person, because this cluster was recovered at another address, or its old timeline has served "
-                "beside it. If a volume is not mounted, mount it. If that cluster is the right one, run "
-                f"`actdctl repair allow {member:x}` there"
+                "a person, because this cluster was recovered at another address and may be a drill, or its old "
+                "timeline has served beside it. If a volume is not mounted, mount it. If that cluster is the right "
+                f"one, run `actdctl repair allow {member:x}` there"
             )
         if not record.is_held:
             self._actor.log("repair_held", {"member": f"{member:x}"})

@@ -284,7 +284,7 @@ class SnapshotScheduler:
             self._actor.log("snapshot_offered", {"peer": f"{sender:x}", "index": offer.index, "name": offer.name})
             self._offer = offer
             arguments = offer.model_dump(exclude={"files"}) | self._addresses.address_of(core, sender)
-            arguments["sender"] = sender
+            arguments |= {"sender": sender, "is_repair": core.wants_store}
             self._actor.emit(SpawnHelper("snapshot_receiver", arguments))
 
     def on_receiver_started(self) -> None:

@@ -110,7 +110,9 @@ def add_missing(world: TimelineWorld, leader: Site) -> None:
     Also allow the repairs that wait for a person.
     """
     configuration = world.logs.configurations.latest(leader.node.name)
-    for member in configuration.held():
+    advice = " ".join(site.waits_for for site in world.sites)
+    named = {member: record for member, record in configuration.awaited().items() if f"allow {member:x}" in advice}
+    for member in configuration.held() | named:
         request_change(leader.node, MemberChange(ChangeKind.ALLOW_REPAIR, member))
     known = [record.peer_urls for record in (configuration.members | configuration.returning).values()]
     if missing := [site.node.peer_urls for site in world.sites if site.node.peer_urls not in known]:

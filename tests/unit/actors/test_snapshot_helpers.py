@@ -239,8 +239,7 @@ def test_snapshot_that_does_not_fit_the_disk_is_refused_before_its_first_chunk()
 
 def test_copy_beside_a_damaged_store_leaves_the_room_on_which_the_alarm_rests() -> None:
     transfer = Transfer()
-    transfer.to_disk.make_dir("store")
-    transfer.to_disk.open("store/UNREADABLE", create=True).close()
+    transfer.to_disk.make_dir("damaged.1")
     transfer.accept(transfer.offered())
     assert "make room" in transfer.halts[0].reason
 
