@@ -297,6 +297,7 @@ def verify(
     generation: Chosen = None,
     every_copy: Annotated[bool, typer.Option("--all", help="check all full copies, not only the last two")] = False,
     directory: Annotated[Path | None, typer.Option(help="has room for the store; by default TMPDIR")] = None,
+    reaches: Annotated[int, typer.Option(help="fail if the backup ends before this revision")] = 0,
 ) -> None:
     """Restore into a temporary directory, and compare the hashes with those that the cluster has recorded.
 
@@ -305,6 +306,8 @@ def verify(
     source = Source(url, END, identity, generation)
     with tempfile.TemporaryDirectory(prefix="actd-backup-", dir=directory) as work:
         end = source.verify(Path(work), every_copy=every_copy)
+    if end.revision < reaches:
+        raise ArchiveError(f"the files here end with {point_text(end)}, and lack revision {reaches}; make a new copy")
     typer.echo(f"verified: the hashes are those of the cluster, and the log leads to {point_text(end)}")
 
 

@@ -66,10 +66,16 @@ def verify(
     identity: Annotated[list[Path] | None, typer.Option(help="file with the key of an encrypted backup")] = None,
     every_copy: Annotated[bool, typer.Option("--all", help="check all full copies, not only the last two")] = False,
 ) -> None:
-    """Restore into a temporary directory in TMPDIR, and compare the hashes with those of the cluster."""
-    state, _ = _backup_of(connection)
+    """Restore into a temporary directory in TMPDIR, and compare the hashes with those of the cluster.
+
+    The exit code is 1 if they are right, but `status` has a finding, such as that the backup is late.
+    """
+    state, findings = _backup_of(connection)
     with server_module("commands.backup") as backup:
-        backup.verify(state.url, identity=identity, generation=_generation(state), every_copy=every_copy)
+        backup.verify(state.url, identity, _generation(state), every_copy, reaches=state.to_revision or 0)
+    for finding in findings:
+        print_finding(finding)
+    raise typer.Exit(Exit.NO if findings else Exit.OK)
 
 
 @app.command()
