@@ -178,6 +178,21 @@ def test_restart_during_a_dispute_and_a_disarm_each_compare_the_whole_stores() -
         assert [each.args[:2] for each in propose.mock_calls] == [(CommandKind.HASH_CHECK, encode_hash_check(None))]
 
 
+@pytest.mark.parametrize(("crc", "is_repeated"), [(1, False), (2, True), (None, True)])
+def test_member_that_forgets_a_complete_check_or_its_result_gets_another(crc: int | None, is_repeated: bool) -> None:
+    gateway = make_core()
+    lead(gateway, 1)
+    gateway.members = (*MEMBERS, view(third := MemberId(77), "third"))
+    for member, found in ((ME, 1), (OTHER, 1), (third, crc)):
+        if found is not None:
+            tell(gateway, "applier", MemberHashLogged(hash=MemberHash(Index(4), member, found, member, True)))
+    for number in (9, 10):
+        log(gateway, number, third, 5)
+    assert [proposed(each) for each in turn(gateway)] == [
+        [(CommandKind.HASH_CHECK, encode_hash_check(None))]
+    ] * is_repeated
+
+
 def test_compaction_during_a_check_does_not_change_its_hash() -> None:
     driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
     for number in range(20):

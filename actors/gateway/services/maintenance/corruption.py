@@ -39,6 +39,8 @@ REPEAT_FACTOR_MAX: Final = 20
 MISSED_CHECKS_MAX: Final = 3
 """Then a follower starts one itself: a store that wrongly skips the leader's batches skips its checks too."""
 COMPUTING_MS_MAX: Final = 3_600_000
+REPETITIONS_MAX: Final = 3
+"""Of complete checks between two scrubs, for members that have not agreed in the last one."""
 COMPARISONS_MAX: Final = 64
 """Of each kind. The hash of a slow member comes when the others have ended later checks."""
 
@@ -84,6 +86,7 @@ class HashComparison:
         self.found: dict[MemberId, MemberHash] = {}
         self.is_settled = False
         """Whether this member has acted on it."""
+        self.is_repeated = False
 
     def sides(self) -> list[list[MemberHash]]:
         """Return the hashes, grouped by their value; those of inconsistent stores are left out."""
@@ -146,7 +149,7 @@ class HashChecks:
         self._interval_ms = core.config.storage.hash_check_interval_ms
         self._alarms: tuple[tuple[int, MemberId], ...] = ()
         self._size = HashCheckSize()
-        self._missed = 0
+        self._missed = self._repetitions = 0
         self._compared_at: Millis | None = None
         """When the log has last brought the hash of a whole store."""
         self._partial: dict[Index, HashComparison] = {}
@@ -170,11 +173,12 @@ class HashChecks:
         core.on_restart.append(lambda _message: self._on_copy(self._copied_at))
 
     def _on_progress(self, message: StoreProgressed) -> None:
-        if self._alarms and all(kind != rpc.CORRUPT for kind, _ in message.alarms):
+        before = [member for kind, member in self._alarms if kind == rpc.CORRUPT]
+        now = [member for kind, member in message.alarms if kind == rpc.CORRUPT]
+        if before and not now:
             self._show_dispute([])
-        # Only equal hashes end a dispute: neither a disarm does, nor a restart, which forgets the sides.
-        dispute = rpc.CORRUPT, NO_MEMBER
-        if (dispute in self._alarms) != (dispute in message.alarms) and not self._disputing:
+        # Only equal hashes end a difference: neither a disarm does, nor a restart, which forgets the sides.
+        if bool(before) != bool(now) and not self._disputing and (before or NO_MEMBER in now):
             self._compare()
         self._alarms = message.alarms
         if self._interval_ms and self._timer.due is None:
@@ -204,7 +208,7 @@ class HashChecks:
 
     def _on_scrubbed(self, _message: StoreScrubbed) -> None:
         """Compare everything about as often: the parts have no rights and leases, and can fall behind the writes."""
-        core, last = self._core, self._compared_at
+        core, last, self._repetitions = self._core, self._compared_at, 0
         is_due = last is None or core.scheduler.now - last > core.config.storage.scrub_interval_ms // 2
         if is_due and len(core.members) > 1:
             self._compare()
@@ -278,6 +282,8 @@ class HashChecks:
             del recent[min(recent)]
         if logged.is_complete and core.watermark.is_caught_up:
             self._compared_at = core.scheduler.now
+        elif core.watermark.is_caught_up:
+            self._repeat_if_dropped(logged)
         comparison.found[logged.member] = logged
         own, voters = core.identity.member, self._voters()
         self._note_difference(comparison, voters, is_complete=logged.is_complete)
@@ -288,6 +294,15 @@ class HashChecks:
             self._act(comparison, verdict)
         elif logged.is_complete and self._copied_at is not None and comparison.verifies(own, voters):
             self._tell_applier(comparison, "verified")
+
+    def _repeat_if_dropped(self, part: MemberHash) -> None:
+        """Compare again if a member has gone on to later checks without having agreed: a restart makes it forget."""
+        last = self._complete[max(self._complete)]
+        has_agreed = last.found.get(part.member) in max(last.sides(), key=len, default=[])
+        is_known = last.is_repeated or rpc.CORRUPT in [kind for kind, _ in self._alarms]
+        if 0 < last.number < part.number and not has_agreed and not is_known and self._repetitions < REPETITIONS_MAX:
+            last.is_repeated, self._repetitions = True, self._repetitions + 1
+            self._compare()
 
     def _voters(self) -> list[MemberId]:
         """Return those with a store: a member that was added and has never started has none, and no name."""
