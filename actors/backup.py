@@ -778,6 +778,11 @@ class BackupActor:
             self._rest_until = self._now + patience_ms
             while self._now < self._rest_until + self._pace.upload_ms and not _is_confirmed(self._member, hashes):
                 yield SOON_MS
+            until = self._now + WITNESS_PATIENCE * (self._now - began)
+            while _lacks_own(self._member, hashes):
+                if self._now >= until:
+                    raise ArchiveError("this member has not compared its store as the others have; let another lead")
+                yield SOON_MS
             while self._stop_at is not None:  # it can have been deposed for these very hashes, and repaired since
                 yield SOON_MS
         finally:
@@ -886,6 +891,12 @@ def _complete_hashes(entries: list[Entry]) -> list[MemberHash]:
 def _compared(member: MemberId, hashes: list[MemberHash]) -> list[tuple[MemberHash, MemberHash]]:
     """Return each hash of `member` with each one of the same check, itself among them."""
     return [(own, each) for own in hashes if own.member == member for each in hashes if each.number == own.number]
+
+
+def _lacks_own(member: MemberId, hashes: list[MemberHash]) -> bool:
+    """Whether witnesses have answered, but only in checks without a hash of `member`."""
+    is_compared = any(each.member != member for _, each in _compared(member, hashes))
+    return not is_compared and any(each.member != member for each in hashes)
 
 
 def _is_confirmed(member: MemberId, hashes: list[MemberHash]) -> bool:

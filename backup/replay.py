@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged
-from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target, point_text
+from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import CommandKind, Origin, decode_kinds_and_bodies, encode_batch
 from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has_doubtful_time, time_of, with_time_of
@@ -194,7 +194,7 @@ class Replay:
                         stop.latest_ms = min(later_ms, *(each.last.unix_ms for each, _ in parts[at:]))
                         if part.last.index > store.applied:
                             if not self._apply(store, history, part, self._archive.entries(log, part, data), stop):
-                                return
+                                return stop.check_agreed(history)
                             self.on_progress(part.size)
             except FileDamaged:  # or it was merged meanwhile
                 history = self._history(history.generation)
@@ -202,6 +202,7 @@ class Replay:
                     raise
         if to.unix_ms is not None:
             raise history.refusal_of(to, Point.of(store.state()))
+        return stop.check_agreed(history)
 
     def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: "_Stop") -> bool:
         """Apply the entries of one file; return whether the target is after them."""
@@ -227,8 +228,7 @@ class Replay:
                         return False
             except (Corruption, InvariantViolation) as error:
                 raise history.refusal(before, f"{part.name}: {str(error).partition(';')[0]}") from error
-        if store.revision != part.last.revision:
-            raise ArchiveError(f"{part.name}: leads to {point_text(Point.of(store.state()))}, unlike in the cluster")
+        stop.compare(part)
         if _has_arrived(store, to):
             return False
         store.take_hash_checks()
@@ -241,17 +241,34 @@ class Replay:
 
 
 class _Stop:
-    """Finds the entry before which the restore of a time ends."""
+    """Finds the entry before which the restore of a time ends, and whether a restore may end where it is."""
 
     def __init__(self, store: MvccStore, to: Target) -> None:
         self._store, self.to = store, to
         self.last_entry: Entry | None = None
         """Of the previous file. The next one can have it too."""
+        self._agreed = Point.of(store.state())
+        self._differing: LogFile | None = None
         self.latest_ms = 0
         """The earliest time of a point from the present file on. An entry that is later has a wrong time."""
         doubt = last_doubt(store.engine) if store.doubts % 2 else None
         sure = store.revision if doubt is None else min(store.revision, doubt.first - 1)
         self._sure_revision = sure if store.unix_ms <= (to.unix_ms or 0) else 1
+
+    def compare(self, file: LogFile) -> None:
+        """Compare the store with the name of the file that it has just applied.
+
+        That is the word of one leader, whose own store can have been the wrong one. A later leader decides.
+        """
+        if self._store.revision != file.last.revision:
+            self._differing = self._differing or file
+        elif self._differing is None or file.last.term > self._differing.last.term:
+            self._agreed, self._differing = file.last, None
+
+    def check_agreed(self, history: History) -> None:
+        if self._differing is not None:
+            problem = f"{self._differing.name}: leads to another revision, unlike in the cluster"
+            raise history.refusal(self._agreed, problem)
 
     def is_before(self, entry: Entry) -> bool:
         """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""

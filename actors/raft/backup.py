@@ -48,7 +48,7 @@ CHECK_MS: Final = 600_000
 BEHIND_MS: Final = 1000
 BEHIND_FOR_MS: Final = 3000
 """A leader whose applier is that far behind for this long hands over, because the backup gets only applied entries."""
-HANDOVER_PAUSE_MS: Final = 30_000
+AWAITED_MAX: Final = 3600
 
 
 class BackupFeed:
@@ -81,8 +81,8 @@ class BackupFeed:
         self._spawned_at = self._spawn_at = Millis(0)
         self._pause_ms = 0
         self._report = BackupReported(restorable=0, progress={})
-        self._awaited: tuple[int, Millis] | None = None
-        """An index that the backup lacks, and since when."""
+        self._awaited: deque[tuple[int, Millis]] = deque()
+        """Indexes that the backup lacks, each with the time since which it does."""
         self._is_check = False
         """The running actor only checks."""
         self._checked = 0
@@ -115,7 +115,7 @@ class BackupFeed:
         term = core.term if core.leading is not None else None
         self._is_owed = self._term is not None and (not self._name or self._is_check)
         if term != self._term:
-            self._term, self._awaited, self._last_led = term, None, term or self._last_led
+            self._term, self._awaited, self._last_led = term, deque(), term or self._last_led
             self._began_old = self._began_old if term is None else core.version < V0_4
             self._report = BackupReported(restorable=0, progress={})
             core.backup_needs_after = core.log.mark.index
@@ -145,7 +145,7 @@ class BackupFeed:
             return
         slow = [each for each, (_, at) in self._behind.items() if now - at < BEHIND_FOR_MS]
         if core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=slow):
-            self._handover_at = Millis(now + HANDOVER_PAUSE_MS)
+            self._handover_at = Millis(now + BEHIND_FOR_MS)
             self._actor.log("slow_leader_transfers", {"behind_ms": behind_ms})
 
     def finish(self, now: Millis) -> bool:
@@ -256,9 +256,12 @@ class BackupFeed:
     def measure(self, core: Raft) -> None:
         lag_s = None
         if self._term is not None:
-            if self._awaited is None or self._awaited[0] <= self._report.restorable:
-                self._awaited = (core.commit, core.now) if core.commit > self._report.restorable else None
-            lag_s = (core.now - self._awaited[1]) // 1000 if self._awaited else 0
+            awaited = self._awaited
+            if not awaited or awaited[-1][0] < core.commit:
+                awaited.append((core.commit, awaited.pop()[1] if len(awaited) == AWAITED_MAX else core.now))
+            while awaited and awaited[0][0] <= self._report.restorable:
+                awaited.popleft()
+            lag_s = (core.now - awaited[0][1]) // 1000 if awaited else 0
         self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | {"lag_s": lag_s})
 
 

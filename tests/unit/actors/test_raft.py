@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
@@ -19,7 +20,7 @@ from protocol.errors import ErrorCode, InvariantViolation
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_wal
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.messages.raft_backup import LogRead, PointApplied, ReadLog
+from protocol.messages.raft_backup import BackupReported, LogRead, PointApplied, ReadLog
 from protocol.node import InitialMember, NodeIdentity
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.configuration import founding_configuration
@@ -508,6 +509,18 @@ def test_leader_whose_store_holds_the_backup_up_hands_over_to_one_that_keeps_up(
         for member in (*also_slow, core.member):
             driver.actor.backup.on_behind(member, 2000, core, Millis(core.now + 1000 * second))
     assert core.transfer.target == target
+
+
+@pytest.mark.sources
+def test_lag_of_the_backup_is_the_age_of_the_oldest_commit_that_it_lacks(driver: RaftDriver) -> None:
+    driver.lead()
+    driver.turn(PointApplied(point=(1, driver.actor.core.term, 1, 0, 0)))
+    lags = []
+    for second in range(10):
+        driver.turn(BackupReported(restorable=100 + second - 3, progress={}))
+        driver.actor.backup.measure(SimpleNamespace(commit=100 + second, now=1000 * second))
+        lags.append(driver.actor.metrics.status.backup.lag_s)
+    assert lags[2:] == [2] * 8
 
 
 def test_stop_of_a_follower_is_immediate(driver: RaftDriver) -> None:

@@ -94,6 +94,19 @@ def test_each_index_and_time_restores_keys_leases_and_users() -> None:
     assert world.replay().verify(GENERATION, every_copy=True) == world.point
 
 
+def test_wrong_revision_of_one_leader_spoils_only_the_moments_until_the_next_leader() -> None:
+    world = World()
+    world.put(b"swapped")
+    world.archive.write_log(world.generation, world.entries[-1:], world.point._replace(revision=2))
+    world.archived += 1
+    world.seconds(1)
+    with pytest.raises(ArchiveError, match=r"unlike in the cluster.*--to entry:"):
+        world.restore()
+    world.term += 1
+    world.seconds(1)
+    assert hash_of(world.restore()) == world.hash
+
+
 def test_a_restore_ends_between_the_revisions_of_one_entry_and_skips_duplicates() -> None:
     world = World()
     for lease in (1, 2):

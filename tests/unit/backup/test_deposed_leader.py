@@ -8,7 +8,7 @@ from itertools import pairwise
 import pyrage
 import pytest
 
-from actors.backup import SOON_MS, BackupActor, Pace
+from actors.backup import SOON_MS, BackupActor, Pace, _lacks_own
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
@@ -16,7 +16,7 @@ from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from backup.succession import BEAT_MS
 from config.backup import BackupConfig
-from protocol.entries import Entry, EntryKind
+from protocol.entries import Entry, EntryKind, MemberHash
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
@@ -94,6 +94,14 @@ def test_deposed_leader_no_longer_proposes_its_generation() -> None:
     effects = leader.run(5000, StopActor())
     assert isinstance(effects[-1], Halt)
     assert not begins_generation(effects)
+
+
+@pytest.mark.parametrize(
+    ("logged", "waits"),
+    [((), False), (((5, 1),), False), (((5, 2),), True), (((4, 1), (5, 2)), True), (((5, 2), (5, 1)), False)],
+)
+def test_copy_waits_for_the_own_hash_of_a_check_that_others_have_answered(logged: tuple, waits: bool) -> None:
+    assert _lacks_own(MemberId(1), [MemberHash(number, member, 7) for number, member in logged]) == waits
 
 
 def test_only_voter_begins_its_generation_also_at_a_stop() -> None:
