@@ -33,7 +33,6 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile
 from storage.engine.engine import Engine
-from storage.kept_data import KEPT_DIR
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import PARTIAL_SUFFIX, STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
 
@@ -338,11 +337,10 @@ class SnapshotReceiver:
         self._delete_partial()
         self._disk.remove_tree(stage_path(self._snapshot))
         needed, free = sum(size for _, size, _ in self._files), self._disk.free_bytes()
-        # Damaged data is kept, so the alarm NOSPACE would follow and last.
-        if self._is_repair or any(map(KEPT_DIR.fullmatch, self._disk.list(""))):
+        if self._is_repair:  # the damaged data is kept, so the alarm NOSPACE would follow and last
             free = max(0, min(free, self.spare_bytes()))
         if needed > free:
-            raise DiskFailed(f"the snapshot has {needed} bytes, and the disk only {free} free ones: make room")
+            raise DiskFailed(f"the snapshot has {needed} bytes, and the disk has room for {free}: make room")
         self._disk.make_dir(partial_path(self._snapshot))
 
     def _delete_partial(self) -> None:

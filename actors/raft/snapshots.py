@@ -284,7 +284,9 @@ class SnapshotScheduler:
             self._actor.log("snapshot_offered", {"peer": f"{sender:x}", "index": offer.index, "name": offer.name})
             self._offer = offer
             arguments = offer.model_dump(exclude={"files"}) | self._addresses.address_of(core, sender)
-            arguments |= {"sender": sender, "is_repair": core.wants_store}
+            repair = self._actor.identity.repair
+            is_repair = core.wants_store or (core.applied == 0 and repair is not None and bool(repair.kept))
+            arguments |= {"sender": sender, "is_repair": is_repair}
             self._actor.emit(SpawnHelper("snapshot_receiver", arguments))
 
     def on_receiver_started(self) -> None:

@@ -72,11 +72,14 @@ class Transfer:
                     return message
         raise AssertionError("the sender makes no offer")
 
-    def accept(self, offer: peer.OfferSnapshot, **changes: Any) -> list[Message]:
+    def accept(self, offer: peer.OfferSnapshot, *, is_repair: bool = False, **changes: Any) -> list[Message]:
         """Start a receiver for the offer, as raft does; return its messages."""
         offer = offer.model_copy(update=changes)
         self.receiver = SnapshotReceiver(
-            identity(FOLLOWER), self.to_disk, lambda _path: self.copy, {**offer.model_dump(), "sender": LEADER}
+            identity(FOLLOWER),
+            self.to_disk,
+            lambda _path: self.copy,
+            {**offer.model_dump(), "sender": LEADER, "is_repair": is_repair},
         )
         self.receiver.spare_bytes = lambda: CHUNK_BYTES
         assert self.receiver.start(self.now) == []
@@ -239,8 +242,7 @@ def test_snapshot_that_does_not_fit_the_disk_is_refused_before_its_first_chunk()
 
 def test_copy_beside_a_damaged_store_leaves_the_room_on_which_the_alarm_rests() -> None:
     transfer = Transfer()
-    transfer.to_disk.make_dir("damaged.1")
-    transfer.accept(transfer.offered())
+    transfer.accept(transfer.offered(), is_repair=True)
     assert "make room" in transfer.halts[0].reason
 
 
