@@ -20,7 +20,7 @@ from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
 from backup.archive import clusters_of
 from backup.bucket import BucketFailed, open_bucket
-from commands.backup import END, Chosen, Identities, Source, To, revision_by_clock
+from commands.backup import END, Chosen, Identities, Source, To
 from commands.command import Command
 from commands.node import resolve
 from commands.pki import console
@@ -62,7 +62,7 @@ def write_first_data(node: NodeDirectory, source: Source | Path | None) -> None:
     if source is not None:
         new = NewNode(first.config, first.node.name, first.founding, node.data)
         if isinstance(source, Path):
-            restore_from_file(source, [new], revision_by_clock(0, 0), mark_compacted=True, skip=False)
+            restore_from_file(source, [new], None, mark_compacted=True, skip=False)
             has_authentication, _ = auth_state_in(BoltFile(mapped(source)))
         else:
             restore_moment(source, new, None, dry_run=False)

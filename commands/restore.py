@@ -40,7 +40,7 @@ from backup.names import Generation, Point
 from backup.reading import open_archive
 from backup.replay import finish, store_hash_slices
 from backup.succession import Claim, await_claim, renewing
-from commands.backup import END, Chosen, Identities, Source, To
+from commands.backup import END, Chosen, Identities, Source, To, revision_by_clock
 from commands.command import Command
 from config.cluster import ClusterConfig, StorageConfig
 from config.flags.sources import read_settings
@@ -68,6 +68,7 @@ from storage.snapshot_file import (
     StoreBuilder,
     cluster_version_in,
     commit_in,
+    compacted_in,
     content_crc,
     etcd_file,
     highest_time_in,
@@ -409,13 +410,19 @@ def summary(store: RestoredStore) -> str:
     )
 
 
-def restore_from_file(snapshot: Path, nodes: list[NewNode], bump: int, *, mark_compacted: bool, skip: bool) -> None:
+def restore_from_file(
+    snapshot: Path, nodes: list[NewNode], bump: int | None, *, mark_compacted: bool, skip: bool
+) -> None:
+    """Make the directories of `nodes`. Without a `bump` the revision follows the clock, as from a backup."""
     with snapshot.open("rb") as opened:
         if not snapshot.stat().st_size:
             raise Corruption(f"{snapshot}: is empty, or a pipe; give a file that `actdctl snapshot` has written")
         # The map is not closed: that fails as long as an exception refers to a view of it.
         data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     file = BoltFile(check_digest(data, skip=skip))
+    if bump is None:
+        inherited = compacted_in(file)  # an earlier restore has added the clock already
+        bump = revision_by_clock(inherited, time.time_ns() // 1_000_000) - inherited
     for node in nodes:
         with restoring(node.data_dir) as target:
             directory = DataDirectory(target, node.config, node.name, node.founding)
