@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import typer
 
 from actd import AsyncClient, Client, CurveKeys
+from actd.ctl.server import server_module
 from actd.endpoints import ENDPOINTS_VARIABLE, default_directory, endpoints_in
 from protocol.durations import duration_s
 
@@ -132,22 +133,33 @@ def _connection(
 
 
 def _local_endpoints(directory: Path, known: list[str]) -> str:
-    """Return this machine's node, and then the others if it is at a member's address.
+    """Return this machine's node; if that is a learner or does not run, a member of its timeline.
 
-    A copy of the directory has the credentials and the endpoints of its original's cluster.
+    The `known` endpoints can be those of the cluster from which it was copied, or on the other side of a recovery.
     """
     settings = directory / "actd.yaml"
     found = re.search(r"^advertise-client-urls:\W*([^\s,'\"]+)", settings.read_text(), re.MULTILINE)
-    own = found[1] if found else ""
+    own = urlsplit(found[1] if found else "")
+    if not _is_local(own.hostname or ""):
+        raise typer.BadParameter(
+            f"{settings} advertises no address of this machine, so it can be a copy. If you mean the cluster that it "
+            f"is from, add --endpoints {','.join(known)}"
+        )
+    if own.geturl() in known:
+        with suppress(OSError), socket.create_connection((own.hostname, own.port or 0), timeout=1):
+            return own.geturl()
+    with server_module("commands.pki.directory") as pki:
+        return ",".join(pki.NodeDirectory(directory).other_endpoint() or [own.geturl()])
+
+
+def _is_local(host: str) -> bool:
     with suppress(OSError, ValueError):
-        for family, kind, _, _, address in socket.getaddrinfo(urlsplit(own).hostname or "", 0, type=socket.SOCK_STREAM):
+        for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
             with suppress(OSError), socket.socket(family, kind) as probe:
                 probe.bind(address)
-                return ",".join(dict.fromkeys([own, *known])) if own in known else own
-    raise typer.BadParameter(
-        f"{settings} advertises no address of this machine, so it can be a copy. If you mean the cluster that it is "
-        f"from, add --endpoints {','.join(known)}"
-    )
+                probe.connect(probe.getsockname())  # a machine can be set to bind any address
+                return True
+    return False
 
 
 def _credentials(user: str, password: str) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""What `actdctl` borrows from the package actd-server: the code that reads a backup."""
+"""What `actdctl` borrows from the package actd-server: the code that reads a backup, or a node's directory."""
 
 import importlib
 import sys
@@ -17,7 +17,7 @@ def server_module(name: str) -> Iterator[ModuleType]:
     """Return a context with a module of the server, in which the server's errors become a `Failure`."""
     package = find_spec("actd_server")
     if package is None:
-        raise Failure("to read a backup, install the package actd-server, or run this on a member", Exit.USAGE)
+        raise Failure("install the package actd-server, or run this on a member", Exit.USAGE)
     # Installed, the server's packages are in that folder, and its `protocol` is not the client's copy.
     folders = [each for each in package.submodule_search_locations or () if Path(each, "backup").is_dir()]
     sys.path[:0] = folders

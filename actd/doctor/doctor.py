@@ -161,7 +161,11 @@ class Doctor:
 
 
 def _of_other_timelines(members: Sequence[MemberReading], endpoints: Sequence[str]) -> list[MemberReading]:
-    """Return the members that serve another timeline than all at the endpoints: what they say is of another cluster."""
+    """Return those that serve another timeline than the member which has listed them: they tell of another cluster."""
     serving = [(each, own.timeline) for each in members if each.state.has_leader and (own := each.state.timeline)]
     meant = {timeline for each, timeline in serving if set(each.member.client_urls) & set(endpoints)}
-    return [each for each, timeline in serving if timeline not in meant] if len(meant) == 1 else []
+    if len(meant) == 1:
+        return [each for each, timeline in serving if timeline not in meant]
+    asked = [each for url in endpoints for each in members if each.answers and url in each.member.client_urls]
+    heard = {other.timeline for first in asked[:1] for other in first.state.other_timelines}
+    return [each for each, timeline in serving if timeline in heard]

@@ -196,7 +196,7 @@ def _names(members: Iterable[MemberReading]) -> str:
 def tolerance_text(reading: Reading) -> str:
     """Return a sentence on how many more failures the cluster tolerates."""
     more = reading.failures_tolerated
-    working = f"{sum(map(reading.works, reading.voters))} of {len(reading.voters)} voters work"
+    working = f"{len(reading.working)} of {len(reading.voters)} voters work"
     if more < 0:
         return f"{working}: there is no quorum, so no write is served."
     return f"{working}: the cluster tolerates {more or 'no'} more {'failure' if more == 1 else 'failures'}."

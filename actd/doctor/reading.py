@@ -109,10 +109,19 @@ class Reading:
     def is_joining(self, member: MemberReading) -> bool:
         return member.id in self.newest.joining
 
+    def catches_up(self, member: MemberReading) -> bool:
+        """Return whether it is behind the leader's whole log, and so acknowledges no new write for a while."""
+        return self.leader is not None and member.id in self.leader.state.behind_log
+
+    @property
+    def working(self) -> list[MemberReading]:
+        """The voters on which a write can count."""
+        return [each for each in self.voters if self.works(each) and not self.catches_up(each)]
+
     @property
     def failures_tolerated(self) -> int:
         """How many more voters can fail; negative if there is no quorum. The last whole store is needed too."""
-        working = list(filter(self.works, self.voters))
+        working = self.working
         spare_stores = max(0, sum(not each.state.damage for each in working) - 1)
         return min(len(working) - (len(self.voters) // 2 + 1), spare_stores)
 

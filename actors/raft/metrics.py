@@ -25,6 +25,8 @@ def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId]
     metrics.counters["etcd_server_heartbeat_send_failures_total"] = core.replication.heartbeats_late
     _measure_peers(core, metrics, is_connected)
     _measure_configuration(core, metrics)
+    followers = core.leading.progress.values() if core.leading is not None else ()
+    metrics.status.behind_log = tuple([f"{each.member:x}" for each in followers if each.matched < core.log.mark.index])
 
 
 def _measure_configuration(core: Raft, metrics: ActorMetrics) -> None:

@@ -175,7 +175,6 @@ class NodeDirectory:
         self.root = self.credentials(ROOT)
         self.running: Settings | None = None
         """The flags with which the node was started, if they are known. The file may be changed for the next start."""
-        self._confirmed: list[str] = []
         """Endpoints that have shown to be of this node's cluster."""
 
     def credentials(self, user: str) -> Credentials:
@@ -319,20 +318,28 @@ class NodeDirectory:
 
     def client(self, timeout_s: float) -> Client:
         """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
-        own, known = self.member().client_urls[0], self.root.endpoints()
-        others = [url for url in known if url != own]
-        # They can be of the cluster from which it was copied, and have the same CAs.
-        if others and others != self._confirmed:
-            self._confirmed = others = others if self._is_member_at(others) else []
-        return self._connect([own, *others] if own in known else [*others, own], timeout_s)
+        own, other = self.member().client_urls[0], self.other_endpoint()
+        return self._connect([own, *other] if own in self.root.endpoints() else [*other, own], timeout_s)
 
-    def _is_member_at(self, urls: Sequence[str]) -> bool:
-        with suppress(ActdError), self._connect(urls, ASKING_S) as client:
-            listed = {url for each in client.members(linearizable=False) for url in each.peer_urls}
-            theirs = [int(shown.timeline, 16)] if (shown := client.member_status().timeline) else []
-            own = read_timeline(self.data) if self.has_data else NO_TIMELINE
-            return not listed.isdisjoint(self.member().peer_urls) and all(may_be_same(own, each) for each in theirs)
-        return False
+    def other_endpoint(self) -> list[str]:
+        """Return the endpoint of another voter that has this node's timeline and lists it, if one answers.
+
+        The others can be of the cluster from which it was copied, or across a recovery, and have the same CAs.
+        """
+        member, own = self.member(), read_timeline(self.data) if self.has_data else NO_TIMELINE
+        urls, without_leader = [url for url in self.root.endpoints() if url not in member.client_urls], list[str]()
+        with suppress(ActdError):
+            while urls:
+                with self._connect(urls, ASKING_S) as client:
+                    members, status = client.members(linearizable=False), client.member_status()
+                at = [url for each in members if f"{each.id:x}" == status.id for url in each.client_urls if url in urls]
+                is_listed = any(url in member.peer_urls for each in members for url in each.peer_urls)
+                if at and is_listed and may_be_same(own, int(status.timeline.timeline, 16) if status.timeline else 0):
+                    if status.has_leader:
+                        return at
+                    without_leader = at
+                urls.remove((at or urls)[0])
+        return without_leader
 
     def _connect(self, urls: Sequence[str], timeout_s: float) -> Client:
         ca, pem, unique = self.root.ca, self.root.certificate, list(dict.fromkeys(urls))

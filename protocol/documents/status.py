@@ -243,6 +243,7 @@ class MemberStatus(EtcdStatus):
     cluster_version: Annotated[ClusterVersion | None, Gauge("actd_cluster_version_info")] = None
     spares: Annotated[tuple[str, ...], Gauge("actd_spare_info", "member")] = ()
     joining: Annotated[tuple[str, ...], Gauge("actd_joining_info", "member")] = ()
+    behind_log: Annotated[tuple[str, ...], Gauge("actd_behind_log_info", "member")] = ()
     links: tuple[Link, ...] = ()
     recent_leader_changes: Annotated[int, Gauge("actd_recent_leader_changes")] = 0
     jumped_time: Annotated[float | None, Gauge("actd_time_jumped_timestamp_seconds")] = None

@@ -256,6 +256,11 @@ def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -
     assert "stores_damaged" in kinds(member(1, damaged()), member(2, empty))
 
 
+def test_voter_that_waits_for_a_snapshot_counts_for_no_quorum() -> None:
+    reading = Reading(NOW, (member(1, 'actd_behind_log_info{member="2"} 1'), member(2), member(3)))
+    assert (reading.failures_tolerated, _role(reading, reading.members[1])) == (0, "catching up")
+
+
 def test_last_whole_store_may_not_fail() -> None:
     readings = [Reading(NOW, (member(1), member(2, second), member(3, damaged()))) for second in ("", damaged())]
     assert [each.failures_tolerated for each in readings] == [1, 0]

@@ -85,6 +85,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
         _G, "The cluster version of actd, and whether the operator holds it.", from_start=False
     ),
     "actd_spare_info": Description(_G, "The learners that are marked as spares.", from_start=False),
+    "actd_behind_log_info": Description(
+        _G, "At the leader: members that need entries which it has cut.", from_start=False
+    ),
     "actd_joining_info": Description(_G, "Members that are listed as voters, but do not vote yet.", from_start=False),
     "etcd_server_leader_changes_seen_total": Description(_C, "Leader changes this member has seen."),
     "etcd_server_proposals_committed_total": Description(_G, "The last committed raft index."),
