@@ -85,7 +85,7 @@ class Replay:
                     if to.unix_ms is not None and store.follows:
                         raise ArchiveError(
                             "the cluster was a read-only copy then, whose writes have arrived later than they were "
-                            "made; give a revision, or use the backup of its source"
+                            "made; give a revision"
                         )
                     if to.revision not in (None, store.revision):
                         raise ArchiveError(

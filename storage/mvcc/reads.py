@@ -183,8 +183,8 @@ def begin_read(
         if kind == ReadKind.REVISION_AT:
             time = decode(Time, body)
             first, last = revisions_at(store.engine, store.state(), time.unix_ms, time.now_ms)
-            if store.follows and last == store.revision:  # the source's next write may be on its way
-                last += 1
+            if store.follows and last == store.revision:  # the source's next writes may be on their way
+                last = 0
             return 0, encode(RevisionAt(revision=last) if first == last else RevisionAt(between=(first, last)))
         if kind in _PERMISSIONS:
             return 0, b""
