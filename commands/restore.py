@@ -422,7 +422,8 @@ def restore_from_file(
     file = BoltFile(check_digest(data, skip=skip))
     if bump is None:
         inherited = compacted_in(file)  # an earlier restore has added the clock already
-        bump = revision_by_clock(inherited, time.time_ns() // 1_000_000) - inherited
+        began_ms = sum(each.unix_ms for each in history_in(file).lineage[-1:])
+        bump = revision_by_clock(inherited, began_ms) - inherited
     for node in nodes:
         with restoring(node.data_dir) as target:
             directory = DataDirectory(target, node.config, node.name, node.founding)

@@ -28,6 +28,7 @@ class RevisionAt(Document):
 
     revision: int | None = None
     between: tuple[int, int] | None = None
+    """The second is 0 if a read-only copy may not have that revision yet."""
 
 
 class ChangesRequest(Document):
