@@ -95,6 +95,11 @@ class Rival:
         self.urls: dict[str, None] = {}
         """Where its members want their answers, if they have shown that they were members here."""
 
+    @property
+    def is_left(self) -> bool:
+        """Whether our timeline has left it. One that is still being founded only has the same flags as an ancestor."""
+        return self.is_vouched and bool(self.comparison.ours) and is_named(self.report.timeline)
+
     def compare_logs(self, core: Raft, *, is_told: bool) -> None:
         """Count all our writes while the report puts the common past in doubt. `is_told`: it says so itself."""
         report, comparison, before = self.report, self.comparison, self.shares_nothing
@@ -267,7 +272,7 @@ class Timelines:
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
-            if rival.is_vouched and rival.comparison.ours and rival.report.has_leader and core.changes.is_idle():
+            if rival.is_left and rival.report.has_leader and core.changes.is_idle():
                 membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
         self._judge(core, now)
         self.echo.wake(core, now, self.is_elsewhere(core))
@@ -464,14 +469,16 @@ class Timelines:
         has_written_since = parting is not None and (
             rival.writes.last_unix_ms > parting.unix_ms - ahead_ms or parting.unix_ms > report.unix_ms + OLDER_BY_MS
         )
+        has_quorum = self._has_quorum(core, now)
+        is_unrelated = parting is None or not (is_named(self.own) or has_quorum)  # a founding that has got stuck
         return Evidence(
-            has_quorum=self._has_quorum(core, now),
+            has_quorum=has_quorum,
             is_removed=rival.is_removed and not rival.comparison.ours,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
             has_gone_on=report.timeline in memory.met or has_written_since,
             is_copy=self._actor.is_mute and memory.is_copy,
-            is_newborn=is_younger and parting is None and (rival.is_vouched or claims_us),
+            is_newborn=is_younger and is_unrelated and (rival.is_vouched or claims_us),
             is_foreign=rival.is_foreign,
         )
 
@@ -560,7 +567,7 @@ class Timelines:
 
     def is_contested(self) -> bool:
         """Whether a timeline that this one has left is still heard. A node without data can belong to either."""
-        return any(each.is_vouched and each.comparison.ours for each in self.rivals.values())
+        return any(each.is_left for each in self.rivals.values())
 
     def views(self) -> tuple[recovery.RivalView, ...]:
         """Return what an operator is shown of each rival."""

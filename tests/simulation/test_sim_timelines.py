@@ -80,3 +80,34 @@ def test_write_that_a_recovery_has_committed_is_marked_when_that_side_gives_up(m
     monkeypatch.setitem(ACCIDENTS, "story", recover_a_leader_with_an_open_write)
     options = Options(nodes=3, faults=frozenset(), ticks=200)
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), timeline_chosen=8)
+
+
+def test_founder_whose_first_entry_is_never_committed_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its timeline has no name yet, so it looks like the parent that the same flags have founded."""
+
+    def found_beside_a_recovery(accidents: Accidents) -> Script:
+        world = accidents._world
+        survivor, *emptied = world.sites
+        cut = accidents._cut_off([survivor], 0)
+        next(cut)
+        for site in emptied:
+            world.excused |= world.keys_of(site)
+            site.replace_directory(None)
+        yield 3
+        yield from recover(world, survivor)
+        for site in emptied:
+            site.come_back()
+        while not any(site.core and site.core.leading for site in emptied):
+            yield 0.0001
+        follower = next(site for site in emptied if not (site.core and site.core.leading))
+        follower.node.lose_power("script")
+        next(cut, None)
+        yield 8
+        (founder,) = set(emptied) - {follower}
+        assert survivor.timeline in (founder.timeline, founder.node.memory.withdrawn_for)
+        world.counts["gave_way"] += 1
+
+    monkeypatch.setitem(ACCIDENTS, "story", found_beside_a_recovery)
+    monkeypatch.setattr("testing.simulator.runs.timelines.GROWN_CHANCE", 0)
+    options = Options(nodes=3, faults=frozenset(), ticks=400)
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), gave_way=2)
