@@ -387,6 +387,12 @@ def _leadership(reading: Reading) -> Iterator[Finding]:
         for each in lacking:
             evidence = f"It runs, but does not hear the leader of the others. {tolerance_text(reading)}"
             yield Finding("cut_off", "bad", f"{each.name} is cut off", evidence, remedy)
+        for each in reading.answering:
+            if each.state.has_leader and not each.refuses_entries and not reading.works(each):
+                evidence = f"It runs and knows a leader, which gets no answer from it. {tolerance_text(reading)}"
+                yield Finding(
+                    "cut_off", "bad", f"{each.name} acknowledges nothing", evidence, "Check its disk and its log."
+                )
     elif sum(each.answers for each in reading.voters) > len(reading.voters) // 2:
         yield Finding("no_leader", "bad", "No leader", f"{_names(lacking)} run, but elect none.", remedy)
 

@@ -261,6 +261,10 @@ def test_voter_that_waits_for_a_snapshot_counts_for_no_quorum() -> None:
     assert (reading.failures_tolerated, _role(reading, reading.members[1])) == (0, "catching up")
 
 
+def test_voter_that_answers_clients_but_not_its_leader_has_a_finding() -> None:
+    assert "cut_off" in kinds(member(1, 'etcd_network_active_peers{Remote="3"} 1'), member(2), member(3))
+
+
 def test_last_whole_store_may_not_fail() -> None:
     readings = [Reading(NOW, (member(1), member(2, second), member(3, damaged()))) for second in ("", damaged())]
     assert [each.failures_tolerated for each in readings] == [1, 0]
