@@ -23,7 +23,7 @@ from backup.archive import Archive, KeyMissing
 from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
-from backup.replay import Replay, finish, store_hash_slices
+from backup.replay import Replay, finish, is_of_copy, store_hash_slices
 from backup.succession import BEAT_MS, BEAT_NAMES
 from config.backup import BackupConfig
 from protocol.commands import CommandKind, decode_batch
@@ -94,6 +94,8 @@ class Pace(NamedTuple):
     """A copy is due after that time, or these entries, or log files of its own size and at least these bytes."""
     first_verification_ms: int = 600_000
     files_per_merge: int = FILES_PER_MERGE
+    has_hash_checks: bool = False
+    """The members compare their stores when they are asked to."""
 
 
 class _Checkpoint(NamedTuple):
@@ -337,7 +339,7 @@ class BackupActor:
             entries += map(_without_secrets, more)
             if self._hashes is not None:
                 self._hashes += _complete_hashes(more)
-            has_writes = bool(entries) and (has_writes or not all(map(is_hash_check, more)))
+            has_writes = bool(entries) and (has_writes or _is_needed(more))
             is_copied = bool(entries) and entries[0].index <= self._copied
             is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
             is_doubt_new = bool(entries) and last.doubts != self._end.doubts  # only a file's name shows that
@@ -763,8 +765,9 @@ class BackupActor:
         return catalog
 
     def _examine(self, path: str) -> Task[_Checkpoint]:
-        """Return what `_describe` does, unless another member contradicts this store. Silent ones prevent no copy.
+        """Return what `_describe` does, unless another member contradicts this store.
 
+        Only a copy that closes a gap goes without the word of another member.
         A wrong value with a valid checksum would stay in the backup after the cluster has repaired it.
         """
         if len(self._about.voters) < 2:
@@ -779,9 +782,9 @@ class BackupActor:
             while self._now < self._rest_until + self._pace.upload_ms and not _is_confirmed(self._member, hashes):
                 yield SOON_MS
             until = self._now + WITNESS_PATIENCE * (self._now - began)
-            while _lacks_own(self._member, hashes):
+            while _awaits_hash(self._member, hashes, needs_witness=self._pace.has_hash_checks and self._is_whole):
                 if self._now >= until:
-                    raise ArchiveError("this member has not compared its store as the others have; let another lead")
+                    raise ArchiveError("the members have not compared their stores in time; it is tried again")
                 yield SOON_MS
             while self._stop_at is not None:  # it can have been deposed for these very hashes, and repaired since
                 yield SOON_MS
@@ -881,6 +884,11 @@ def _without_secrets(entry: Entry) -> Entry:
     return entry._replace(data=replace(configuration, members=members, returning={}).encode())
 
 
+def _is_needed(entries: list[Entry]) -> bool:
+    """Whether a restore needs some of them. Of the hash checks, it reads only that a store was replaced."""
+    return not all(map(is_hash_check, entries)) or any(map(is_of_copy, _complete_hashes(entries)))
+
+
 def _complete_hashes(entries: list[Entry]) -> list[MemberHash]:
     batches = [decode_batch(entry.data) for entry in entries if entry.kind == EntryKind.COMMANDS]
     bodies = [body for batch in batches for kind, body in batch.commands if kind == CommandKind.AS_NODE]
@@ -893,10 +901,10 @@ def _compared(member: MemberId, hashes: list[MemberHash]) -> list[tuple[MemberHa
     return [(own, each) for own in hashes if own.member == member for each in hashes if each.number == own.number]
 
 
-def _lacks_own(member: MemberId, hashes: list[MemberHash]) -> bool:
-    """Whether witnesses have answered, but only in checks without a hash of `member`."""
+def _awaits_hash(member: MemberId, hashes: list[MemberHash], *, needs_witness: bool) -> bool:
+    """Whether no check has the hashes of `member` and of another, although that is needed or others have answered."""
     is_compared = any(each.member != member for _, each in _compared(member, hashes))
-    return not is_compared and any(each.member != member for each in hashes)
+    return not is_compared and (needs_witness or any(each.member != member for each in hashes))
 
 
 def _is_confirmed(member: MemberId, hashes: list[MemberHash]) -> bool:

@@ -93,7 +93,7 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
 
 
 def run_backup(context: ProcessContext) -> int:
-    from actors.backup import BackupActor
+    from actors.backup import BackupActor, Pace
     from backup.archive import THREADS, Archive, read_identities
     from backup.bucket import open_bucket
     from protocol.messages.raft_backup import VERIFIED_SUFFIX
@@ -108,7 +108,8 @@ def run_backup(context: ProcessContext) -> int:
     bucket = open_bucket(config.url, probes=True, must_exist=bool(context.arguments["has_begun"]))
     archive = Archive(bucket, config.recipients, identities, THREADS)
     cluster, member = context.identity.cluster, context.identity.member
-    actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments)
+    pace = Pace(has_hash_checks=context.config.storage.hash_check_interval_ms > 0)
+    actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments, pace)
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 

@@ -14,7 +14,16 @@ from backup.archive import PIECE_BYTES, Archive, FileDamaged
 from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import CommandKind, Origin, decode_kinds_and_bodies, encode_batch
-from protocol.entries import Entry, EntryKind, decode_upkeep, encode_upkeep, has_doubtful_time, time_of, with_time_of
+from protocol.entries import (
+    Entry,
+    EntryKind,
+    MemberHash,
+    decode_upkeep,
+    encode_upkeep,
+    has_doubtful_time,
+    time_of,
+    with_time_of,
+)
 from protocol.errors import Corruption, DiskFailed, InvariantViolation
 from protocol.feed import Feed
 from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
@@ -231,7 +240,6 @@ class Replay:
         stop.compare(part)
         if _has_arrived(store, to):
             return False
-        store.take_hash_checks()
         store.leases.take_ttls()
         store.auth.take_token_changes()
         store.auth.take_restrictions()
@@ -249,6 +257,8 @@ class _Stop:
         """Of the previous file. The next one can have it too."""
         self._agreed = Point.of(store.state())
         self._differing: LogFile | None = None
+        self._was_replaced = False
+        """Since that file, a member has got another store."""
         self.latest_ms = 0
         """The earliest time of a point from the present file on. An entry that is later has a wrong time."""
         doubt = last_doubt(store.engine) if store.doubts % 2 else None
@@ -258,12 +268,15 @@ class _Stop:
     def compare(self, file: LogFile) -> None:
         """Compare the store with the name of the file that it has just applied.
 
-        That is the word of one leader, whose own store can have been the wrong one. A later leader decides.
+        That is the word of one leader, whose own store can have been the wrong one. A later leader decides, if the log
+        shows a repair. Without one it can have the same store, whose revisions meet these by chance.
         """
+        _, hashes = self._store.take_hash_checks()
+        self._was_replaced |= any(is_of_copy(each) for each in hashes)
         if self._store.revision != file.last.revision:
             self._differing = self._differing or file
-        elif self._differing is None or file.last.term > self._differing.last.term:
-            self._agreed, self._differing = file.last, None
+        elif self._differing is None or (self._was_replaced and file.last.term > self._differing.last.term):
+            self._agreed, self._differing, self._was_replaced = file.last, None, False
 
     def check_agreed(self, history: History) -> None:
         if self._differing is not None:
@@ -293,6 +306,10 @@ class _Stop:
             between = f"from {first} to {store.revision}"
             raise ArchiveError(f"the cluster's time was doubtful then; give one of the revisions {between}")
         return True
+
+
+def is_of_copy(found: MemberHash) -> bool:
+    return found.origin not in (NO_MEMBER, found.member)
 
 
 def _differs(entry: Entry, applied: Entry | None, store: MvccStore) -> bool:

@@ -22,11 +22,14 @@ from backup.catalog import ArchiveError, History, Target
 from backup.names import Generation, Point
 from backup.replay import Replay, finish, store_hash_slices
 from config.cluster import StorageConfig
-from protocol.entries import EntryKind, GrantedLease, without_time
+from protocol import commands
+from protocol.commands import CommandKind, encode_batch
+from protocol.entries import EntryKind, GrantedLease, MemberHash, encode_member_hash, without_time
 from protocol.errors import ConfigError, NodeError
 from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
+from storage.etcd.requests import as_node
 from storage.mvcc.records import KV, KV_END
 from storage.mvcc.store import MvccStore
 from testing.simulator.storage.faulty_bucket import MemoryBucket
@@ -94,15 +97,17 @@ def test_each_index_and_time_restores_keys_leases_and_users() -> None:
     assert world.replay().verify(GENERATION, every_copy=True) == world.point
 
 
-def test_wrong_revision_of_one_leader_spoils_only_the_moments_until_the_next_leader() -> None:
+def test_wrong_revision_of_one_leader_spoils_only_the_moments_until_its_repair() -> None:
     world = World()
     world.put(b"swapped")
     world.archive.write_log(world.generation, world.entries[-1:], world.point._replace(revision=2))
     world.archived += 1
+    world.term += 1
     world.seconds(1)
     with pytest.raises(ArchiveError, match=r"unlike in the cluster.*--to entry:"):
         world.restore()
-    world.term += 1
+    of_copy = as_node(CommandKind.MEMBER_HASH, encode_member_hash(MemberHash(1, 7, 0, origin=8, is_complete=True)))
+    world.apply(EntryKind.COMMANDS, encode_batch(commands.Origin(7, 1, 1), of_copy))
     world.seconds(1)
     assert hash_of(world.restore()) == world.hash
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pyrage
 import pytest
 
-from actors.backup import SOON_MS, BackupActor, Pace, _lacks_own
+from actors.backup import SOON_MS, BackupActor, Pace, _awaits_hash
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
@@ -101,7 +101,8 @@ def test_deposed_leader_no_longer_proposes_its_generation() -> None:
     [((), False), (((5, 1),), False), (((5, 2),), True), (((4, 1), (5, 2)), True), (((5, 2), (5, 1)), False)],
 )
 def test_copy_waits_for_the_own_hash_of_a_check_that_others_have_answered(logged: tuple, waits: bool) -> None:
-    assert _lacks_own(MemberId(1), [MemberHash(number, member, 7) for number, member in logged]) == waits
+    awaits = partial(_awaits_hash, MemberId(1), [MemberHash(number, member, 7) for number, member in logged])
+    assert (awaits(needs_witness=False), awaits(needs_witness=True)) == (waits, waits or len(logged) < 2)
 
 
 def test_only_voter_begins_its_generation_also_at_a_stop() -> None:
