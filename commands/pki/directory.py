@@ -26,6 +26,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from actd import ActdError, Client, Member
 from actd.endpoints import endpoints_in
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
+from actors.supervisor.ports import is_locked
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
@@ -325,6 +326,9 @@ class NodeDirectory:
         """Return the endpoint of another voter that has this node's timeline and lists it, if one answers.
 
         The others can be of the cluster from which it was copied, or across a recovery, and have the same CAs.
+
+        Raises:
+            ConfigError: the node does not run here, but that voter hears it.
         """
         member, own = self.member(), read_timeline(self.data) if self.has_data else NO_TIMELINE
         urls, without_leader = [url for url in self.root.endpoints() if url not in member.client_urls], list[str]()
@@ -333,8 +337,10 @@ class NodeDirectory:
                 with self._connect(urls, ASKING_S) as client:
                     members, status = client.members(linearizable=False), client.member_status()
                 at = [url for each in members if f"{each.id:x}" == status.id for url in each.client_urls if url in urls]
-                is_listed = any(url in member.peer_urls for each in members for url in each.peer_urls)
-                if at and is_listed and may_be_same(own, int(status.timeline.timeline, 16) if status.timeline else 0):
+                listed = {f"{each.id:x}" for each in members if set(each.peer_urls) & set(member.peer_urls)}
+                if listed & set(status.active_peers) and self.running is None and not is_locked(self.data):
+                    raise ConfigError(f"{self.path}: is a copy, unless its node has just stopped: the cluster hears it")
+                if at and listed and may_be_same(own, int(status.timeline.timeline, 16) if status.timeline else 0):
                     if status.has_leader:
                         return at
                     without_leader = at
