@@ -19,8 +19,8 @@ from actd.doctor.findings import READ_ONLY, notes, scrub_text, tolerance_text
 from actd.units import size_text
 from protocol.release import describe
 
-SPLITS: Final = ("two_timelines", "two_clusters", "timeline", "diverged", "stores_differ")
-"""The findings with which members that work can give different answers."""
+FAULTS: Final = ("two_timelines", "two_clusters", "timeline", "diverged", "stores_differ", "disk_full", "broken_link")
+"""The findings with which members that work can give different answers, or cannot go on without a further one."""
 PAUSE_S: Final = 2.0
 """Between the two readings of `doctor`: what is over by then is no finding."""
 NOT_AT_ETCD: Final = "links, clocks, elections, free disk space, certificates, users and clients"
@@ -124,7 +124,7 @@ def status(connection: Connection, as_json: Json = False) -> None:
     """Show the members, and how many more failures the cluster tolerates."""
     (reading,), findings = asyncio.run(examine(connection, 1))
     summary = _summary(reading)
-    summary["splits"] = [each.title for each in findings if each.severity == "bad" and each.kind in SPLITS]
+    summary["faults"] = [each.title for each in findings if each.severity == "bad" and each.kind in FAULTS]
     if as_json:
         print_json(summary)
     else:
@@ -144,12 +144,12 @@ def status(connection: Connection, as_json: Json = False) -> None:
         lines += [f"{READ_ONLY}: it follows etcd or a backup."] * summary["is_read_only"]
         lines += [state.text] if (state := backup_state(reading)) else []
         lines += [f"{each.name}: {each.error}" for each in reading.members if each.error]
-        lines += [f"BAD: {title}; see `actdctl doctor`." for title in summary["splits"]]
+        lines += [f"BAD: {title}; see `actdctl doctor`." for title in summary["faults"]]
         for line in (*lines, *map(_story, summary["repairs"])):
             print_line(line)
     is_well = all(each.answers and not each.state.damage for each in reading.members)
     is_well &= all(each["role"] in ("leader", "follower", "learner", "spare") for each in summary["members"])
-    is_well &= not (reading.alarms or summary["splits"])
+    is_well &= not (reading.alarms or summary["faults"])
     raise typer.Exit(Exit.OK if is_well else Exit.UNAVAILABLE if reading.failures_tolerated < 0 else Exit.NO)
 
 

@@ -16,7 +16,7 @@ from actd import usage
 from actd.aio import AsyncClient
 from actd.doctor.findings import Finding, diagnose
 from actd.doctor.reading import MemberReading, Reading
-from actd.errors import ActdError
+from actd.errors import ActdError, CallTimedOut
 from actd.metrics import Metrics
 from actd.results import Member
 from protocol.documents.status import MemberStatus
@@ -135,7 +135,7 @@ class Doctor:
                 if found.state.slow_watchers:
                     found = replace(found, clients=await usage.clients(client))
         except ActdError as error:
-            return replace(found, error=str(error))
+            return replace(found, error=str(error), is_late=found.status is None and isinstance(error, CallTimedOut))
         return found
 
     async def _read_endpoints(self, endpoints: Sequence[str]) -> list[MemberReading]:

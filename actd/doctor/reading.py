@@ -29,6 +29,8 @@ class MemberReading:
     clients: ClientList | None = None
     """Only if the member has watchers that are behind."""
     error: str = ""
+    is_late: bool = False
+    """It has told its state, but its store has not answered in time."""
 
     @property
     def id(self) -> str:
@@ -110,8 +112,9 @@ class Reading:
         return member.id in self.newest.joining
 
     def catches_up(self, member: MemberReading) -> bool:
-        """Return whether it is behind the leader's whole log, and so acknowledges no new write for a while."""
-        return self.leader is not None and member.id in self.leader.state.behind_log
+        """Return whether it has not caught up since its start, or is behind the leader's whole log."""
+        leader = self.leader
+        return leader is not None and member is not leader and (member.is_late or member.id in leader.state.behind_log)
 
     @property
     def working(self) -> list[MemberReading]:

@@ -10,6 +10,7 @@ from protocol.types import NO_MEMBER, MemberId, Millis
 from protocol.versions import version_text
 from raft.core import Raft
 from raft.membership import committed_configuration
+from raft.progress import ProgressState
 
 SAVED: Final = "etcd_snap_db_save_total_duration_seconds"
 
@@ -26,7 +27,8 @@ def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId]
     _measure_peers(core, metrics, is_connected)
     _measure_configuration(core, metrics)
     followers = core.leading.progress.values() if core.leading is not None else ()
-    metrics.status.behind_log = tuple([f"{each.member:x}" for each in followers if each.matched < core.log.mark.index])
+    cut = [each for each in followers if each.state is ProgressState.SNAPSHOT or each.next_index <= core.log.mark.index]
+    metrics.status.behind_log = tuple([f"{each.member:x}" for each in cut])
 
 
 def _measure_configuration(core: Raft, metrics: ActorMetrics) -> None:

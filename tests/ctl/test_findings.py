@@ -259,6 +259,7 @@ def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -
 def test_voter_that_waits_for_a_snapshot_counts_for_no_quorum() -> None:
     reading = Reading(NOW, (member(1, 'actd_behind_log_info{member="2"} 1'), member(2), member(3)))
     assert (reading.failures_tolerated, _role(reading, reading.members[1])) == (0, "catching up")
+    assert Reading(NOW, (member(1), replace(member(2), is_late=True), member(3))).failures_tolerated == 0
 
 
 def test_voter_that_answers_clients_but_not_its_leader_has_a_finding() -> None:
