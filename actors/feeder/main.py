@@ -150,9 +150,10 @@ class EtcdFeeder(Feeder):
         position = Position.of(state)
         if not state.is_following or self.is_needless:
             transport.close()
-            with transport.lock:  # etcd logs tokens, and 3.4 also passwords
-                (LOCKED_DIR / FEEDER_DIR / END_FILE).unlink(missing_ok=True)
-                shutil.rmtree(LOCKED_DIR / FEEDER_DIR / WAL_DIR, ignore_errors=True)
+            if not state.is_following:  # before that, the folder can be that of the next feeder
+                with transport.lock:  # etcd logs tokens, and 3.4 also passwords
+                    (LOCKED_DIR / FEEDER_DIR / END_FILE).unlink(missing_ok=True)
+                    shutil.rmtree(LOCKED_DIR / FEEDER_DIR / WAL_DIR, ignore_errors=True)
             return REFRESH_S
         if not transport.has_members:
             transport.members = position.members

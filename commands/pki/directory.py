@@ -176,7 +176,6 @@ class NodeDirectory:
         self.root = self.credentials(ROOT)
         self.running: Settings | None = None
         """The flags with which the node was started, if they are known. The file may be changed for the next start."""
-        """Endpoints that have shown to be of this node's cluster."""
 
     def credentials(self, user: str) -> Credentials:
         return Credentials(self.path / "users" / user)
