@@ -292,6 +292,7 @@ def test_commands_of_a_copy_do_not_reach_its_original(tmp_path: Path, timeline: 
     ):
         connect().__enter__().members.return_value = [original, *[node.member()] * is_listed]
         connect().__enter__().member_status().timeline.timeline = f"10000000{timeline}"
+        connect().__enter__().member_status().id = f"{original.id:x}"
         node.client(1)
     is_learner = is_listed and timeline == 1
     assert connect.call_args.args[0] == [*original.client_urls * is_learner, *node.member().client_urls]
