@@ -49,7 +49,7 @@ class StoreVerdict(Enum):
     REPLACE = "replace"
     """Ask the leader for a snapshot, and move the store aside when that is verified."""
     QUARANTINE = "quarantine"
-    """Raise the alarm CORRUPT for this member."""
+    """Raise the alarm CORRUPT for this member, and stop using the store if a voter has a better one."""
     DISPUTE = "dispute"
     """Raise the alarm CORRUPT for no member, because it is unknown who is right."""
     STOP = "stop"

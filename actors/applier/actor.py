@@ -272,11 +272,11 @@ class ApplierActor:
         """Gateway messages that follow an early reply whose entry is not applied yet."""
         self._event_publisher = EventPublisher(Share(scheduler))
         self._v2_waits = V2Waits(self._errors)
-        self._hash_checks = HashChecks(identity.member, self._errors)
         self._defragmentation = Defragmentation()
         peek = (lambda _path: None) if open_checkpoint is None else partial(self._opener.peek, open_checkpoint)
         self._checkpoints = Checkpoints(self._require_store, disk, scheduler, peek)
         self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
+        self._hash_checks = HashChecks(identity.member, self._errors, self._damage)
         self._damage_effects: list[Effect] = []
         self._errors.on_corruption = lambda error: self._damage_effects.extend(self._on_unreadable(str(error)))
         self._is_store_lost = False
@@ -611,6 +611,9 @@ class ApplierActor:
         if message.result == "differs":
             reason = f"the store differs from those of the other members in hash check {message.number}"
             return self._lose_store(Damage.DIFFERS, reason)
+        if message.result in ("doubted", "agreed"):
+            self._damage.note_comparison(has_agreed=message.result == "agreed")
+            return []
         if message.result == "verified":
             store.verified()
         log = Log("info", f"copy_{message.result}", {"check": message.number, "missing": len(message.missing)})

@@ -17,6 +17,7 @@ from storage.snapshot_dirs import STORE_DIR
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/UNREADABLE"
+UNAGREED_FILE: Final = f"{STORE_DIR}/UNAGREED"
 
 
 class OwnDamage:
@@ -41,6 +42,18 @@ class OwnDamage:
         """Write a reason into one of the two files, if the disk still takes that."""
         with suppress(DiskFailed):
             write_file(self._disk, file, reason.encode())
+
+    @property
+    def is_unagreed(self) -> bool:
+        """As `HashComputed.is_unagreed`."""
+        return self._disk.exists(UNAGREED_FILE)
+
+    def note_comparison(self, *, has_agreed: bool) -> None:
+        with suppress(DiskFailed):
+            if has_agreed and self.is_unagreed:
+                self._disk.remove(UNAGREED_FILE)
+            elif not has_agreed and not self.is_unagreed:
+                write_file(self._disk, UNAGREED_FILE, b"")
 
     def earlier(self, file: str) -> str | None:
         """Return what was remembered before this start; None if nothing."""

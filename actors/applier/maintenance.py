@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from actors.applier.backlog import Backlog
+from actors.applier.damage import OwnDamage
 from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
@@ -213,7 +214,8 @@ def _after_recount(
 class HashChecks:
     """The hash check in progress."""
 
-    def __init__(self, member: MemberId, errors: InternalErrors) -> None:
+    def __init__(self, member: MemberId, errors: InternalErrors, damage: OwnDamage) -> None:
+        self._damage = damage
         self._member = member
         self._errors = errors
         self._walk = CheckWalk()
@@ -237,6 +239,7 @@ class HashChecks:
             self.cancel()
             self._check, self._slices = check, self._walk.slices(store.engine, check)
             if check.is_complete:
+                self._damage.note_comparison(has_agreed=False)
                 self._slices = _after_recount(store.keys.are_right(store.engine), self._slices)
         return [Send("gateway", MemberHashLogged(hash=each)) for each in member_hashes]
 
@@ -249,7 +252,9 @@ class HashChecks:
         except StopIteration as stop:
             origin = store.origin if store.version >= V0_4 else NO_MEMBER
             found = MemberHash(self._check.number, self._member, stop.value, origin, self._check.is_complete)
-            computed = HashComputed(hash=found, spans_ahead=self._walk.spans_ahead)
+            computed = HashComputed(
+                hash=found, is_unagreed=self._damage.is_unagreed, spans_ahead=self._walk.spans_ahead
+            )
             self._slices = None
             return [Send("gateway", computed)]
         except Exception as error:  # noqa: BLE001 - this member takes no part in this check

@@ -302,6 +302,8 @@ class HashComputed(LocalMessage):
     """From applier to gateway: this member's hash, to be proposed; and `CheckWalk.spans_ahead`."""
 
     hash: MemberHash
+    is_unagreed: bool = False
+    """The store has not "agreed" since it began a complete check, or was "doubted" (see `StoreCompared`)."""
     spans_ahead: tuple[int, ...] = ()
 
 
@@ -315,15 +317,19 @@ class MemberHashLogged(LocalMessage):
     hash: MemberHash
 
 
+ComparisonResult = Literal["differs", "doubted", "agreed", "verified", "unopposed"]
+
+
 class StoreCompared(LocalMessage):
     """From gateway to applier: what the hash check in entry `number` says about this member's store.
 
     "differs": it must be replaced. "verified": it is a copy, and from now on a witness of its own. "unopposed": it is a
-    copy, and only its source and other copies have answered.
+    copy, and only its source and other copies have answered. "doubted": it differs from another, and nobody has
+    decided. "agreed": all of it is like that of another witness.
     """
 
     number: Index
-    result: Literal["differs", "verified", "unopposed"]
+    result: ComparisonResult
     missing: tuple[MemberId, ...] = ()
     """The voters without a hash in an unopposed check."""
 

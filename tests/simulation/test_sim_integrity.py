@@ -1,13 +1,17 @@
 """A store with damaged data: the members detect it, and quarantine the right member."""
 
+from typing import Any
+
 import pytest
 from seeds import seeds
 
 from actors.applier.actor import ApplierActor
+from actors.applier.damage import UNAGREED_FILE
+from actors.gateway.services.maintenance.corruption import HashChecks
 from actors.runtime.actor import Source
 from actors.runtime.effects import Send
-from protocol.commands import Origin, ReadKind, encode_batch
-from protocol.entries import EntryKind
+from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
+from protocol.entries import EntryKind, encode_hash_check
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import ReadsServed
 from protocol.messages.raft_applier import ServeReads
@@ -94,9 +98,10 @@ def test_member_with_corrupt_store_is_quarantined(table: bytes, end: bytes, numb
     corrupt_table(world, number, table, end)
     world.run_until(world.now_us + 10 * SECOND_US)
     corrupt_member = world.nodes[number].member
-    assert alarms(world) == [{(CORRUPT, corrupt_member): None}] * 3
+    assert alarms(world) == [{(CORRUPT, corrupt_member): None}] * 2
+    assert world.leader() not in (None, world.nodes[number])
     for at, node in enumerate(world.nodes):
-        expected = ErrorCode.CORRUPT if at == number else ErrorCode.OK
+        expected = ErrorCode.UNHEALTHY if at == number else ErrorCode.OK
         assert read_code(world, at) == expected, node.name
 
 
@@ -111,3 +116,22 @@ def test_member_with_corrupt_store_repairs_itself_without_an_alarm(table: bytes,
     assert member in world.logs.configurations.committed[-1].configuration.voters
     assert alarms(world) == [{}, {}, {}]
     assert len({world.actor_factory.hash_kv(applier(world, at)) for at in range(3)}) == 1
+
+
+def test_restart_of_all_members_forgets_no_open_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = world_of()
+    leader = world.leader()
+    assert leader is not None
+    with monkeypatch.context() as patch:
+        patch.setattr(HashChecks, "_propose_complete_hash", lambda _self: None)
+        gateway: Any = leader.processes["gateway"].actor
+        gateway.propose(CommandKind.HASH_CHECK, encode_hash_check(None), lambda _code, _body: None)
+        world.run_until(world.now_us + 2 * SECOND_US)
+        for node in world.nodes:
+            node.stop()
+        world.run_until(world.now_us + 5 * SECOND_US)
+        assert all(node.disk.exists(UNAGREED_FILE) for node in world.nodes)
+    for node in world.nodes:
+        node.boot_if_off()
+    world.run_until(world.now_us + 15 * SECOND_US)
+    assert not any(node.disk.exists(UNAGREED_FILE) for node in world.nodes)

@@ -14,7 +14,7 @@ from config.node import NodeConfig
 from protocol.commands import decode_batch
 from protocol.message import LocalMessage
 from protocol.messages import gateway_applier, gateway_raft, membership, raft_applier
-from protocol.messages.gateway_applier import AuthChanged
+from protocol.messages.gateway_applier import AuthChanged, StoreCompared
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
@@ -121,7 +121,9 @@ def turn(
         gateway.wake(Millis(now))
     found: list[gateway_raft.ProposeBatch | gateway_raft.RequestReads | raft_applier.ServeReads] = []
     for effect in gateway.end_turn(Millis(now)):
-        if not isinstance(effect, Send) or isinstance(effect.message, gateway_raft.ServingClientsChanged):
+        if not isinstance(effect, Send) or isinstance(
+            effect.message, gateway_raft.ServingClientsChanged | StoreCompared
+        ):
             continue
         assert isinstance(
             effect.message, gateway_raft.ProposeBatch | gateway_raft.RequestReads | raft_applier.ServeReads

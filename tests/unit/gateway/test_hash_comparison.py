@@ -18,6 +18,8 @@ from actors.gateway.services.maintenance.corruption import (
     HashComparison,
 )
 from actors.gateway.services.watch.service import WATCH
+from actors.runtime.actor import Source
+from actors.runtime.effects import Send
 from actors.store_verdict import judge_store
 from backup.replay import finish
 from protocol.commands import CommandKind, Origin, decode_batch, encode_batch
@@ -32,7 +34,13 @@ from protocol.entries import (
     encode_member_hash,
 )
 from protocol.errors import ErrorCode
-from protocol.messages.gateway_applier import EventsSubscribed, HashComputed, HashFailed, MemberHashLogged
+from protocol.messages.gateway_applier import (
+    EventsSubscribed,
+    HashComputed,
+    HashFailed,
+    MemberHashLogged,
+    StoreCompared,
+)
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
@@ -178,19 +186,26 @@ def test_restart_during_a_dispute_and_a_disarm_each_compare_the_whole_stores() -
         assert [each.args[:2] for each in propose.mock_calls] == [(CommandKind.HASH_CHECK, encode_hash_check(None))]
 
 
-@pytest.mark.parametrize(("crc", "is_repeated"), [(1, False), (2, True), (None, True)])
-def test_member_that_forgets_a_complete_check_or_its_result_gets_another(crc: int | None, is_repeated: bool) -> None:
+@pytest.mark.parametrize(
+    ("crcs", "is_complete", "results"),
+    [
+        ((1, 1), True, ["agreed"]),
+        ((1, 1), False, []),
+        ((1, 2), False, ["doubted"]),
+        ((1, 2, 1), True, ["doubted", "agreed"]),
+        ((1, 2, 2), True, ["doubted", "differs"]),
+    ],
+)
+def test_only_a_whole_agreement_ends_a_doubt(crcs: tuple[int, ...], is_complete: bool, results: list[str]) -> None:
     gateway = make_core()
     lead(gateway, 1)
     gateway.members = (*MEMBERS, view(third := MemberId(77), "third"))
-    for member, found in ((ME, 1), (OTHER, 1), (third, crc)):
-        if found is not None:
-            tell(gateway, "applier", MemberHashLogged(hash=MemberHash(Index(4), member, found, member, True)))
-    for number in (9, 10):
-        log(gateway, number, third, 5)
-    assert [proposed(each) for each in turn(gateway)] == [
-        [(CommandKind.HASH_CHECK, encode_hash_check(None))]
-    ] * is_repeated
+    effects = []
+    for member, crc in zip((ME, OTHER, third), crcs, strict=False):
+        logged = MemberHashLogged(hash=MemberHash(Index(4), member, crc, member, is_complete))
+        effects += gateway.handle(logged, Source("applier"), Millis(0)) + gateway.end_turn(Millis(0))
+    sent = [each.message for each in effects if isinstance(each, Send)]
+    assert [each.result for each in sent if isinstance(each, StoreCompared)] == results
 
 
 def test_compaction_during_a_check_does_not_change_its_hash() -> None:

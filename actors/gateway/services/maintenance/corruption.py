@@ -11,7 +11,7 @@ unknown who is right.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
 from actors.gateway.core.router import Core
 from actors.runtime.effects import Log
@@ -21,7 +21,14 @@ from protocol.commands import CommandKind
 from protocol.documents.status import DisputedHash
 from protocol.entries import INCONSISTENT_STORE, MemberHash, encode_hash_check, encode_member_hash
 from protocol.errors import ErrorCode
-from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, StoreCompared, StoreProgressed
+from protocol.messages.gateway_applier import (
+    ComparisonResult,
+    HashComputed,
+    HashFailed,
+    MemberHashLogged,
+    StoreCompared,
+    StoreProgressed,
+)
 from protocol.messages.raft_applier import StoreScrubbed
 from protocol.messages.raft_backup import CompareStores
 from protocol.protobuf import rpc_pb2 as rpc
@@ -39,8 +46,6 @@ REPEAT_FACTOR_MAX: Final = 20
 MISSED_CHECKS_MAX: Final = 3
 """Then a follower starts one itself: a store that wrongly skips the leader's batches skips its checks too."""
 COMPUTING_MS_MAX: Final = 3_600_000
-REPETITIONS_MAX: Final = 3
-"""Of complete checks between two scrubs, for members that have not agreed in the last one."""
 COMPARISONS_MAX: Final = 64
 """Of each kind. The hash of a slow member comes when the others have ended later checks."""
 
@@ -86,7 +91,6 @@ class HashComparison:
         self.found: dict[MemberId, MemberHash] = {}
         self.is_settled = False
         """Whether this member has acted on it."""
-        self.is_repeated = False
 
     def sides(self) -> list[list[MemberHash]]:
         """Return the hashes, grouped by their value; those of inconsistent stores are left out."""
@@ -149,7 +153,9 @@ class HashChecks:
         self._interval_ms = core.config.storage.hash_check_interval_ms
         self._alarms: tuple[tuple[int, MemberId], ...] = ()
         self._size = HashCheckSize()
-        self._missed = self._repetitions = 0
+        self._missed = 0
+        self._unagreed_parts = 0
+        """The partial checks in a row at whose end the store was `HashComputed.is_unagreed`."""
         self._compared_at: Millis | None = None
         """When the log has last brought the hash of a whole store."""
         self._partial: dict[Index, HashComparison] = {}
@@ -208,7 +214,7 @@ class HashChecks:
 
     def _on_scrubbed(self, _message: StoreScrubbed) -> None:
         """Compare everything about as often: the parts have no rights and leases, and can fall behind the writes."""
-        core, last, self._repetitions = self._core, self._compared_at, 0
+        core, last = self._core, self._compared_at
         is_due = last is None or core.scheduler.now - last > core.config.storage.scrub_interval_ms // 2
         if is_due and len(core.members) > 1:
             self._compare()
@@ -226,6 +232,13 @@ class HashChecks:
             self._propose_complete_hash()
         else:
             core.propose(CommandKind.MEMBER_HASH, encode_member_hash(message.hash), _ignore)
+            self._repeat_until_agreed(is_unagreed=message.is_unagreed and core.watermark.is_caught_up)
+
+    def _repeat_until_agreed(self, *, is_unagreed: bool) -> None:
+        """Compare again after 2, 4, 8, ... partial checks: a restart drops a check, and forgets a difference."""
+        parts = self._unagreed_parts = self._unagreed_parts + 1 if is_unagreed else 0
+        if parts > 1 and parts.bit_count() == 1 and self._copied_at is None:
+            self._compare()
 
     def _propose_complete_hash(self) -> None:
         """Repeat it if a busy cluster refuses it: a copy waits for it, and another check would read everything."""
@@ -282,27 +295,22 @@ class HashChecks:
             del recent[min(recent)]
         if logged.is_complete and core.watermark.is_caught_up:
             self._compared_at = core.scheduler.now
-        elif core.watermark.is_caught_up:
-            self._repeat_if_dropped(logged)
         comparison.found[logged.member] = logged
         own, voters = core.identity.member, self._voters()
         self._note_difference(comparison, voters, is_complete=logged.is_complete)
         evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
         verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence)
-        if verdict is not StoreVerdict.KEEP and not comparison.is_settled:
+        is_undecided = comparison.is_undecided(voters)
+        if evidence is not None and is_undecided:
+            self._tell_applier(comparison, "doubted")
+        if evidence is not None and verdict is not StoreVerdict.KEEP and not comparison.is_settled:
             comparison.is_settled = True
-            self._act(comparison, verdict)
-        elif logged.is_complete and self._copied_at is not None and comparison.verifies(own, voters):
-            self._tell_applier(comparison, "verified")
-
-    def _repeat_if_dropped(self, part: MemberHash) -> None:
-        """Compare again if a member has gone on to later checks without having agreed: a restart makes it forget."""
-        last = self._complete[max(self._complete)]
-        has_agreed = last.found.get(part.member) in max(last.sides(), key=len, default=[])
-        is_known = last.is_repeated or rpc.CORRUPT in [kind for kind, _ in self._alarms]
-        if 0 < last.number < part.number and not has_agreed and not is_known and self._repetitions < REPETITIONS_MAX:
-            last.is_repeated, self._repetitions = True, self._repetitions + 1
-            self._compare()
+            self._act(comparison, verdict, is_outvoted=evidence.has_source and verdict is not StoreVerdict.DISPUTE)
+        elif logged.is_complete and comparison.verifies(own, voters):
+            if self._copied_at is not None:
+                self._tell_applier(comparison, "verified")
+            if not is_undecided:
+                self._tell_applier(comparison, "agreed")
 
     def _voters(self) -> list[MemberId]:
         """Return those with a store: a member that was added and has never started has none, and no name."""
@@ -321,23 +329,24 @@ class HashChecks:
         ):
             self._show_dispute([])
 
-    def _act(self, comparison: HashComparison, verdict: StoreVerdict) -> None:
+    def _act(self, comparison: HashComparison, verdict: StoreVerdict, *, is_outvoted: bool) -> None:
         core = self._core
         member = NO_MEMBER if verdict is StoreVerdict.DISPUTE else core.identity.member
         sides = [",".join(f"{each.member:x}" for each in side) for side in comparison.sides()]
         fields: dict[str, object] = {"member": f"{member:x}", "check": comparison.number, "sides": sides}
         core.scheduler.effects.append(Log("critical", "store_corrupt", fields))
-        if verdict is StoreVerdict.REPLACE:
-            self._tell_applier(comparison, "differs")
-            self._on_outvoted()
-        elif core.watermark.is_caught_up:  # otherwise this may be the replay of a dispute that is long settled
+        # Before it has caught up, this may be the replay of a dispute that is long settled.
+        if verdict is not StoreVerdict.REPLACE and core.watermark.is_caught_up:
             self._show_dispute(comparison.sides() if verdict is StoreVerdict.DISPUTE else [])
             if (rpc.CORRUPT, member) not in self._alarms:
                 core.raise_alarm(rpc.CORRUPT, member, _ignore)
-                if verdict is StoreVerdict.QUARANTINE:
+                if verdict is StoreVerdict.QUARANTINE and not is_outvoted:
                     self._on_outvoted()
+        if is_outvoted:  # also with repairs off, because a disarm does not make the store right
+            self._tell_applier(comparison, "differs")
+            self._on_outvoted()
 
-    def _tell_applier(self, comparison: HashComparison, result: Literal["differs", "verified"]) -> None:
+    def _tell_applier(self, comparison: HashComparison, result: ComparisonResult) -> None:
         self._core.scheduler.send("applier", StoreCompared(number=comparison.number, result=result))
 
     def _show_dispute(self, sides: list[list[MemberHash]]) -> None:
