@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +23,17 @@ _ENDPOINT: Final = re.compile(
 def is_zmq(endpoint: str) -> bool:
     """Return whether an endpoint speaks ZeroMQ; the others speak gRPC."""
     return endpoint.startswith("tcp://")
+
+
+def is_local(host: str) -> bool:
+    """Return whether a name or address is one of this machine."""
+    with suppress(OSError, ValueError):
+        for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(address)
+                probe.connect(probe.getsockname())  # a machine can be set to bind any address
+                return True
+    return False
 
 
 def parse_endpoint(text: str, default_scheme: str = "tcp") -> str:

@@ -16,9 +16,11 @@ from urllib.parse import urlsplit
 
 import typer
 
-from actd import AsyncClient, Client, CurveKeys
+from actd import ActdError, AsyncClient, Client, CurveKeys
+from actd._tls import TlsFiles
 from actd.ctl.server import server_module
-from actd.endpoints import ENDPOINTS_VARIABLE, default_directory, endpoints_in
+from actd.endpoints import ENDPOINTS_VARIABLE, default_directory, endpoints_in, is_local
+from actd.metrics import fetch_status
 from protocol.durations import duration_s
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
@@ -133,32 +135,30 @@ def _connection(
 
 
 def _local_endpoints(directory: Path, known: list[str]) -> str:
-    """Return this machine's node; if that is a learner or does not run, a member of its timeline.
+    """Return this machine's node; if that is a learner, has no store or does not run, a member of its timeline.
 
     The `known` endpoints can be those of the cluster from which it was copied, or on the other side of a recovery.
     """
     settings = directory / "actd.yaml"
     found = re.search(r"^advertise-client-urls:\W*([^\s,'\"]+)", settings.read_text(), re.MULTILINE)
     own = urlsplit(found[1] if found else "")
-    if not _is_local(own.hostname or ""):
+    if not is_local(own.hostname or ""):
         raise typer.BadParameter(
             f"{settings} advertises no address of this machine, so it can be a copy. If you mean the cluster that it "
             f"is from, add --endpoints {','.join(known)}"
         )
     if own.geturl() in known:
         with suppress(OSError), socket.create_connection((own.hostname, own.port or 0), timeout=1):
-            return own.geturl()
+            if not _lacks_store(own.geturl(), directory / "users" / "root"):
+                return own.geturl()
     with server_module("commands.pki.directory") as pki:
         return ",".join(pki.NodeDirectory(directory).other_endpoint() or [own.geturl()])
 
 
-def _is_local(host: str) -> bool:
-    with suppress(OSError, ValueError):
-        for family, kind, _, _, address in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
-            with suppress(OSError), socket.socket(family, kind) as probe:
-                probe.bind(address)
-                probe.connect(probe.getsockname())  # a machine can be set to bind any address
-                return True
+def _lacks_store(url: str, root: Path) -> bool:
+    with suppress(ActdError, ValueError):
+        damage = fetch_status(url, TlsFiles(root / "ca.pem", root / "client.pem", root / "client.pem"), 1).damage
+        return damage is not None and not damage.usable
     return False
 
 

@@ -197,6 +197,8 @@ def tolerance_text(reading: Reading) -> str:
     """Return a sentence on how many more failures the cluster tolerates."""
     more = reading.failures_tolerated
     working = f"{len(reading.working)} of {len(reading.voters)} voters work"
+    if more < 0 and sum(map(reading.works, reading.voters)) > len(reading.voters) // 2:
+        return f"{working}: the cluster tolerates no more failures, and writes may wait for voters that catch up."
     if more < 0:
         return f"{working}: there is no quorum, so no write is served."
     return f"{working}: the cluster tolerates {more or 'no'} more {'failure' if more == 1 else 'failures'}."
@@ -516,7 +518,9 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         yield _dispute(reading, max(disputes, key=len))
     elif "CORRUPT" in reading.alarms:
         evidence = "The alarm CORRUPT is active, usually because of a faulty disk."
-        remedy = "A single member of actd repairs itself. If the alarm stays, replace the member that it names:"
+        remedy = (
+            "If the alarm names a member, start that once with repairs on, or replace it. Run these at another one:"
+        )
         steps = ("actdctl alarm list", "actdctl member remove ID", "actdctl alarm disarm")
         yield Finding("corrupt", "bad", "The data of a member differs", evidence, remedy, steps)
 

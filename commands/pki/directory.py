@@ -24,7 +24,8 @@ from typing import Final, NamedTuple
 from cryptography.x509 import load_pem_x509_certificate
 
 from actd import ActdError, Client, Member
-from actd.endpoints import endpoints_in
+from actd.endpoints import endpoints_in, is_local
+from actors.feeder.client import LocalClient
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.supervisor.ports import is_locked
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
@@ -33,8 +34,9 @@ from commands.pki.authorities import SIDES, Authorities, Caller, Side
 from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
-from protocol.errors import ConfigError
+from protocol.errors import ConfigError, NodeError
 from protocol.files import replace_file
+from protocol.protobuf.rpc_pb2 import StatusResponse
 from protocol.timeline import NO_TIMELINE, may_be_same
 from protocol.urls import Address, parse_listen_url, parse_url
 
@@ -319,7 +321,24 @@ class NodeDirectory:
     def client(self, timeout_s: float) -> Client:
         """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
         own, other = self.member().client_urls[0], self.other_endpoint()
+        if not is_local(parse_url(own).host):  # a clone, or a node behind NAT
+            self._check_answers_at(own)
         return self._connect([own, *other] if own in self.root.endpoints() else [*other, own], timeout_s)
+
+    def _check_answers_at(self, url: str) -> None:
+        """Raise `ConfigError` if the member at `url` has this node's id, but is not the one that runs here."""
+
+        def local() -> tuple[int, int, int] | None:
+            with suppress(NodeError):
+                status = StatusResponse.FromString(LocalClient(self.data).call("Status"))
+                return status.header.member_id, status.leader, status.raftTerm
+            return None
+
+        with suppress(ActdError), self._connect([url], ASKING_S) as client:
+            before, there = local(), client.status()
+            is_twin = before and before[0] == there.member_id and before[1:] != (there.leader, there.raft_term)
+            if (is_twin and local() == before) or (self.running is None and not is_locked(self.data)):
+                raise ConfigError(f"{self.path}: is a copy: another node answers at {url}; run this there")
 
     def other_endpoint(self) -> list[str]:
         """Return the endpoint of another voter that has this node's timeline and lists it, if one answers.

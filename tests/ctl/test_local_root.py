@@ -2,6 +2,7 @@
 
 import socket
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import typer
@@ -30,3 +31,15 @@ def test_copy_with_the_address_of_its_original_needs_endpoints(tmp_path: Path, m
     with pytest.raises(typer.BadParameter, match="can be a copy"):
         _connection()
     assert _connection(endpoints=ELSEWHERE).cert == tmp_path / "users/root/client.pem"
+
+
+def test_voter_without_a_store_leaves_it_to_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with (
+        socket.create_server(("127.0.0.2", 0)) as node,
+        mock.patch("actd.ctl.connection.fetch_status") as status,
+        mock.patch("actd.ctl.connection.TlsFiles"),
+        mock.patch("commands.pki.directory.NodeDirectory.other_endpoint", return_value=[ELSEWHERE]),
+    ):
+        status().damage.usable = False
+        write_node(tmp_path, f"https://127.0.0.2:{node.getsockname()[1]}", monkeypatch)
+        assert _connection().endpoints == ELSEWHERE

@@ -17,15 +17,16 @@ import typer
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
-from actd import Member
+from actd import Member, StatusResult
 from actors.tls import x509
 from actors.tls.expiry import DAMAGED_FILE, ROTATING_FILE
 from actors.tls.x509 import make_key, signing_request
 from commands import init, join, renew, rotate
-from commands.pki import keeper, port
+from commands.pki import directory, keeper, port
 from commands.pki.authorities import AUTHORITIES_MAX, SIDES, Authorities, Authority, Side
 from commands.pki.directory import NodeDirectory, new_member
 from protocol.errors import ConfigError
+from protocol.protobuf.rpc_pb2 import ResponseHeader, StatusResponse
 
 WAIT_S = 60
 HOUR_S = 3600
@@ -332,3 +333,18 @@ def test_renewal_keeps_the_files_if_the_new_certificate_is_not_valid_yet(nodes: 
         clock.now.return_value = datetime.now(UTC) - timedelta(days=1)
         assert "clocks is wrong" in CliRunner().invoke(renew.app, [str(node.root.path)]).output
     assert files_of(nodes) == before
+
+
+def test_running_clone_gets_no_client_of_its_original_but_a_node_behind_nat_does(tmp_path: Path) -> None:
+    node, own = NodeDirectory(tmp_path), new_member("192.0.2.1", 2379)
+    node.create(own, [own], Authorities.make(HOUR_S))
+    node.running = node.settings()
+    here = StatusResponse(header=ResponseHeader(member_id=1), leader=1, raftTerm=7)
+    with mock.patch.object(directory, "LocalClient") as local, mock.patch.object(directory, "Client") as remote:
+        local().call.return_value = here.SerializeToString()
+        status = remote().__enter__().status
+        status.return_value = StatusResult(member_id=1, leader=1, raft_term=7)
+        node.client(1)
+        status.return_value = StatusResult(member_id=1, leader=1, raft_term=3)
+        with pytest.raises(ConfigError, match="is a copy"):
+            node.client(1)
