@@ -1,6 +1,5 @@
 """Reads an archive on the user's machine, with the user's own credentials and keys."""
 
-import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -18,6 +17,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import key_value_bytes, kv_bounds
 from storage.mvcc.values import with_value
+from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
 
 DOWNLOADS_MAX: Final = 8
@@ -65,7 +65,7 @@ def read_range(
     catalog = archive.catalog(None if generation else cluster)
     is_own = timeline and not generation
     history = catalog.choose_for(timeline, target, written_ms) if is_own else catalog.choose(target, generation)
-    with tempfile.TemporaryDirectory(prefix="actd-backup-") as work, replaying(archive, Path(work)) as replay:
+    with scratch_directory("actd-backup-") as work, replaying(archive, Path(work)) as replay:
         try:
             if may_be_rolled_back:
                 catalog.refuse_before_gap(history, target, "--no-rollback")

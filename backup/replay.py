@@ -72,6 +72,8 @@ class Replay:
         """Fetches the files of a copy; the `map` of an executor does that in parallel."""
         self.on_progress: Callable[[int], None] = lambda _size: None
         """Gets the stored size of each file that has been used."""
+        self.checks_revisions = True
+        """Whether a moment is refused at which the leader's store had another revision than the log gives."""
         self.before_partial: Point | None = None
         """If the restored store lacks a part of its last entry, which has further revisions: the point before that."""
 
@@ -237,7 +239,7 @@ class Replay:
                         return False
             except (Corruption, InvariantViolation) as error:
                 raise history.refusal(before, f"{part.name}: {str(error).partition(';')[0]}") from error
-        stop.compare(part)
+        stop.compare(part, is_trusted=not self.checks_revisions)
         if _has_arrived(store, to):
             return False
         store.leases.take_ttls()
@@ -265,22 +267,25 @@ class _Stop:
         sure = store.revision if doubt is None else min(store.revision, doubt.first - 1)
         self._sure_revision = sure if store.unix_ms <= (to.unix_ms or 0) else 1
 
-    def compare(self, file: LogFile) -> None:
-        """Compare the store with the name of the file that it has just applied.
+    def compare(self, file: LogFile, *, is_trusted: bool) -> None:
+        """Compare the store with the name of the file that it has just applied, unless the store `is_trusted`.
 
         That is the word of one leader, whose own store can have been the wrong one. A later leader decides, if the log
         shows a repair. Without one it can have the same store, whose revisions meet these by chance.
         """
         _, hashes = self._store.take_hash_checks()
         self._was_replaced |= any(is_of_copy(each) for each in hashes)
-        if self._store.revision != file.last.revision:
+        if self._store.revision != file.last.revision and not is_trusted:
             self._differing = self._differing or file
         elif self._differing is None or (self._was_replaced and file.last.term > self._differing.last.term):
             self._agreed, self._differing, self._was_replaced = file.last, None, False
 
     def check_agreed(self, history: History) -> None:
         if self._differing is not None:
-            problem = f"{self._differing.name}: leads to another revision, unlike in the cluster"
+            problem = (
+                f"{self._differing.name}: leads to another revision, unlike in the cluster (if its leader had a wrong "
+                "store, `actd restore --skip-hash-check` replays the log anyway)"
+            )
             raise history.refusal(self._agreed, problem)
 
     def is_before(self, entry: Entry) -> bool:

@@ -6,7 +6,6 @@ environment variables ([backup.md](../backup.md)). For a running cluster, `actdc
 
 import json
 import re
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -33,6 +32,7 @@ from protocol.types import Index
 from protocol.versions import NEWEST, require_readable
 from storage.mvcc.records import LEASE, LEASE_END, USER, USER_END
 from storage.mvcc.store import MvccStore
+from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import RestoredStore
 
@@ -84,6 +84,8 @@ class Source:
         self._began_ms = max(each.generation.began_ms for each in catalog.with_data())
         """When the latest generation began, whichever is chosen."""
         self._is_unattended = cluster is not None
+        self.checks_revisions = True
+        """As `Replay.checks_revisions`."""
         self.last_whole = LOG_START
         """After `restore`: the last entry of the backup that the store has completely."""
         self.last_whole_ms = 0
@@ -144,6 +146,7 @@ class Source:
     def replay(self, directory: Path) -> MvccStore:
         """Return the store of the moment in `directory/store`. The caller closes its engine."""
         with self._replaying(directory, self._bytes_from(self._copy)) as replay:
+            replay.checks_revisions = self.checks_revisions
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
         for name, reason in self._archive.damaged.items():
             typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
@@ -304,7 +307,7 @@ def verify(
     Exit status: 0 verified, 2 damaged or failed.
     """
     source = Source(url, END, identity, generation)
-    with tempfile.TemporaryDirectory(prefix="actd-backup-", dir=directory) as work:
+    with scratch_directory("actd-backup-", directory) as work:
         end = source.verify(Path(work), every_copy=every_copy)
     if end.revision < reaches:
         raise ArchiveError(f"the files here end with {point_text(end)}, and lack revision {reaches}; make a new copy")

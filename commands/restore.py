@@ -12,7 +12,6 @@ import mmap
 import os
 import secrets
 import shutil
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -61,6 +60,7 @@ from storage.hash import hash_slices
 from storage.kept_data import KEPT_DIR
 from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, pack_state, unpack_cluster_version, unpack_state
 from storage.mvcc.stamps import highest_ms
+from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import (
     Commit,
@@ -327,7 +327,7 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
 
 
 def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> RestoredStore:
-    with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as work:
+    with scratch_directory(f"{file.name}.", file.parent) as work:
         restored = source.restore(Path(work), bump)
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
             term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
@@ -478,7 +478,9 @@ def main(
     mark_compacted: Annotated[
         bool, typer.Option(help="with a file and --bump-revision: end the watches that started before the restore")
     ] = False,
-    skip_hash_check: Annotated[bool, typer.Option(help="accept a file without a SHA-256 digest")] = False,
+    skip_hash_check: Annotated[
+        bool, typer.Option(help="accept a file without a SHA-256 digest, or a backup whose leader had other revisions")
+    ] = False,
 ) -> None:
     """Restore a node from a continuous backup, or nodes from a snapshot file."""
     flags = {"name": name, "wal-dir": wal_dir, "config-file": config_file, "initial-cluster": initial_cluster}
@@ -489,21 +491,21 @@ def main(
     is_url = "://" in source
     if not is_url and (to != END or identity or generation or dry_run or snapshot or Path(source).is_dir()):
         raise ConfigError(f"{source}: is no URL of a continuous backup, such as file://{Path(source).absolute()}")
-    if snapshot:
-        if cluster_file or data_dir or node or any(flags.values()):
-            raise ConfigError("give either --snapshot or the new cluster")
-        return restore_moment(Source(source, to, identity, generation), snapshot, bump_revision, dry_run=dry_run)
+    if snapshot and (cluster_file or data_dir or node or any(flags.values())):
+        raise ConfigError("give either --snapshot or the new cluster")
     if any(flags.values()) if cluster_file else node:
         raise ConfigError("give either a cluster file, with --node, or the flags of one node, with --name")
-    nodes = (
-        nodes_of_file(cluster_file, node, data_dir) if cluster_file else [node_of_flags(flags | {"data-dir": data_dir})]
-    )
+    nodes = nodes_of_file(cluster_file, node, data_dir) if cluster_file else []
+    if not cluster_file and not snapshot:
+        nodes = [node_of_flags(flags | {"data-dir": data_dir})]
     if not is_url:
         bump = bump_revision or 0
         return restore_from_file(Path(source), nodes, bump, mark_compacted=mark_compacted, skip=skip_hash_check)
     if node and len(nodes) > 1:
         raise ConfigError("from a URL, restore one --node; the others join it")
-    return restore_moment(Source(source, to, identity, generation), nodes[0], bump_revision, dry_run=dry_run)
+    moment = Source(source, to, identity, generation)
+    moment.checks_revisions = not skip_hash_check
+    return restore_moment(moment, snapshot or nodes[0], bump_revision, dry_run=dry_run)
 
 
 if __name__ == "__main__":

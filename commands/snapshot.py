@@ -7,7 +7,6 @@ data directory is not changed. The folder of FILE needs space for the snapshot a
 
 import os
 import shutil
-import tempfile
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Annotated
@@ -26,6 +25,7 @@ from protocol.errors import Corruption, StartRefused
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.store import MvccStore
+from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.wal.end import END_FILE
 from storage.wal.reader import Replay
@@ -45,7 +45,7 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
         raise StartRefused(f"{file}: exists; give a new file")
     if directory.resolve() in file.parent.resolve().parents:
         raise StartRefused(f"{file}: is among the member's files; give a file outside {directory}")
-    with stopped_member(directory), tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
+    with stopped_member(directory), scratch_directory(f"{file.name}.", file.parent) as temporary:
         work = Path(temporary)
         log = whole_log(directory) if uses_log else None
         if log and not log.last_index:

@@ -7,7 +7,6 @@ run meanwhile. See [repair.md](../repair.md#writes-that-only-the-old-data-has).
 
 import json
 import os
-import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from datetime import UTC, datetime
@@ -37,6 +36,7 @@ from storage.mvcc import records
 from storage.mvcc.stamps import last_doubt, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
+from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR, Replay
 
@@ -77,7 +77,7 @@ def export_writes(folder: Path, file: Path, after: int, *, uses_log: bool = True
 
 
 def _export(folder: Path, file: Path, after: int, log: Replay | None, *, uses_store: bool) -> tuple[int, int]:
-    with tempfile.TemporaryDirectory(prefix=f"{file.name}.", dir=file.parent) as temporary:
+    with scratch_directory(f"{file.name}.", file.parent) as temporary:
         work = Path(temporary)
         if uses_store:
             copy_store(folder, log.mark.stage if log is not None else "", work, may_differ=True)

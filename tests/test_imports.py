@@ -42,7 +42,7 @@ AT_THE_EDGE = {
     "actors/runtime/bootstrap.py", "actors/runtime/sockets.py",
     "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
     "storage/engine/checkpoint.py", "storage/engine/disk.py", "storage/engine/rocksdb.py", "backup/bucket.py",
-    "storage/volumes.py",
+    "storage/scratch.py", "storage/volumes.py",
     "backup/succession.py",
     *(f"actors/feeder/{name}.py" for name in ("client", "comparison", "main", "peers", "transport")),
 }  # fmt: skip

@@ -106,6 +106,9 @@ def test_wrong_revision_of_one_leader_spoils_only_the_moments_until_its_repair()
     world.seconds(1)
     with pytest.raises(ArchiveError, match=r"unlike in the cluster.*--to entry:"):
         world.restore()
+    trusting = world.replay()
+    trusting.checks_revisions = False
+    assert hash_of(trusting.restore("trusted", GENERATION, Target())) == world.hash
     of_copy = as_node(CommandKind.MEMBER_HASH, encode_member_hash(MemberHash(1, 7, 0, origin=8, is_complete=True)))
     world.apply(EntryKind.COMMANDS, encode_batch(commands.Origin(7, 1, 1), of_copy))
     world.seconds(1)
