@@ -57,12 +57,12 @@ def learners_to_promote(state: MemberState) -> list[MemberId]:
 
 
 def has_caught_up(state: MemberState, learner: MemberId) -> bool:
-    """Whether `learner` has few enough missing entries to vote, and a store that is whole and verified."""
+    """Whether `learner` answers, lacks few enough entries to vote, and has a store that is whole and verified."""
     leading = state.leading
     if leading is None or learner not in leading.progress:
         return False
     progress = leading.progress[learner]
-    if progress.is_unverified:
+    if progress.is_unverified or not is_active(state, learner):
         return False
     behind = state.log.last.index - progress.matched
     return progress.state is ProgressState.REPLICATE and behind <= PROMOTION_LAG_ENTRIES_MAX
@@ -382,6 +382,9 @@ def _remove(state: MemberState, change: MemberChange) -> ErrorCode:
             return ErrorCode.UNHEALTHY
         # Otherwise the removal of an inactive member is safe: the current quorum does not include it.
         if known and is_active(state, change.member) and _connected(state, voters) - 1 < majority(len(remaining)):
+            return ErrorCode.UNHEALTHY
+        voting = [voter for voter in remaining if configuration.is_voter(voter)]  # a joiner cannot commit the change
+        if known and voting and _connected(state, voting) < majority(len(voting)):
             return ErrorCode.UNHEALTHY
         whole = [voter for voter in configuration.voters if not state.is_damaged(voter)]  # a joiner may have no store
         if whole == [change.member] and len(configuration.voters) > 1:

@@ -164,7 +164,8 @@ def ask_members(
                     return joined
     raise StartRefused(
         f"no member at {', '.join(contacts) or 'any address'} knows a new member at {', '.join(peer_urls)}: add it "
-        "first, `actdctl member add` with exactly these peer URLs, and see that members can reach them"
+        "first, `actdctl member add` with exactly these peer URLs, and see that members can reach them. If those "
+        "are no members any more, give the present ones in --initial-cluster"
     )
 
 

@@ -453,3 +453,22 @@ def test_stale_leader_does_not_answer_update_without_change(members: Members) ->
     members.cluster.advance(5000)
     (answer,) = members.answers()
     assert answer.code in (ErrorCode.OK, ErrorCode.LEADER_CHANGED)
+
+
+def test_member_that_still_copies_does_not_count_for_a_removal(members: Members) -> None:
+    assert members.ask(add(4)) is ErrorCode.OK
+    members.cluster.add_member(4)
+    members.cluster.core(4).wants_store = True
+    members.cluster.crash(3)
+    members.cluster.advance(1500)
+    assert members.ask(remove(2)) is ErrorCode.UNHEALTHY
+
+
+def test_dead_learner_is_not_promoted() -> None:
+    members = Members(1)
+    assert members.ask(add(2, learner=True)) is ErrorCode.OK
+    members.cluster.add_member(2)
+    members.cluster.advance(1000)
+    members.cluster.crash(2)
+    members.cluster.advance(1500)
+    assert members.ask(promote(2)) is ErrorCode.LEARNER_NOT_READY
