@@ -68,7 +68,7 @@ def keep(
             raise typer.Exit(1)
         node.survey(SURVEY_S)
         rival_for(node.circumstances, timeline)  # it can have given up while the question was open
-        choose(node, TimelineId(int(timeline, 16)), states if rival is not None else {})
+        choose(node, TimelineId(int(timeline, 16)), states, is_leaving=rival is not None)
     typer.echo(
         "This timeline serves again." if rival is None else "They are joining it; `actdctl doctor` follows them."
     )
@@ -110,13 +110,14 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     )
 
 
-def choose(node: Node, timeline: TimelineId, leaving: States) -> None:
-    """Tell the members, and the node itself last. Each of `leaving` must be heard to ask for its repair.
+def choose(node: Node, timeline: TimelineId, states: States, *, is_leaving: bool) -> None:
+    """Tell the members of `states`, and the node itself last. Each that leaves must be heard to ask for its repair.
 
     Raises:
         NodeError: some do not follow.
     """
-    node.confirmed = ChooseTimeline(timeline=timeline, here=False)
+    leaving = states if is_leaving else {}
+    node.confirmed = ChooseTimeline(timeline=timeline, here=False, members=tuple(states))
     awaited, until = dict(list(leaving.items())[1:]), time.monotonic() + CHOICE_TIMEOUT_S
     while True:
         node.poll(5 * ASK_INTERVAL_S, lambda _states: False)
@@ -129,7 +130,7 @@ def choose(node: Node, timeline: TimelineId, leaving: States) -> None:
             raise NodeError(
                 f"nothing shows that {names} have left, so this member stays; see their logs, and repeat this"
             )
-    node.confirmed = ChooseTimeline(timeline=timeline, here=True)
+    node.confirmed = ChooseTimeline(timeline=timeline, here=True, members=tuple(states))
     while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaving or node.circumstances.is_withdrawn):
         if time.monotonic() > until + CHOICE_TIMEOUT_S:
             raise NodeError("this member does not confirm the choice, so its outcome is unknown; see its log")

@@ -152,6 +152,8 @@ class OwnRemoval:
         self._on_replaced = on_replaced
         self._ask_timer = actor.timer("removal", self._ask_voters)
         self._stop_timer = actor.timer("removal", self._stop)
+        self._notice_timer = actor.timer("removal", self._weigh_notice)
+        self._notice = ""
         self._removal_reason: str | None = None
         """How this node knows that it was removed."""
         self._removal_confirmed: set[MemberId] = set()
@@ -185,11 +187,25 @@ class OwnRemoval:
         confirmed = len(self._removal_confirmed.intersection(others))
         record = core.configuration.members.get(sender)
         if sender == core.leader and record is not None and record.store != NO_STORE:
-            self.stop_after_removal(core, now, "its leader confirms it")
+            self._on_notice(core, now, "its leader confirms it")
         elif confirmed >= majority(len(others)):
-            self.stop_after_removal(core, now, f"{confirmed} of {len(others)} other voters confirm it")
+            self._on_notice(core, now, f"{confirmed} of {len(others)} other voters confirm it")
         elif new:
             core.elections.ask_whether_removed()
+
+    def _on_notice(self, core: Raft, now: Millis, reason: str) -> None:
+        """Copies of the members can send it too. A leader that has really removed this member falls silent."""
+        if not _is_led(core):
+            self.stop_after_removal(core, now, reason)
+        elif self._notice_timer.due is None:
+            self._notice = reason
+            self._notice_timer.set(Millis(now + core.config.election_timeout_ms + core.config.heartbeat_interval_ms))
+
+    def _weigh_notice(self, core: Raft, now: Millis) -> None:
+        if _is_led(core):
+            self._removal_confirmed.clear()
+        else:
+            self.stop_after_removal(core, now, self._notice)
 
     def stop_after_removal(self, core: Raft, now: Millis, reason: str) -> None:
         """Stop this member; `reason` tells the operator how the removal is known.
@@ -222,6 +238,10 @@ class OwnRemoval:
             "add it as a new member (`actdctl member add`) and start it with a new data directory"
         )
         self._actor.halt(Halt(reason, fatal=True))
+
+
+def _is_led(core: Raft) -> bool:
+    return core.leading is not None or core.elections.has_heard_leader()
 
 
 def _is_bound(core: Raft) -> bool:

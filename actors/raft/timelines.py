@@ -538,7 +538,7 @@ class Timelines:
         """Tell the other members. This one follows last, because the command repeats its request until they have."""
         rival, addresses = self.rivals.get(choice.timeline), self._addresses.addresses(core)
         for member, record in core.configuration.members.items():
-            if member == core.member:
+            if member == core.member or (choice.members is not None and member not in choice.members):
                 continue
             if rival is not None and set(record.peer_urls).isdisjoint(_view(rival).places):
                 # The other side never calls a machine that has joined since they parted.

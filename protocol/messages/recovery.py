@@ -97,3 +97,5 @@ class ChooseTimeline(LocalMessage):
 
     timeline: TimelineId
     here: bool
+    members: tuple[MemberId, ...] | None = None
+    """Tell only these. The name of one that has not answered can lead to the cluster of which this is a drill."""

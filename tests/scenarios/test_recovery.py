@@ -340,3 +340,12 @@ def test_silent_member_stays_awaited_if_another_one_has_moved_to_its_address() -
     apply(node, plan)
     apply(node, plan)  # after the scrub
     assert node.core.configuration.awaited()[world.node("n3").member].peer_urls == ("https://3.invalid:2380",)
+
+
+def test_member_that_goes_on_hearing_its_leader_outlasts_the_removal_in_a_drill() -> None:
+    world = started(3)
+    for node in world.nodes.values():
+        for sender in world.nodes.keys() - {node.member}:
+            node.actor.removal.on_confirmed(node.core, sender, node.core.now)
+    world.pass_time(ELECTION_MS)
+    assert all(node.up for node in world.nodes.values())

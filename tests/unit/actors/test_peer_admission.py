@@ -190,6 +190,8 @@ def test_member_stops_at_its_leaders_notice_of_removal() -> None:
     for sender in (N2, N3):
         driver = bound_driver()
         driver.turn(peer.PeerRefused(reason="removed", removed=True), sender=sender)
+        driver.wait(Millis(driver.now + 2 * driver.config.election_timeout_ms))
+        driver.turn()
         assert len(driver.halts()) == (sender == N2)
 
 
