@@ -19,6 +19,7 @@ import typer
 from cryptography.x509 import load_pem_x509_certificate
 
 from actd import Member
+from actd.doctor.reading import SILENT_S
 from actd.units import duration_text
 from actors.tls.trust import TRUST_CHECK_S
 from actors.tls.x509 import time_with_life_left
@@ -96,6 +97,16 @@ def choose_recipients(members: Sequence[Member], to: str) -> list[Member]:
             remedy = f"if that machine is not yours, run `actdctl member remove {each.id:x}`"
             raise ConfigError(f"--to lacks the voter at {address_of(each)}; {remedy}")
     return [each for each in members if address_of(each) in named]
+
+
+def check_heard(node: NodeDirectory, recipients: Sequence[Member]) -> None:
+    """Raise `ConfigError` for one that this cluster does not hear: its name can lead to the original of a drill."""
+    with node.client(CALL_S_MAX) as client:
+        silent = {link.member for link in client.member_status().links if (link.silence_s or 0) >= SILENT_S}
+    for each in recipients:
+        if f"{each.id:x}" in silent:
+            with _needing(each):
+                raise ConnectionError(f"this cluster does not hear {address_of(each)}")
 
 
 @contextmanager
@@ -297,6 +308,7 @@ def main(
     with alone(node, recipients):
         rotation = Rotation(node, recipients, sides)
         rotation.check()
+        check_heard(node, recipients)
         rotation.begin()
         # 0 is past on every clock.
         ends_s = {side: time.time() + grace_s if side == "clients" and grace_s else 0 for side in sides}

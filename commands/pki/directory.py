@@ -191,9 +191,13 @@ class NodeDirectory:
     def _users(self) -> list[Credentials]:
         return [Credentials(path) for path in sorted(self.path.glob("users/*")) if path.is_dir()]
 
+    def user_names(self) -> set[str]:
+        """Return those with credentials here, except root."""
+        return {user.path.name for user in self._users() if user.path != self.root.path}
+
     def retire_users(self, list_users: Callable[[], Collection[str]]) -> list[str]:
         """Move the credentials of deleted users aside, or a later user of the name gets them. Return the names."""
-        folders = [user.path for user in self._users() if user.path != self.root.path]  # first: `actd user` may run
+        folders = [self.root.path.with_name(name) for name in sorted(self.user_names())]  # first: `actd user` may run
         existing = list_users() if folders else ()
         gone = [folder for folder in folders if folder.name not in existing]
         with self._locked():
@@ -319,11 +323,16 @@ class NodeDirectory:
                 user.write_variables(endpoints_of(members) or own.client_urls)
 
     def client(self, timeout_s: float) -> Client:
-        """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
-        own, other = self.member().client_urls[0], self.other_endpoint()
+        """Return a client for root in this node's cluster.
+
+        It speaks only to this node if that is a voter and runs, because the others can be the originals of a clone.
+        """
+        own = self.member().client_urls[0]
         if not is_local(parse_url(own).host):  # a clone, or a node behind NAT
             self._check_answers_at(own)
-        return self._connect([own, *other] if own in self.root.endpoints() else [*other, own], timeout_s)
+        if own in self.root.endpoints() and (self.running is not None or is_locked(self.data)):
+            return self._connect([own], timeout_s)
+        return self._connect([*self.other_endpoint(), own], timeout_s)
 
     def _check_answers_at(self, url: str) -> None:
         """Raise `ConfigError` if the member at `url` has this node's id, but is not the one that runs here."""
@@ -398,10 +407,18 @@ class NodeDirectory:
     def erase_authorities(self, data_dir: Path) -> bool:
         """Give up the keys if the removed member at `data_dir` is this node; return whether they were there."""
         with suppress(ConfigError, FileNotFoundError):
-            if self.data.resolve() == data_dir.resolve():
+            if self.data.resolve() == data_dir.resolve() and not self._is_listed():
                 with self._locked():  # or a renewal could write them again
                     self.authorities_file.unlink()
                 return True
+        return False
+
+    def _is_listed(self) -> bool:
+        """Whether a member has started at this address. Its volume can be missing, over the data of an earlier one."""
+        own = self.member()
+        if urls := [url for url in self.root.endpoints() if url not in own.client_urls]:
+            with suppress(ActdError), self._connect(urls, ASKING_S) as client:
+                return any(each.name and set(each.peer_urls) & set(own.peer_urls) for each in client.members())
         return False
 
     def merge(self, authorities: Authorities, sender: Caller | None = None) -> Authorities:

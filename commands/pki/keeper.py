@@ -23,6 +23,7 @@ from pydantic import ValidationError
 from setproctitle import setproctitle
 
 import actd
+from actd.ctl.user_names import note_names
 from actors.links.sockets import bind_tcp
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, run_in_child_process
 from actors.tls.contexts import common_name_of, load_revocation_lists
@@ -77,6 +78,7 @@ class Keeper:
         with suppress(OSError, DiskFailed, ConfigError):  # the old certificates may do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
+        self._noted: set[str] = set()
         self._callers: list[str] = []
         """The host of each open connection."""
         self._rotation, self._rotating_host = threading.Lock(), ""
@@ -143,6 +145,9 @@ class Keeper:
                 self._node.is_copy is not False and client.members()
             ):  # with a leader it is no copy that waits for its fork
                 self._node.note_place()
+            if (names := self._node.user_names()) - self._noted:  # a cluster that follows refuses it until its switch
+                note_names(client, *names)
+                self._noted = names
 
     # --- requests -----------------------------------------------------------------------------------
 

@@ -289,6 +289,7 @@ def test_commands_of_a_copy_do_not_reach_its_original(tmp_path: Path, timeline: 
     with (
         mock.patch("commands.pki.directory.Client") as connect,
         mock.patch("commands.pki.directory.read_timeline", return_value=0x100000001),
+        mock.patch("commands.pki.directory.is_local"),
     ):
         connect().__enter__().members.return_value = [original, *[node.member()] * is_listed]
         connect().__enter__().member_status().timeline.timeline = f"10000000{timeline}"
@@ -399,3 +400,13 @@ def test_a_release_with_a_further_field_takes_the_file_for_whole() -> None:
         further: int = 0
 
     assert Later.from_file(Authorities.make(HOUR_S).to_file()) is not None
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_removed_member_leaves_the_keys_to_a_successor_at_its_address(tmp_path: Path, *, is_listed: bool) -> None:
+    node, other = make_node(tmp_path, Authorities.make(HOUR_S)), new_member("other", 2379)
+    node.remember([other])
+    with mock.patch("commands.pki.directory.Client") as connect:
+        connect().__enter__().members.return_value = [other, *[node.member()] * is_listed]
+        node.erase_authorities(node.data)
+    assert node.authorities_file.exists() == is_listed
