@@ -22,6 +22,7 @@ from protocol.messages.peer import (
     ClusterDescription,
     ConfirmMembership,
     Heartbeat,
+    PeerMessage,
     PeerRefused,
     TimelineChosen,
 )
@@ -53,8 +54,8 @@ def halt_for_loss(core: Raft, proof: NodeError | None = None, departure: Departu
 class Divergence:
     """The members whose logs contradict this one. Raft hears nothing more of them until it restarts.
 
-    But a leader's id can be that of a copy in a drill. So a member is heard again when that leadership has fallen
-    silent, and is ignored for good only if it soon contradicts once more.
+    But a leader's id can be that of a copy in a drill. So a member is heard in lower terms, and in all when that
+    leadership has fallen silent, and is ignored for good only if it soon contradicts once more.
     """
 
     def __init__(self, actor: ActorEffects) -> None:
@@ -62,6 +63,8 @@ class Divergence:
         self.reasons: dict[MemberId, str] = {}
         self._leaderships: dict[MemberId, tuple[Term, Millis]] = {}
         """Of the ignored members that can be heard again: the term, and the last message as its leader."""
+        self._heard_below: dict[MemberId, Term] = {}
+        """The term of each one's contradicting leadership. No term falls, so a lower one is of another process."""
         self._pardoned_at: dict[MemberId, Millis] = {}
         self._outdated: dict[MemberId, tuple[str, Millis, Millis]] = {}
         """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
@@ -78,7 +81,8 @@ class Divergence:
         if sender in self._leaderships and self._leaderships[sender][0] == term:
             self._leaderships[sender] = term, now
         self._pardon(core, now)
-        return sender in self.reasons
+        is_original = isinstance(message, PeerMessage) and message.term < self._heard_below.get(sender, 0)
+        return sender in self.reasons and not is_original
 
     def may_be_outdated(self, core: Raft, sender: MemberId, message: Message) -> bool:
         """Return whether a message says who is a member and where, and can be of a leader that is refused now."""
@@ -89,7 +93,7 @@ class Divergence:
     def _pardon(self, core: Raft, now: Millis) -> None:
         for member, (_, heard_at) in list(self._leaderships.items()):
             if now - heard_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
-                del self._leaderships[member], self.reasons[member]
+                del self._leaderships[member], self.reasons[member], self._heard_below[member]
                 self._pardoned_at[member] = now
                 self._actor.emit(Log("warning", "diverged_leader_gone", {"peer": f"{member:x}"}))
 
@@ -111,6 +115,7 @@ class Divergence:
         elif len(self.reasons) < DIVERGED_MAX:
             self.reasons[sender] = str(diverged)
             pardoned_at, term = self._pardoned_at.pop(sender, None), _led_term(message)
+            self._heard_below[sender] = term
             probation_ms = PROBATION_ELECTION_TIMEOUTS * core.config.election_timeout_ms
             if term and (pardoned_at is None or core.now - pardoned_at >= probation_ms):
                 self._leaderships[sender] = term, core.now

@@ -28,6 +28,9 @@ from raft.quorum import majority
 JOIN_ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers to one joining node: anyone can send such requests."""
 
+ANSWER_ELECTION_TIMEOUTS: Final = 5
+"""For so long after its start or its question, a member takes a notice of its removal for an answer."""
+
 
 class MembershipRequests:
     """The state of this node's membership requests, and of its answers to joining nodes."""
@@ -152,8 +155,9 @@ class OwnRemoval:
         self._on_replaced = on_replaced
         self._ask_timer = actor.timer("removal", self._ask_voters)
         self._stop_timer = actor.timer("removal", self._stop)
-        self._notice_timer = actor.timer("removal", self._weigh_notice)
-        self._notice = ""
+        self._notice_timer = actor.timer("removal", self._ask_about_notice)
+        self._answers_until = Millis(0)
+        self._last_leader = NO_MEMBER
         self._removal_reason: str | None = None
         """How this node knows that it was removed."""
         self._removal_confirmed: set[MemberId] = set()
@@ -170,6 +174,7 @@ class OwnRemoval:
         self._unheard = set(core.configuration.all_voters()) - {core.member}
         core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
         self._abstains_until = Millis(now + core.config.election_timeout_ms)
+        self._answers_until = Millis(now + ANSWER_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         self._ask_timer.set(now if core.elections.abstains else None)
 
     def on_heard(self, core: Raft, sender: MemberId, message: peer.PeerMessage) -> None:
@@ -180,32 +185,33 @@ class OwnRemoval:
             self._ask_timer.set(None)
 
     def on_confirmed(self, core: Raft, sender: MemberId, now: Millis) -> None:
-        """Note that `sender` refuses this member as removed; stop if that is enough, otherwise ask the others."""
+        """Note that `sender` refuses this member as removed; stop if that is enough, otherwise ask the others.
+
+        Copies of the members send that notice too, but do not get this member's questions. So it asks when all
+        notices of that moment have come, and stops only at an answer.
+        """
         new = sender not in self._removal_confirmed
         self._removal_confirmed.add(sender)
+        if _is_led(core) or now >= self._answers_until:
+            if self._notice_timer.due is None:
+                self._last_leader = core.leader or self._last_leader
+                self._notice_timer.set(Millis(now + core.config.election_timeout_ms))
+            return
         others = [voter for voter in core.configuration.all_voters() if voter != core.member]
         confirmed = len(self._removal_confirmed.intersection(others))
         record = core.configuration.members.get(sender)
-        if sender == core.leader and record is not None and record.store != NO_STORE:
-            self._on_notice(core, now, "its leader confirms it")
+        if sender == self._last_leader and record is not None and record.store != NO_STORE:
+            self.stop_after_removal(core, now, "its leader confirms it")
         elif confirmed >= majority(len(others)):
-            self._on_notice(core, now, f"{confirmed} of {len(others)} other voters confirm it")
+            self.stop_after_removal(core, now, f"{confirmed} of {len(others)} other voters confirm it")
         elif new:
             core.elections.ask_whether_removed()
 
-    def _on_notice(self, core: Raft, now: Millis, reason: str) -> None:
-        """Copies of the members can send it too. A leader that has really removed this member falls silent."""
-        if not _is_led(core):
-            self.stop_after_removal(core, now, reason)
-        elif self._notice_timer.due is None:
-            self._notice = reason
-            self._notice_timer.set(Millis(now + core.config.election_timeout_ms + core.config.heartbeat_interval_ms))
-
-    def _weigh_notice(self, core: Raft, now: Millis) -> None:
+    def _ask_about_notice(self, core: Raft, now: Millis) -> None:
         if _is_led(core):
             self._removal_confirmed.clear()
-        else:
-            self.stop_after_removal(core, now, self._notice)
+        self._answers_until = Millis(now + ANSWER_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        core.elections.ask_whether_removed()
 
     def stop_after_removal(self, core: Raft, now: Millis, reason: str) -> None:
         """Stop this member; `reason` tells the operator how the removal is known.

@@ -552,3 +552,12 @@ def test_a_restored_member_takes_nothing_from_release_0_3(version: int) -> None:
         timelines.admits(core, _blank_report(0), Source("raft", N2, timeline=each), driver.now) for each in (0, 7)
     ]
     assert admits == [True, version == V0_3]
+
+
+def test_original_of_a_contradicting_leader_is_heard_in_its_lower_term() -> None:
+    driver = bound_driver()
+    term = raft_of(driver).term
+    driver.turn(append(term + 9, Entry(Term(term + 9), Index(2), EntryKind.NOOP, b"")), sender=N3)
+    for ahead in (1, 9):
+        driver.turn(peer.Heartbeat(term=Term(term + ahead), commit=Index(0), round=0), sender=N3)
+        assert (raft_of(driver).term, raft_of(driver).leader) == (term + 1, N3)

@@ -191,7 +191,8 @@ def test_member_stops_at_its_leaders_notice_of_removal() -> None:
         driver = bound_driver()
         driver.turn(peer.PeerRefused(reason="removed", removed=True), sender=sender)
         driver.wait(Millis(driver.now + 2 * driver.config.election_timeout_ms))
-        driver.turn()
+        assert not driver.halts(), "only the answer to its question counts"
+        driver.turn(peer.PeerRefused(reason="removed", removed=True), sender=sender)
         assert len(driver.halts()) == (sender == N2)
 
 

@@ -260,7 +260,7 @@ def test_member_stops_when_a_majority_of_the_others_confirms_its_removal() -> No
     assert [to for to, _ in driver.to_peers(peer.ConfirmMembership)] == [2, 3, 4, 5], "one request to each"
     driver.turn(removed, sender=N3)
     driver.turn(removed, sender=MemberId(77))
-    until = driver.now + 5 * driver.config.election_timeout_ms
+    until = driver.now + 3 * driver.config.election_timeout_ms
     while driver.now < until:
         driver.wait()
     assert driver.halts() == []
