@@ -83,6 +83,10 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
         request = Join(token=token.text, peer_url=None if node.has_data else own.peer_urls[0])
         reply = ask_patiently(keeper, authority, request)
     assert reply.authorities is not None, "a member that accepts a token sends them"
+    if node.has_data and not known:  # a member that has lost only its keys gets them back
+        trusted = node.ca("members").read_bytes() if node.ca("members").exists() else b""
+        if not any(each in trusted for each in offered) or not any(map(node.is_of, reply.members)):
+            raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
     if known:
         node.replace_authorities(reply.authorities)
     node.create(own, reply.members, reply.authorities, reply.shared_flags)
@@ -103,10 +107,8 @@ def main(
     is_configured = node.config.exists() and not host
     own = node.member() if is_configured else console.own_member(node, host or address_towards(keeper), port)
     known = node.authorities().certificates() if node.authorities_file.exists() else []
-    if node.has_data and not known:
-        raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
     # Every rotation ends the tokens, so one that fits shows that the node has missed none.
-    if not node.has_data or node.authorities().token(parsed.end_s).text != parsed.text:
+    if not (node.has_data and known) or node.authorities().token(parsed.end_s).text != parsed.text:
         join(node, own, keeper, parsed, known)
     typer.echo(f"This machine is the member {own.name}. To use actdctl or etcdctl as root:\n")
     typer.echo(f"    {console.login_line(node, node.root)}\n")

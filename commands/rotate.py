@@ -19,7 +19,6 @@ import typer
 from cryptography.x509 import load_pem_x509_certificate
 
 from actd import Member
-from actd.doctor.reading import SILENT_S
 from actd.units import duration_text
 from actors.tls.trust import TRUST_CHECK_S
 from actors.tls.x509 import time_with_life_left
@@ -101,12 +100,18 @@ def choose_recipients(members: Sequence[Member], to: str) -> list[Member]:
 
 def check_heard(node: NodeDirectory, recipients: Sequence[Member]) -> None:
     """Raise `ConfigError` for one that this cluster does not hear: its name can lead to the original of a drill."""
+    give_up_at = time.monotonic() + CALL_S_MAX
     with node.client(CALL_S_MAX) as client:
-        silent = {link.member for link in client.member_status().links if (link.silence_s or 0) >= SILENT_S}
-    for each in recipients:
-        if f"{each.id:x}" in silent:
-            with _needing(each):
-                raise ConnectionError(f"this cluster does not hear {address_of(each)}")
+        while True:
+            status = client.member_status()
+            heard = {status.id, *(link.member for link in status.links if link.round_trip_s is not None)}
+            if not (silent := [each for each in recipients if f"{each.id:x}" not in heard]):
+                return
+            if time.monotonic() > give_up_at:
+                raise ConfigError(
+                    f"this cluster does not hear {address_of(silent[0])}, so nothing was changed; see `actdctl doctor`"
+                )
+            time.sleep(RETRY_S)
 
 
 @contextmanager

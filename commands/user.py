@@ -65,7 +65,10 @@ def main(
         if not prefix and name not in client.auth.users():
             raise ConfigError(f"there is no user {name}; give --prefix, or make it in the source that this one follows")
         is_new = bool(prefix) and make_user(client, name, role)
-        if not prefix and not client.member_status().is_following:  # otherwise the keeper does, once it takes writes
+        if not prefix and client.member_status().is_following:
+            node.unnoted.mkdir(exist_ok=True)
+            (node.unnoted / name).touch()
+        elif not prefix:
             note_names(client, name)
         for each in prefix or ():
             client.auth.role_grant_prefix(role, "read" if read_only else "readwrite", os.fsencode(each))

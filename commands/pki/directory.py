@@ -24,7 +24,9 @@ from typing import Final, NamedTuple
 from cryptography.x509 import load_pem_x509_certificate
 
 from actd import ActdError, Client, Member
+from actd._tls import TlsFiles
 from actd.endpoints import endpoints_in, is_local
+from actd.metrics import fetch_status
 from actors.feeder.client import LocalClient
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.supervisor.ports import is_locked
@@ -191,13 +193,14 @@ class NodeDirectory:
     def _users(self) -> list[Credentials]:
         return [Credentials(path) for path in sorted(self.path.glob("users/*")) if path.is_dir()]
 
-    def user_names(self) -> set[str]:
-        """Return those with credentials here, except root."""
-        return {user.path.name for user in self._users() if user.path != self.root.path}
+    @property
+    def unnoted(self) -> Path:
+        """Has a file for each name that got a certificate while the cluster followed, and so took no `note_names`."""
+        return self.pki / "unnoted"
 
     def retire_users(self, list_users: Callable[[], Collection[str]]) -> list[str]:
         """Move the credentials of deleted users aside, or a later user of the name gets them. Return the names."""
-        folders = [self.root.path.with_name(name) for name in sorted(self.user_names())]  # first: `actd user` may run
+        folders = [user.path for user in self._users() if user.path != self.root.path]  # first: `actd user` may run
         existing = list_users() if folders else ()
         gone = [folder for folder in folders if folder.name not in existing]
         with self._locked():
@@ -323,30 +326,40 @@ class NodeDirectory:
                 user.write_variables(endpoints_of(members) or own.client_urls)
 
     def client(self, timeout_s: float) -> Client:
-        """Return a client for root in this node's cluster.
-
-        It speaks only to this node if that is a voter and runs, because the others can be the originals of a clone.
-        """
+        """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
         own = self.member().client_urls[0]
         if not is_local(parse_url(own).host):  # a clone, or a node behind NAT
             self._check_answers_at(own)
-        if own in self.root.endpoints() and (self.running is not None or is_locked(self.data)):
-            return self._connect([own], timeout_s)
-        return self._connect([*self.other_endpoint(), own], timeout_s)
+        other = self.other_endpoint()
+        return self._connect([own, *other] if own in self.root.endpoints() else [*other, own], timeout_s)
+
+    def _local_view(self) -> tuple[int, int, int] | None:
+        """Return id, leader and term of the node that runs on this very directory, if its store answers."""
+        with suppress(NodeError):
+            status = StatusResponse.FromString(LocalClient(self.data).call("Status"))
+            return status.header.member_id, status.leader, status.raftTerm
+        return None
+
+    def _is_in_touch(self, other: Client, member: str) -> bool:
+        """Whether `member`, to which `other` speaks, talks to the node that runs here. Nobody answers a clone."""
+        there, own = other.status(), self.member().client_urls[0]
+        if (here := self._local_view()) and here[1] and here[1:] == (there.leader, there.raft_term):
+            return True
+        if not is_local(parse_url(own).host):
+            return False
+        with suppress(ActdError):
+            links = fetch_status(
+                own, TlsFiles(self.root.ca, self.root.certificate, self.root.certificate), ASKING_S
+            ).links
+            return any(each.member == member and each.round_trip_s is not None for each in links)
+        return False
 
     def _check_answers_at(self, url: str) -> None:
         """Raise `ConfigError` if the member at `url` has this node's id, but is not the one that runs here."""
-
-        def local() -> tuple[int, int, int] | None:
-            with suppress(NodeError):
-                status = StatusResponse.FromString(LocalClient(self.data).call("Status"))
-                return status.header.member_id, status.leader, status.raftTerm
-            return None
-
         with suppress(ActdError), self._connect([url], ASKING_S) as client:
-            before, there = local(), client.status()
+            before, there = self._local_view(), client.status()
             is_twin = before and before[0] == there.member_id and before[1:] != (there.leader, there.raft_term)
-            if (is_twin and local() == before) or (self.running is None and not is_locked(self.data)):
+            if (is_twin and self._local_view() == before) or (self.running is None and not is_locked(self.data)):
                 raise ConfigError(f"{self.path}: is a copy: another node answers at {url}; run this there")
 
     def other_endpoint(self) -> list[str]:
@@ -359,15 +372,23 @@ class NodeDirectory:
         """
         member, own = self.member(), read_timeline(self.data) if self.has_data else NO_TIMELINE
         urls, without_leader = [url for url in self.root.endpoints() if url not in member.client_urls], list[str]()
+        runs = self.running is not None or is_locked(self.data)
         with suppress(ActdError):
             while urls:
                 with self._connect(urls, ASKING_S) as client:
                     members, status = client.members(linearizable=False), client.member_status()
+                    is_apart = runs and not self._is_in_touch(client, status.id or "")
                 at = [url for each in members if f"{each.id:x}" == status.id for url in each.client_urls if url in urls]
                 listed = {f"{each.id:x}" for each in members if set(each.peer_urls) & set(member.peer_urls)}
-                if listed & set(status.active_peers) and self.running is None and not is_locked(self.data):
+                if listed & set(status.active_peers) and not runs:
                     raise ConfigError(f"{self.path}: is a copy, unless its node has just stopped: the cluster hears it")
-                if at and listed and may_be_same(own, int(status.timeline.timeline, 16) if status.timeline else 0):
+                is_twin = is_apart and listed & set(status.active_peers)  # it hears another node at this address
+                if (
+                    at
+                    and listed
+                    and not is_twin
+                    and may_be_same(own, int(status.timeline.timeline, 16) if status.timeline else 0)
+                ):
                     if status.has_leader:
                         return at
                     without_leader = at
@@ -413,12 +434,19 @@ class NodeDirectory:
                 return True
         return False
 
+    def is_of(self, member: Member) -> bool:
+        """Return whether the data here is that of `member`."""
+        with suppress(OSError, ValueError, KeyError):
+            return int(json.loads((self.data / IDENTITY_FILE).read_bytes())["member"], 16) == member.id
+        return False
+
     def _is_listed(self) -> bool:
-        """Whether a member has started at this address. Its volume can be missing, over the data of an earlier one."""
+        """Whether another member has started at this address. Its volume can be missing, over this one's data."""
         own = self.member()
         if urls := [url for url in self.root.endpoints() if url not in own.client_urls]:
             with suppress(ActdError), self._connect(urls, ASKING_S) as client:
-                return any(each.name and set(each.peer_urls) & set(own.peer_urls) for each in client.members())
+                started = [each for each in client.members(linearizable=False) if each.name and not self.is_of(each)]
+                return any(set(each.peer_urls) & set(own.peer_urls) for each in started)
         return False
 
     def merge(self, authorities: Authorities, sender: Caller | None = None) -> Authorities:

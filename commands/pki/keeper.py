@@ -78,7 +78,6 @@ class Keeper:
         with suppress(OSError, DiskFailed, ConfigError):  # the old certificates may do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
-        self._noted: set[str] = set()
         self._callers: list[str] = []
         """The host of each open connection."""
         self._rotation, self._rotating_host = threading.Lock(), ""
@@ -145,9 +144,9 @@ class Keeper:
                 self._node.is_copy is not False and client.members()
             ):  # with a leader it is no copy that waits for its fork
                 self._node.note_place()
-            if (names := self._node.user_names()) - self._noted:  # a cluster that follows refuses it until its switch
-                note_names(client, *names)
-                self._noted = names
+            for file in self._node.unnoted.glob("*"):
+                note_names(client, file.name)
+                file.unlink()
 
     # --- requests -----------------------------------------------------------------------------------
 
