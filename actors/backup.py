@@ -49,7 +49,8 @@ from protocol.types import NO_STORE, ClusterId, MemberId, Millis
 from raft.configuration import Configuration
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
-from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.hash import CheckWalk, HashCheck
+from storage.mvcc.records import AUTH_KEY, STATE_KEY, unpack_state
 from storage.mvcc.stamps import taken_back
 from storage.scrub import scrub_slices
 from storage.skipped_entries import last_index_of, rows_to_skip
@@ -75,6 +76,7 @@ LISTING_SHARE: Final = 10
 """An idle cluster lists for at most one in so many seconds."""
 WITNESS_PATIENCE: Final = 10
 """A busy member can take so many times as long for its hash as this actor, which does nothing else."""
+WRONG_STORE: Final = "Clients can get wrong values. Unless it is outvoted and repaired, restore this backup"
 _HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
 
 
@@ -106,6 +108,8 @@ class _Checkpoint(NamedTuple):
     files: list[str]
     taken_back: list[tuple[int, int]]
     skipped: int
+    auth: bytes | None
+    is_compared: bool = False
 
 
 class BackupActor:
@@ -160,6 +164,9 @@ class BackupActor:
         """Whether a verification has failed since that copy."""
         self._hashes: list[MemberHash] | None = None
         """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
+        self._hashes_after = 0
+        self._needed = 0
+        """Up to here even hash checks are uploaded, so that the log leads to a checkpoint."""
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
@@ -338,9 +345,9 @@ class BackupActor:
             self._has_matched = True
             entries += map(_without_secrets, more)
             if self._hashes is not None:
-                self._hashes += _complete_hashes(more)
+                self._hashes += [each for each in _complete_hashes(more) if each.number > self._hashes_after]
             has_writes = bool(entries) and (has_writes or _is_needed(more))
-            is_copied = bool(entries) and entries[0].index <= self._copied
+            is_copied = bool(entries) and entries[0].index <= max(self._copied, self._needed)
             is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
             is_doubt_new = bool(entries) and last.doubts != self._end.doubts  # only a file's name shows that
             if (
@@ -721,6 +728,8 @@ class BackupActor:
         # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
         is_sound &= not history.hides_doubt
+        if self._pace.has_hash_checks and history.copies:  # its maker may have been outvoted since
+            is_sound &= history.manifests[history.copies[-1]].only_witness in (0, self._member)
         is_sound &= history.knows_skip(self._skipped) or self._copied > 0  # raft can have that of a replaced store
         if "log" in self._failures or self._is_relieved or (self._stop_at is not None and self._is_whole):
             return catalog
@@ -737,7 +746,8 @@ class BackupActor:
         try:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
-            point, hashed, files, doubts, skipped = yield from self._examine(path)
+            point, hashed, files, doubts, skipped, _, is_compared = store = yield from self._examine(path, built.index)
+            only = yield from self._compare_with_log(store, history)
             self._last = max(self._last, point)
             self._sent.add(point)
             catalog = yield self._list
@@ -747,7 +757,13 @@ class BackupActor:
             # Whoever asks for a copy may know of damage, and a verification ends at the first that it finds.
             is_fresh = bool(wanted) or self._is_doubted
             steps = self._archive.write_copy(
-                *arguments, is_lasting=is_lasting, is_fresh=is_fresh, taken_back=doubts, skipped=skipped
+                *arguments,
+                is_lasting=is_lasting,
+                is_fresh=is_fresh,
+                taken_back=doubts,
+                skipped=skipped,
+                is_compared=is_compared,
+                only_witness=only,
             )
             yield from _step_by_step(steps, check_space)
         finally:
@@ -764,8 +780,8 @@ class BackupActor:
         yield partial(self._introduce, self._history(catalog))
         return catalog
 
-    def _examine(self, path: str) -> Task[_Checkpoint]:
-        """Return what `_describe` does, unless another member contradicts this store.
+    def _examine(self, path: str, index: int) -> Task[_Checkpoint]:
+        """Return what `_describe` does, unless another member contradicts this store in a check after `index`.
 
         Only a copy that closes a gap goes without the word of another member.
         A wrong value with a valid checksum would stay in the backup after the cluster has repaired it.
@@ -773,7 +789,7 @@ class BackupActor:
         if len(self._about.voters) < 2:
             return (yield from _call(partial(self._describe, path)))
         began, hashes = self._now, list[MemberHash]()
-        self._hashes = hashes
+        self._hashes, self._hashes_after = hashes, index
         self._effects.append(Send("raft", CompareStores()))
         try:
             described = yield from _call(partial(self._describe, path))
@@ -790,9 +806,54 @@ class BackupActor:
                 yield SOON_MS
         finally:
             self._hashes = None
-        if _is_contradicted(self._member, hashes) and not _is_confirmed(self._member, hashes):
+        if _is_confirmed(self._member, hashes):
+            return described._replace(is_compared=True)
+        if _is_contradicted(self._member, hashes):
             raise ArchiveError("this member's store differs from those of the others; a copy follows its repair")
         return described
+
+    def _compare_with_log(self, store: _Checkpoint, history: History) -> Task[int]:
+        """Return `Manifest.only_witness`. Raise `ArchiveError` for a store that is wrong, so that it is never copied.
+
+        The last copy and the log are the witness of a store that has no other.
+        """
+        if not store.is_compared:
+            yield partial(self._check_tables, snapshot_path(self._checkpoint))
+        has_others = len(self._about.peer_urls) > 1
+        alone = self._member if has_others and not store.is_compared and store.point.revision > 1 else 0
+        if not (self._is_whole and history.copies and history.knows_skip(store.skipped)):
+            return alone
+        last = history.manifests[history.copies[-1]]
+        is_verified = bool(self._config.verify_every_ms)
+        if store.is_compared and last.is_compared:  # but not in their passwords, of which those from etcd differ
+            is_wanted = is_verified and all(each.origin != Origin.TAKEOVER for each in self._about.lineage[-1:])
+        else:
+            is_wanted = is_verified or (has_others and self._pace.has_hash_checks)
+        if not is_wanted:
+            return alone
+        self._needed = store.point.index
+        while self._end.index < self._needed:
+            yield SOON_MS
+            if "log" in self._failures:
+                raise ArchiveError("the log is not uploaded yet; the copy is tried again")
+        try:
+            is_equal = yield partial(self._replay, Replay.confirms, store.point.index, store.hash, store.auth)
+        except (ArchiveError, Corruption) as error:
+            self._log("info" if store.is_compared else "warning", "backup_copy_unchecked", reason=str(error))
+            return alone
+        if is_equal:
+            return alone if last.only_witness == self._member else 0
+        if last.only_witness and (last.only_witness != self._member or store.is_compared):
+            self._on_vanished()  # either can be wrong; if this one is outvoted, the next leader copies again
+            return alone
+        raise ArchiveError(f"this member's store differs from what the last copy and the log give. {WRONG_STORE}")
+
+    def _check_tables(self, path: str) -> None:
+        with closing(self._open_engine(path)) as engine:
+            state = unpack_state(engine.get(STATE_KEY))
+            check = HashCheck(state.applied, 1, state.revision, state.revision, state.compacted, is_complete=True)
+            if finish(CheckWalk().slices(engine, check)) == INCONSISTENT_STORE:
+                raise ArchiveError(f"the tables of this member's store contradict each other. {WRONG_STORE}")
 
     def _is_copy_old(self, history: History) -> bool:
         is_resting = self._now < self._rest_until
@@ -812,7 +873,7 @@ class BackupActor:
         with closing(self._open_engine(path)) as engine:
             point = Point.of(unpack_state(engine.get(STATE_KEY)))
             hashed, skipped = finish(store_hash_slices(engine)), last_index_of(rows_to_skip(engine))
-            return _Checkpoint(point, hashed, engine.files(), taken_back(engine), skipped)
+            return _Checkpoint(point, hashed, engine.files(), taken_back(engine), skipped, engine.get(AUTH_KEY))
 
     def _space_check(self) -> Callable[..., None]:
         """Return a function that fails if half of the space that is free now is gone."""
@@ -824,13 +885,19 @@ class BackupActor:
 
         return check
 
+    def _replay(self, method: Callable[..., Result], *arguments: object) -> Result:
+        """Call a method of `Replay` for this generation, in a directory that is deleted afterwards."""
+        replay = Replay(self._archive, self._disk, self._open_engine)
+        path, replay.on_progress = snapshot_path(self._checkpoint + VERIFIED_SUFFIX), self._space_check()
+        try:
+            return method(replay, self._generation, *arguments, path=path)
+        finally:
+            self._disk.remove_tree(path)
+
     def _verify(self) -> Task[bool]:
         """Restore the backup and compare hashes; return False if a new gap or a later leader has got in the way."""
-        path = snapshot_path(self._checkpoint + VERIFIED_SUFFIX)
-        replay = Replay(self._archive, self._disk, self._open_engine)
-        replay.on_progress = self._space_check()
         try:
-            last: Point = yield partial(replay.verify, self._generation, path=path)
+            last: Point = yield partial(self._replay, Replay.verify)
         except (ArchiveError, Corruption) as error:
             if not self._is_whole or self._history((yield from self._look())).end.term > self._end.term:
                 return False
@@ -840,8 +907,6 @@ class BackupActor:
         else:
             self._verified_s, self._has_failed_verification = self._unix_ms // 1000, False
             self._log("info", "backup_verified", index=last.index, revision=last.revision)
-        finally:
-            self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint + VERIFIED_SUFFIX)))
         yield from self._look()  # it now knows the damaged files
         return True
 

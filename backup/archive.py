@@ -249,6 +249,8 @@ class Archive:
         is_fresh: bool = False,
         taken_back: Sequence[tuple[int, int]] = (),
         skipped: int = 0,
+        is_compared: bool = True,
+        only_witness: int = 0,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
@@ -284,6 +286,8 @@ class Archive:
             is_lasting=is_lasting,
             taken_back=list(taken_back),
             skipped=skipped,
+            is_compared=is_compared,
+            only_witness=only_witness,
         )
         self._put(
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST

@@ -5,6 +5,7 @@ Invariant: the result is the moment that was asked for, or an `ArchiveError`. A 
 other files have the same data.
 """
 
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -34,7 +35,7 @@ from storage.dedup import window_key
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
-from storage.mvcc.records import STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
+from storage.mvcc.records import AUTH_KEY, STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
 from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, is_in_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
@@ -134,7 +135,7 @@ class Replay:
     def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None = None) -> None:
         store = self._fetch(path, history, copy)
         with closing(store.engine):
-            _compare(store, history, copy, "its files")
+            self._check_copy(store, history, copy)
             if following is None:
                 self._advance(store, history, Target(index=history.end.index))
             elif history.leads_to(copy.point, Target(index=following.point.index)):
@@ -142,6 +143,31 @@ class Replay:
                 _compare(store, history, following, "the copy before it and the log")
             else:  # the moments up to the gap are restorable too
                 self._advance(store, history, Target(index=history.reach(copy.point).index))
+
+    def _check_copy(self, store: MvccStore, history: History, copy: Copy) -> None:
+        try:
+            deque(store.engine.scan(b"", b"\xff"), maxlen=0)  # the hash alone would not read all blocks
+        except Corruption as error:
+            raise self._archive.damage(copy.name, f"has a damaged store: {error}") from error
+        _compare(store, history, copy, "its files")
+
+    def confirms(
+        self, generation: Generation, index: int, hashed: int, auth: bytes | None, *, path: str = WORK_DIR
+    ) -> bool:
+        """Return whether the store at the entry `index` has this hash, and this row `AUTH_KEY`.
+
+        Raises:
+            ArchiveError: no sound files tell.
+        """
+        to, self.checks_revisions = Target(index=index), False
+        with closing(self.restore(path, generation, to).engine) as engine:
+            if finish(store_hash_slices(engine)) == hashed and engine.get(AUTH_KEY) == auth:
+                return True
+        history = self._history(generation)
+        store = self._fetch(path, history, copy := history.base(to))
+        with closing(store.engine):
+            self._check_copy(store, history, copy)
+        return False
 
     def _history(self, generation: Generation) -> History:
         history = self._archive.catalog(generation.cluster).histories.get(generation)

@@ -20,9 +20,11 @@ from protocol.entries import Entry, EntryKind, MemberHash
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
-from protocol.messages.raft_backup import BackupReported, BeginGeneration, LogRead, ReadLog
+from protocol.messages.raft_backup import BackupCheckpointBuilt, BackupReported, BeginGeneration, LogRead, ReadLog
 from protocol.timeline import Origin
 from protocol.types import Index, MemberId, Millis, Term
+from storage.mvcc.records import KV, LOG
+from storage.snapshot_dirs import snapshot_path
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -378,3 +380,21 @@ def test_beat_on_a_mount_changes_a_name_and_leaves_no_more_files() -> None:
         leader.run(3 * BEAT_MS)
         seen.append({name for name in leader.bucket if "/seen/" in name})
     assert all(before != after and len(after) <= 3 for before, after in pairwise(seen))
+
+
+@pytest.mark.parametrize(("tables", "problem"), [((), ""), ((KV,), "contradict"), ((KV, LOG), "the log give")])
+def test_only_voter_copies_no_wrong_store(tables: tuple[bytes, ...], problem: str) -> None:
+    leader = Leader(GENERATION.began_ms)
+    store, engine = leader.store, leader.store.store.engine
+    store.put(b"account", b"balance=100")
+    store.log()
+    rows = [(key, row) for key, row in engine.scan(b"", b"\xff") if key.startswith(tables)]
+    engine.write([(key, row.replace(b"=100", b"=900")) for key, row in rows])
+    store.archive.write_note(GENERATION, "wanted", 1)
+    store.disk.make_dir(snapshot_path("backup-1"))
+    assert engine.checkpoint(snapshot_path("backup-1"))()
+    leader.run(500)
+    built = BackupCheckpointBuilt(name="backup-1", index=store.point.index, term=store.point.term)
+    failures = [each for each in leader.run(3000, built) if isinstance(each, Log) and each.event == "backup_failed"]
+    assert [problem in str(each.fields["reason"]) for each in failures] == [True] * bool(problem)
+    assert len(store.archive.catalog().histories[GENERATION].copies) == (1 if problem else 2)
