@@ -135,7 +135,7 @@ class Replay:
     def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None = None) -> None:
         store = self._fetch(path, history, copy)
         with closing(store.engine):
-            self._check_copy(store, history, copy)
+            _compare(store, history, copy, "its files")
             if following is None:
                 self._advance(store, history, Target(index=history.end.index))
             elif history.leads_to(copy.point, Target(index=following.point.index)):
@@ -143,13 +143,6 @@ class Replay:
                 _compare(store, history, following, "the copy before it and the log")
             else:  # the moments up to the gap are restorable too
                 self._advance(store, history, Target(index=history.reach(copy.point).index))
-
-    def _check_copy(self, store: MvccStore, history: History, copy: Copy) -> None:
-        try:
-            deque(store.engine.scan(b"", b"\xff"), maxlen=0)  # the hash alone would not read all blocks
-        except Corruption as error:
-            raise self._archive.damage(copy.name, f"has a damaged store: {error}") from error
-        _compare(store, history, copy, "its files")
 
     def confirms(
         self, generation: Generation, index: int, hashed: int, auth: bytes | None, *, path: str = WORK_DIR
@@ -166,7 +159,7 @@ class Replay:
         history = self._history(generation)
         store = self._fetch(path, history, copy := history.base(to))
         with closing(store.engine):
-            self._check_copy(store, history, copy)
+            _compare(store, history, copy, "its files")
         return False
 
     def _history(self, generation: Generation) -> History:
@@ -188,8 +181,9 @@ class Replay:
             try:
                 engine = on_failure.enter_context(closing(self._open_engine(path)))
                 store = MvccStore(engine, ClusterId(history.generation.cluster), NOBODY)
+                deque(engine.scan(b"", b"\xff"), maxlen=0)  # a block can have been damaged during the upload
             except Corruption as error:
-                raise self._archive.damage(copy.name, f"has no store that can be opened: {error}") from error
+                raise self._archive.damage(copy.name, f"has no store that can be read: {error}") from error
             if Point.of(store.state()) != copy.point:
                 raise self._archive.damage(copy.name, f"has the store of entry {store.applied}")
             on_failure.pop_all()
