@@ -246,12 +246,15 @@ class Elections:
         self._change_role(Cause.VOTE_WON)
         assert state.voted_for == state.member, "a leader has voted for itself"
         voters = " ".join(f"{voter:x}" for voter, granted in sorted(self.votes.items()) if granted)
-        self.votes = {}
+        votes, self.votes = self.votes, {}
         self.attempts = EARLY_ELECTIONS_MAX
         self._has_longer_log = False
         state.log_event("leader_elected", {"term": state.term, "votes": voters})
         state.start_leading()
         sync_followers(state)
+        assert state.leading is not None, "it has just started to lead"
+        for member, progress in state.leading.progress.items():
+            progress.has_voted = member in votes
         self._proposals.became_leader(state.term)
         state.append(EntryKind.NOOP, b"")
         self._set_leader(state.member)

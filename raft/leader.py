@@ -221,7 +221,9 @@ class Replication:
             # The log was cut before this follower had all entries.
             progress.probe_again()
         if progress.state is ProgressState.PROBE:
-            if not progress.probe_sent and (progress.last_reply_at is not None or not self._is_sole()):
+            # The answers to a copy in a drill go to its original, so its entries never reach the original's cluster.
+            has_answered = progress.has_voted or progress.last_reply_at is not None
+            if not progress.probe_sent and (has_answered or state.version < V0_4):
                 self._probe(progress)
             return
         if self._can_send_entries(progress):

@@ -46,6 +46,8 @@ class Progress:
         a slow link cannot be taken back, and it is useless after a loss or an election."""
         self.last_reply_at: Millis | None = None
         """When this leader got the last reply; None: never."""
+        self.has_voted = False
+        """It has answered in the election of this leader."""
         self.unanswered_heartbeats = 0
         """The regular heartbeats of this leader since the last reply."""
         self.newest_version = OLDEST

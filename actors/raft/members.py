@@ -158,6 +158,8 @@ class OwnRemoval:
         self._notice_timer = actor.timer("removal", self._ask_about_notice)
         self._answers_until = Millis(0)
         self._last_leader = NO_MEMBER
+        self._had_entries = False
+        """Of the leader at the time of the notice. So that one has got this member's answers, and is no copy."""
         self._removal_reason: str | None = None
         """How this node knows that it was removed."""
         self._removal_confirmed: set[MemberId] = set()
@@ -188,28 +190,34 @@ class OwnRemoval:
         """Note that `sender` refuses this member as removed; stop if that is enough, otherwise ask the others.
 
         Copies of the members send that notice too, but do not get this member's questions. So it asks when all
-        notices of that moment have come, and stops only at an answer.
+        notices of that moment have come, and stops only at an answer, or if its own leader has fallen silent.
         """
         new = sender not in self._removal_confirmed
         self._removal_confirmed.add(sender)
         if _is_led(core) or now >= self._answers_until:
             if self._notice_timer.due is None:
                 self._last_leader = core.leader or self._last_leader
+                self._had_entries = _is_led(core) and core.log.last.term == core.term
                 self._notice_timer.set(Millis(now + core.config.election_timeout_ms))
             return
         others = [voter for voter in core.configuration.all_voters() if voter != core.member]
         confirmed = len(self._removal_confirmed.intersection(others))
-        record = core.configuration.members.get(sender)
-        if sender == self._last_leader and record is not None and record.store != NO_STORE:
+        if self._has_leader_confirmed(core):
             self.stop_after_removal(core, now, "its leader confirms it")
         elif confirmed >= majority(len(others)):
             self.stop_after_removal(core, now, f"{confirmed} of {len(others)} other voters confirm it")
         elif new:
             core.elections.ask_whether_removed()
 
+    def _has_leader_confirmed(self, core: Raft) -> bool:
+        record = core.configuration.members.get(self._last_leader)
+        return self._last_leader in self._removal_confirmed and record is not None and record.store != NO_STORE
+
     def _ask_about_notice(self, core: Raft, now: Millis) -> None:
         if _is_led(core):
             self._removal_confirmed.clear()
+        elif self._had_entries and self._has_leader_confirmed(core):
+            self.stop_after_removal(core, now, "its leader confirms it")
         self._answers_until = Millis(now + ANSWER_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         core.elections.ask_whether_removed()
 

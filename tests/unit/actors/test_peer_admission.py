@@ -191,9 +191,18 @@ def test_member_stops_at_its_leaders_notice_of_removal() -> None:
         driver = bound_driver()
         driver.turn(peer.PeerRefused(reason="removed", removed=True), sender=sender)
         driver.wait(Millis(driver.now + 2 * driver.config.election_timeout_ms))
-        assert not driver.halts(), "only the answer to its question counts"
-        driver.turn(peer.PeerRefused(reason="removed", removed=True), sender=sender)
+        driver.turn()
         assert len(driver.halts()) == (sender == N2)
+
+
+def test_notice_of_a_leader_that_has_sent_no_entry_counts_only_as_an_answer() -> None:
+    driver, notice = bound_driver(), peer.PeerRefused(reason="removed", removed=True)
+    driver.turn(peer.Heartbeat(term=Term(99), commit=Index(0), round=0), notice, sender=N2)
+    driver.wait(Millis(driver.now + 2 * driver.config.election_timeout_ms))
+    driver.turn()
+    assert not driver.halts()
+    driver.turn(notice, sender=N2)
+    assert driver.halts()
 
 
 def test_leader_tells_a_removed_member_at_the_commit_and_then_closes_its_link() -> None:
