@@ -28,8 +28,8 @@ from raft.quorum import majority
 JOIN_ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers to one joining node: anyone can send such requests."""
 
-ANSWER_ELECTION_TIMEOUTS: Final = 5
-"""For so long after its start or its question, a member takes a notice of its removal for an answer."""
+ANSWER_MS: Final = 4000
+"""For so long and an election timeout after a start or a question, a notice of removal counts as an answer."""
 
 
 class MembershipRequests:
@@ -176,7 +176,7 @@ class OwnRemoval:
         self._unheard = set(core.configuration.all_voters()) - {core.member}
         core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
         self._abstains_until = Millis(now + core.config.election_timeout_ms)
-        self._answers_until = Millis(now + ANSWER_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._answers_until = Millis(now + core.config.election_timeout_ms + ANSWER_MS)
         self._ask_timer.set(now if core.elections.abstains else None)
 
     def on_heard(self, core: Raft, sender: MemberId, message: peer.PeerMessage) -> None:
@@ -218,7 +218,7 @@ class OwnRemoval:
             self._removal_confirmed.clear()
         elif self._had_entries and self._has_leader_confirmed(core):
             self.stop_after_removal(core, now, "its leader confirms it")
-        self._answers_until = Millis(now + ANSWER_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._answers_until = Millis(now + core.config.election_timeout_ms + ANSWER_MS)
         core.elections.ask_whether_removed()
 
     def stop_after_removal(self, core: Raft, now: Millis, reason: str) -> None:

@@ -345,7 +345,7 @@ class NodeDirectory:
         there, own = other.status(), self.member().client_urls[0]
         if (here := self._local_view()) and here[1] and here[1:] == (there.leader, there.raft_term):
             return True
-        if not is_local(parse_url(own).host):
+        if self.running is None and not is_local(parse_url(own).host):  # behind NAT a keeper must still retire users
             return False
         with suppress(ActdError):
             links = fetch_status(
