@@ -76,7 +76,7 @@ LISTING_SHARE: Final = 10
 """An idle cluster lists for at most one in so many seconds."""
 WITNESS_PATIENCE: Final = 10
 """A busy member can take so many times as long for its hash as this actor, which does nothing else."""
-WRONG_STORE: Final = "Clients can get wrong values. Unless it is outvoted and repaired, restore this backup"
+WRONG_STORE: Final = "Unless it is repaired, compare it with a restore; to keep its data, give the backup a new URL"
 _HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
 
 
@@ -164,7 +164,7 @@ class BackupActor:
         """Whether a verification has failed since that copy."""
         self._hashes: list[MemberHash] | None = None
         """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
-        self._hashes_after = 0
+        self._hashes_after, self._differs_from_log = 0, False
         self._needed = 0
         """Up to here even hash checks are uploaded, so that the log leads to a checkpoint."""
         self._rest_until = 0
@@ -821,17 +821,28 @@ class BackupActor:
             yield partial(self._check_tables, snapshot_path(self._checkpoint))
         has_others = len(self._about.peer_urls) > 1
         alone = self._member if has_others and not store.is_compared and store.point.revision > 1 else 0
-        if not (self._is_whole and history.copies and history.knows_skip(store.skipped)):
-            return alone
-        last = history.manifests[history.copies[-1]]
-        is_verified = bool(self._config.verify_every_ms)
-        if store.is_compared and last.is_compared:  # but not in their passwords, of which those from etcd differ
-            is_wanted = is_verified and all(each.origin != Origin.TAKEOVER for each in self._about.lineage[-1:])
+        last = history.manifests[history.copies[-1]] if history.copies else None
+        is_wanted = bool(self._config.verify_every_ms)
+        if store.is_compared:  # but not in its passwords, in which members of etcd 3.4 differ
+            is_own = all(each.origin != Origin.TAKEOVER for each in self._about.lineage[-1:])
+            is_wanted &= is_own and last is not None and last.is_compared
         else:
-            is_wanted = is_verified or (has_others and self._pace.has_hash_checks)
-        if not is_wanted:
-            return alone
-        self._needed = store.point.index
+            is_wanted |= has_others and self._pace.has_hash_checks
+        if (
+            last
+            and is_wanted
+            and self._is_whole
+            and history.knows_skip(store.skipped)
+            and (yield from self._equals_log(store))
+        ):
+            return alone if last.only_witness == self._member else 0
+        if self._differs_from_log:
+            raise ArchiveError(f"this member's store differs from what the last copy and the log give. {WRONG_STORE}")
+        return alone
+
+    def _equals_log(self, store: _Checkpoint) -> Task[bool]:
+        """Return False also if that is unknown, which leaves `_differs_from_log` as it is."""
+        self._needed, damaged = store.point.index, set(self._archive.damaged)
         while self._end.index < self._needed:
             yield SOON_MS
             if "log" in self._failures:
@@ -840,13 +851,11 @@ class BackupActor:
             is_equal = yield partial(self._replay, Replay.confirms, store.point.index, store.hash, store.auth)
         except (ArchiveError, Corruption) as error:
             self._log("info" if store.is_compared else "warning", "backup_copy_unchecked", reason=str(error))
-            return alone
-        if is_equal:
-            return alone if last.only_witness == self._member else 0
-        if last.only_witness and (last.only_witness != self._member or store.is_compared):
-            self._on_vanished()  # either can be wrong; if this one is outvoted, the next leader copies again
-            return alone
-        raise ArchiveError(f"this member's store differs from what the last copy and the log give. {WRONG_STORE}")
+            return False
+        finally:
+            self._is_doubted |= not damaged.issuperset(self._archive.damaged)  # so the copy shares no piece
+        self._differs_from_log = not is_equal
+        return bool(is_equal)
 
     def _check_tables(self, path: str) -> None:
         with closing(self._open_engine(path)) as engine:

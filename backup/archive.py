@@ -26,8 +26,8 @@ from backup import names, plans
 from backup.bucket import Bucket, BucketFailed, Stored
 from backup.catalog import ABOUT_COPIES, UNREADABLE, About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
 from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Point
-from protocol.entries import Entry
-from protocol.errors import ConfigError
+from protocol.entries import Entry, check_checksums
+from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
 
 if sys.version_info >= (3, 14):
@@ -249,7 +249,7 @@ class Archive:
         is_fresh: bool = False,
         taken_back: Sequence[tuple[int, int]] = (),
         skipped: int = 0,
-        is_compared: bool = True,
+        is_compared: bool = False,
         only_witness: int = 0,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
@@ -273,7 +273,10 @@ class Archive:
                     fingerprint = self._fingerprint(name, file, offset)
                     if fingerprint not in present:
                         stem = f"{generation.folder}/pieces/{point.index:012}-{fingerprint}"
-                        written = self._put_encoded(stem, file.read_at(offset, PIECE_BYTES))
+                        data = file.read_at(offset, PIECE_BYTES)
+                        if data != file.read_at(offset, PIECE_BYTES):  # its seal would vouch for a flipped bit
+                            raise DiskFailed(f"{path}: two reads differ; check the memory and the disk")
+                        written = self._put_encoded(stem, data)
                         present[fingerprint] = written.rpartition("/")[2]
                         self._unused.add(present[fingerprint])
                         yield
@@ -461,7 +464,8 @@ class Archive:
                 if list(map(type, entry)) != [int, int, int, bytes] or entry.index != index or entry.term < 0:
                     break
                 entries.append(entry)
-        except (ValueError, msgpack.UnpackException):
+            check_checksums(entries, Corruption)
+        except (ValueError, Corruption, msgpack.UnpackException):
             entries = []
         if len(entries) != count:
             raise self.damage(log.name, "does not have the entries that its name says")

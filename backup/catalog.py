@@ -61,8 +61,8 @@ class Manifest(BaseModel):
     """As `storage.mvcc.stamps.taken_back`. No name shows a time that was taken back within a file or a gap."""
     skipped: Count = 0
     """The last entry that its store has skipped. The log files and copies before it can have that one as applied."""
-    is_compared: bool = True
-    """Another member's store has agreed. Otherwise those that agree with the next copy can all descend from one."""
+    is_compared: bool = False
+    """Another member's store has agreed. Otherwise it has no weight against members that agree."""
     only_witness: int = 0
     """The member that has made it, if there were other voters, and neither they nor their copies have confirmed it."""
 

@@ -24,7 +24,7 @@ from backup.replay import Replay, finish, store_hash_slices
 from config.cluster import StorageConfig
 from protocol import commands
 from protocol.commands import CommandKind, encode_batch
-from protocol.entries import EntryKind, GrantedLease, MemberHash, encode_member_hash, without_time
+from protocol.entries import EntryKind, GrantedLease, MemberHash, encode_member_hash, with_time, without_time
 from protocol.errors import ConfigError, NodeError
 from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
 from storage.engine.disk import PosixDisk
@@ -610,3 +610,15 @@ def test_a_piece_behind_a_dead_link_is_not_restorable_until_its_volume_is_back(t
     note.symlink_to(tmp_path / "nowhere")
     history = archive.catalog().histories[GENERATION]
     assert (len(history.spans), history.unread_about) == (1, "")
+
+
+def test_entry_that_was_altered_before_its_file_was_sealed_is_damage() -> None:
+    world = World()
+    world.put(b"account", b"balance=100")
+    entry = world.entries[-1]
+    world.entries[-1] = entry._replace(
+        data=with_time(without_time(entry.data), world.unix_ms, has_checksum=True).replace(b"=100", b"=900")
+    )
+    world.log()
+    with pytest.raises(ArchiveError, match="does not have the entries"):
+        world.restore()
