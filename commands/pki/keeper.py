@@ -12,7 +12,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -33,7 +33,7 @@ from actors.tls.trust import cas_of
 from actors.tls.x509 import issue_for_request
 from commands.pki import port
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
-from commands.pki.directory import NodeDirectory, listen_address
+from commands.pki.directory import ASKING_S, NodeDirectory, listen_address
 from config.flags.values import Settings
 from protocol.errors import ConfigError, DiskFailed, NodeError, StartRefused
 from protocol.urls import Address, parse_url
@@ -138,8 +138,7 @@ class Keeper:
         # The node itself reports why it does not answer.
         with suppress(actd.ActdError), self._node.client(CALL_S_MAX) as client:
             self._node.remember(client.members(linearizable=False))
-            for user in self._node.retire_users(client.auth.users):
-                self._log.warning("credentials_retired", user=user, reason="the user was deleted")
+            self._retire(client.auth.users)
             if (
                 self._node.is_copy is not False and client.members()
             ):  # with a leader it is no copy that waits for its fork
@@ -147,6 +146,14 @@ class Keeper:
             for file in self._node.unnoted.glob("*"):
                 note_names(client, file.name)
                 file.unlink()
+
+    def _retire(self, list_users: Callable[[], Collection[str]]) -> None:
+        for user in self._node.retire_users(list_users):
+            self._log.warning("credentials_retired", user=user, reason="the user was deleted")
+
+    def _users(self) -> Collection[str]:
+        with self._node.client(ASKING_S) as client:
+            return client.auth.users()
 
     # --- requests -----------------------------------------------------------------------------------
 
@@ -232,6 +239,9 @@ class Keeper:
                 raise ConfigError("this certificate is revoked")
 
     def _merge(self, request: port.Merge, caller: Caller) -> port.Reply:
+        if request.recipients:  # or a user that was deleted a moment ago gets a certificate of the new CA
+            with suppress(actd.ActdError):
+                self._retire(self._users)
         merged = self._node.merge(request.authorities, caller)
         is_finished = not merged.is_rotating
         self._log.warning("authorities_received", caller=caller.host, **merged.generations, is_finished=is_finished)

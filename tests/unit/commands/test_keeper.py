@@ -348,3 +348,11 @@ def test_running_clone_gets_no_client_of_its_original_but_a_node_behind_nat_does
         status.return_value = StatusResult(member_id=1, leader=1, raft_term=3)
         with pytest.raises(ConfigError, match="is a copy"):
             node.client(1)
+
+
+def test_rotation_renews_no_user_that_has_just_been_deleted(nodes: list[NodeDirectory]) -> None:
+    alice = nodes[0].credentials("alice")
+    alice.path.mkdir()
+    with mock.patch.object(keeper.Keeper, "_users", return_value=["root"]):
+        rotation_at(nodes[1], nodes).begin()
+    assert not alice.certificate.exists()
