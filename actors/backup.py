@@ -817,7 +817,7 @@ class BackupActor:
 
         The last copy and the log are the witness of a store that has no other.
         """
-        if not store.is_compared:
+        if not store.is_compared and self._is_whole:  # otherwise a faulty copy is better than none
             yield partial(self._check_tables, snapshot_path(self._checkpoint))
         has_others = len(self._about.peer_urls) > 1
         alone = self._member if has_others and not store.is_compared and store.point.revision > 1 else 0
