@@ -158,15 +158,12 @@ class BackupActor:
         self._noted_voters: tuple[object, ...] = ()
         self._read_index = 0
         """Up to here, the entries after `_end` are only hash checks."""
-        self._copied = 0
-        """The index of this actor's last copy."""
-        self._is_doubted = False
-        """Whether a verification has failed since that copy."""
+        self._copied = self._hashes_after = self._needed = 0
+        """The index of this actor's last copy, and of the last checkpoints compared with members and with the log."""
+        self._is_doubted = self._differs_from_log = False
+        """Whether a verification has failed since that copy; whether a comparison with the log has."""
         self._hashes: list[MemberHash] | None = None
         """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
-        self._hashes_after, self._differs_from_log = 0, False
-        self._needed = 0
-        """Up to here even hash checks are uploaded, so that the log leads to a checkpoint."""
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []

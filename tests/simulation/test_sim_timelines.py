@@ -26,7 +26,8 @@ def test_member_whose_new_timeline_ends_before_it_has_a_log_can_return(
         world.excused |= world.keys_of(survivor)
         survivor.replace_directory(None)
         if is_damaged:
-            follower.node.lose_power("script")
+            if follower.node.powered:  # a repair can have its own power cut
+                follower.node.lose_power("script")
             follower.node.disk.remove_tree(WAL_DIR)
             follower.has_had_log = True
 
