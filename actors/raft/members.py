@@ -29,7 +29,7 @@ JOIN_ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers to one joining node: anyone can send such requests."""
 
 ANSWER_MS: Final = 4000
-"""For so long and an election timeout after a start or a question, a notice of removal counts as an answer."""
+"""For so long and an election timeout after a start, a notice of removal counts as an answer."""
 
 
 class MembershipRequests:
@@ -157,6 +157,8 @@ class OwnRemoval:
         self._stop_timer = actor.timer("removal", self._stop)
         self._notice_timer = actor.timer("removal", self._ask_about_notice)
         self._answers_until = Millis(0)
+        self._asked_in: tuple[int, Millis | None] | None = None
+        """The term and the last word of a leader at its question, which stays open while these do."""
         self._last_leader = NO_MEMBER
         self._had_entries = False
         """Of the leader at the time of the notice. So that one has got this member's answers, and is no copy."""
@@ -194,7 +196,8 @@ class OwnRemoval:
         """
         new = sender not in self._removal_confirmed
         self._removal_confirmed.add(sender)
-        if _is_led(core) or now >= self._answers_until:
+        has_asked = now < self._answers_until or self._asked_in == (core.term, core.elections.last_leader_message_at)
+        if _is_led(core) or not has_asked:
             if self._notice_timer.due is None:
                 self._last_leader = core.leader or self._last_leader
                 self._had_entries = _is_led(core) and core.log.last.term == core.term
@@ -218,7 +221,7 @@ class OwnRemoval:
             self._removal_confirmed.clear()
         elif self._had_entries and self._has_leader_confirmed(core):
             self.stop_after_removal(core, now, "its leader confirms it")
-        self._answers_until = Millis(now + core.config.election_timeout_ms + ANSWER_MS)
+        self._asked_in = core.term, core.elections.last_leader_message_at
         core.elections.ask_whether_removed()
 
     def stop_after_removal(self, core: Raft, now: Millis, reason: str) -> None:
