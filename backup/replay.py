@@ -150,9 +150,9 @@ class Replay:
         """Return whether the store at the entry `index` has this hash, and this row `AUTH_KEY`.
 
         Raises:
-            ArchiveError: no sound files tell.
+            ArchiveError: no sound files tell. A log that contradicts the names of its own files is no witness.
         """
-        to, self.checks_revisions = Target(index=index), False
+        to = Target(index=index)
         with closing(self.restore(path, generation, to).engine) as engine:
             if finish(store_hash_slices(engine)) == hashed and engine.get(AUTH_KEY) == auth:
                 return True
