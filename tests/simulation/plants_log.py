@@ -199,7 +199,7 @@ class _UnflushedEngine(SimEngine):
         """Do nothing."""
 
 
-@planted("a log that is cut although the store was not flushed", FLUSHES, {"no actor halts", "no actor raises"})
+@planted("a log that is cut although the store was not flushed", FLUSHES, "no repair without damage")
 def cuts_without_flush(_monkeypatch: pytest.MonkeyPatch) -> type[ProductionActorFactory]:
     """After a power cut the store lacks entries that were cut from the log."""
     return _NeverFlushes

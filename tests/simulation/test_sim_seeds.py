@@ -24,9 +24,7 @@ RANDOM_SEEDS_FROM = int(os.environ["ACTD_RANDOM_SEEDS_FROM"])
 EVENTS: dict[Run, dict[str, int]] = {
     run_seed: {"entries_with_time": 100, "log_snapshot_installed": 1},
     run_auth_seed: {"checked": 30, "denied": 30, "refused_old_revision": 3},
-    run_backup_seed: dict.fromkeys(
-        ("fault_bucket", "backup_merged", "backup_copies_deleted", "log_backup_verified", "lease_expired"), 1
-    ),
+    run_backup_seed: dict.fromkeys(("fault_bucket", "backup_merged", "log_backup_verified", "lease_expired"), 1),
     run_lease_seed: {"lease_promises": 200, "lease_expired": 100, "lease_reported_expired": 3, "lease_fenced": 1},
     run_member_seed: {"members_member_add": 5, "members_member_remove": 5, "joined": 5},
     run_repair_seed: {"repair_new_identity": 3},
@@ -43,6 +41,13 @@ EVENTS: dict[Run, dict[str, int]] = {
 @pytest.mark.parametrize("run", EVENTS)
 def test_mode_has_its_events_and_breaks_no_rule(run: Run) -> None:
     run_until(run, runs_min=5, **EVENTS[run])
+
+
+@pytest.mark.slow
+def test_backup_deletes_old_copies_and_keeps_its_moments() -> None:
+    """Files age only while writes succeed in one term, which few seeds with all faults allow."""
+    options = Options(nodes=3, faults=frozenset({"duplicate"}))
+    run_until(partial(run_backup_seed, options=options), backup_copies_deleted=1)
 
 
 @pytest.mark.parametrize("run", EVENTS)

@@ -113,6 +113,7 @@ class BackupRun:
         self._pace = Pace(
             log_ms=timeout_ms // rng.choice((2, 5, 10)),
             tidy_ms=timeout_ms // 2,
+            upload_ms=timeout_ms // 2,
             retry_ms_max=timeout_ms,
             copy_entries=rng.choice((5, 20, 60)),
             first_verification_ms=timeout_ms,
@@ -202,7 +203,7 @@ def run_backup_seed(seed: int, options: Options | None = None, *, show: Show | N
     extreme = set(draw_extreme_settings(seed, options.extreme_settings)) - {"raft.heartbeat_interval_ms"}
     node_count = rng.choice((3, 3, 5) if run_story is run_repair_seed else (1, 3, 3, 3, 5))
     config = options.config or draw_config(seed, options.nodes or node_count, extreme)
-    backup = BackupConfig(url="s3://simulated", keep=rng.choice(("3s", "8s", "30d")), verify_every="3s")
+    backup = BackupConfig(url="s3://simulated", keep=rng.choice(("1s", "3s", "30d")), verify_every="3s")
     runs: list[BackupRun] = []
     options = replace(
         options,

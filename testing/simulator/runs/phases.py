@@ -27,6 +27,7 @@ CONVERGED_WITHIN_TIMEOUTS: Final = 60
 """Election timeouts after the last call within which all stores must be equal."""
 SLACK_US: Final = 8_000_000
 """Added to both limits for slow disks, back-offs and background jobs, which do not depend on the election timeout."""
+DAMAGING_FAULTS: Final = frozenset({"store_rot", "wal_rot"})
 
 
 def run_seed(
@@ -53,6 +54,9 @@ def run_seed(
 def run_phases(world: World, options: Options, report: Report) -> None:
     """Inject the faults, end them, and check the result. Raises `SimulationFailed` if a rule is broken."""
     run_fault_phase(world, options)
+    # A member that repairs itself hides the bug that has cost it its store.
+    if world.counts["log_repair_needed"] and DAMAGING_FAULTS.isdisjoint(world.fault_plan.kinds):
+        raise SimulationFailed("no repair without damage", "a member has logged repair_needed")
     repair(world)
     if "kill_leader" in world.fault_plan.rates:
         check_succession(world)
