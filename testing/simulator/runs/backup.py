@@ -207,7 +207,7 @@ def run_backup_seed(seed: int, options: Options | None = None, *, show: Show | N
     runs: list[BackupRun] = []
     options = replace(
         options,
-        config=config.model_copy(update={"backup": backup}),
+        config=config.model_copy(update={"backup": config.backup or backup}),
         on_world=lambda world: runs.append(BackupRun(world)),
     )
     if run_story is run_repair_seed:  # a wrong value is also in the copies, so no restore could be compared
