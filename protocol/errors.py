@@ -301,7 +301,7 @@ class LogsDiverged(PeerFault):
 
 
 class LeaderOutdated(PeerFault):
-    """A leader lacks a committed change of voters. Its member can run elsewhere too, and be right there."""
+    """A leader has missed an election or a change of voters. Its member can run elsewhere too, and be right there."""
 
 
 class MalformedMessage(ValueError):

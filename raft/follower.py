@@ -104,7 +104,7 @@ def _check_same(state: MemberState, index: Index, term: Term) -> None:
 def _check_election(state: MemberState, sender: MemberId, term: Term) -> None:
     """Refuse a new leader that cannot have been elected in the history of this log."""
     if state.leader != NO_MEMBER and term == state.term:
-        raise LogsDiverged(f"{sender:x} claims to lead term {term}, which {state.leader:x} leads")
+        raise LeaderOutdated(f"{sender:x} claims to lead term {term}, which {state.leader:x} leads")
     has_our_vote = term == state.term and state.voted_for == sender
     if state.configuration.all_voters() == (state.member,) and term > state.log.last.term and not has_our_vote:
         raise LogsDiverged(f"{sender:x} leads term {term} without the vote of the only voter")

@@ -124,6 +124,7 @@ class Divergence:
 
     def note_outdated(self, core: Raft, sender: MemberId, outdated: LeaderOutdated) -> None:
         """Report a refused leader if it goes on. One heartbeat can be a late one from before the change."""
+        self._actor.metrics.count("actd_peer_faults_total")
         timeout_ms = core.config.election_timeout_ms
         reason, since, heard_at = self._outdated.get(sender, (str(outdated), core.now, core.now))
         since = since if core.now - heard_at < CLAIM_ELECTION_TIMEOUTS * timeout_ms else core.now

@@ -328,17 +328,22 @@ class PeerAddresses:
     def on_described(self, core: Raft, sender: MemberId, described: peer.ClusterDescription) -> None:
         """Use the leader's addresses of new members, and its own, until the log has newer ones.
 
-        The machine that the leader has left sends these too, so its own must also have been announced.
+        A copy of the leader sends these too. So its own must have been announced, and they replace those of the table
+        only if members have taken addresses of each other. Otherwise they are tried when nobody answers at the table's.
         """
         if sender == core.leader and core.leading is None:
             self._described = {}
-            self._add_peer_urls(core, [view for view in described.members if self._is_news(core, sender, view)])
+            views = described.members
+            self._add_peer_urls(core, [view for view in views if self._is_news(core, view, views)])
 
-    def _is_news(self, core: Raft, leader: MemberId, view: MemberView) -> bool:
+    def _is_news(self, core: Raft, view: MemberView, views: tuple[MemberView, ...]) -> bool:
         record = core.configuration.members.get(view.member)
         if record is None or record.store == NO_STORE or core.version < V0_4:  # then no announcement counts
             return True
-        return view.member == leader and not set(view.peer_urls).isdisjoint(self._confirmed.get(leader, ()))
+        if view.member != core.leader or set(view.peer_urls).isdisjoint(self._confirmed.get(core.leader, ())):
+            return False
+        others = [each for each in (*views, *core.configuration.views()) if each.member != view.member]
+        return not {*view.peer_urls, *record.peer_urls}.isdisjoint([url for each in others for url in each.peer_urls])
 
     def on_introduced(self, core: Raft, members: Iterable[MemberView]) -> None:
         """Use the addresses of members that are not in this log."""

@@ -373,6 +373,7 @@ class NodeDirectory:
         member, own = self.member(), read_timeline(self.data) if self.has_data else NO_TIMELINE
         urls, without_leader = [url for url in self.root.endpoints() if url not in member.client_urls], list[str]()
         runs = self.running is not None or is_locked(self.data)
+        is_command_at_store = runs and self.running is None and self._local_view() is not None
         with suppress(ActdError):
             while urls:
                 with self._connect(urls, ASKING_S) as client:
@@ -382,7 +383,8 @@ class NodeDirectory:
                 listed = {f"{each.id:x}" for each in members if set(each.peer_urls) & set(member.peer_urls)}
                 if listed & set(status.active_peers) and not runs:
                     raise ConfigError(f"{self.path}: is a copy, unless its node has just stopped: the cluster hears it")
-                is_twin = is_apart and listed & set(status.active_peers)  # it hears another node at this address
+                # It hears another node at this address. But that one can be down, so a command takes no such risk.
+                is_twin = is_apart and (listed & set(status.active_peers) or is_command_at_store)
                 if (
                     at
                     and listed

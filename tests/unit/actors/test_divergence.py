@@ -47,7 +47,7 @@ def append(term: int, entry: Entry, commit: int = 0) -> peer.AppendEntries:
     )
 
 
-@pytest.mark.parametrize("kind", ["second leader", "other term", "other data", "before the mark"])
+@pytest.mark.parametrize("kind", ["other term", "other data", "before the mark"])
 def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) -> None:
     driver = bound_driver()
     if kind == "before the mark":
@@ -55,7 +55,6 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
         raft_of(driver).configurations.cut(Index(2))
     term, before = raft_of(driver).term, protected_state(driver)
     contradiction = {
-        "second leader": peer.Heartbeat(term=term, commit=Index(0), round=0),
         "other term": append(term + 1, Entry(Term(term + 1), Index(2), EntryKind.NOOP, b"")),
         "other data": append(term + 1, Entry(Term(1), Index(2), EntryKind.COMMANDS, b"of a rolled-back leader")),
         "before the mark": append(term + 1, Entry(Term(term + 1), Index(1), EntryKind.NOOP, b"")),
@@ -561,3 +560,18 @@ def test_original_of_a_contradicting_leader_is_heard_in_its_lower_term() -> None
     for ahead in (1, 9):
         driver.turn(peer.Heartbeat(term=Term(term + ahead), commit=Index(0), round=0), sender=N3)
         assert (raft_of(driver).term, raft_of(driver).leader) == (term + 1, N3)
+
+
+def test_second_leader_of_a_term_is_refused_and_reported_while_its_original_is_heard() -> None:
+    driver = bound_driver()
+    core, before = raft_of(driver), protected_state(driver)
+    copy = peer.Heartbeat(term=core.term, commit=Index(0), round=0)
+    for _ in range(2):
+        driver.now = Millis(driver.now + driver.config.election_timeout_ms)
+        driver.follow()
+        driver.turn(copy, sender=N3)
+    driver.actor.measure()
+    assert (protected_state(driver), driver.halts()) == (before, [])
+    assert [each.member for each in driver.actor.metrics.status.diverged] == [f"{N3:x}"]
+    driver.turn(peer.Heartbeat(term=Term(copy.term + 1), commit=Index(0), round=0), copy, sender=N3)
+    assert (core.term, core.leader) == (copy.term + 1, N3)

@@ -466,3 +466,17 @@ def test_damaged_member_that_asks_for_no_copy_does_not_count_as_whole(damaged: M
     driver.turn(peer.DamagedPing(sent_at=driver.now), sender=damaged)
     assert raft_of(driver).transfer.start_to_whole()
     assert raft_of(driver).transfer.target == whole
+
+
+def test_leader_at_a_new_address_is_dialled_there_only_after_that_of_the_table() -> None:
+    """It can be a drill that has run `member update`."""
+    driver = bound_driver()
+    core, urls = raft_of(driver), ("http://drill:2380",)
+    views = tuple(view._replace(peer_urls=urls) if view.member == N2 else view for view in core.configuration.views())
+    driver.follow(core.term)
+    driver.turn(
+        peer.Announcement(term=core.term, peer_urls=urls, store=STORES[N1], last=core.log.last, is_moving=False),
+        peer.ClusterDescription(members=views, refusal="", store=STORES[N1]),
+        sender=N2,
+    )
+    assert driver.actor.addresses.addresses(core)[N2] == ("http://n2:2380", *urls)
