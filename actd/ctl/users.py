@@ -19,6 +19,7 @@ user = typer.Typer(
 )
 role = typer.Typer(help="Manage roles and their permissions.", no_args_is_help=True, rich_markup_mode=None)
 auth = typer.Typer(help="Turn authentication on or off.", no_args_is_help=True, rich_markup_mode=None)
+End = Annotated[str | None, typer.Argument(metavar="[END]", help="all keys from KEY up to, but without, END")]
 
 
 class Right(StrEnum):
@@ -37,8 +38,10 @@ def _new_password() -> str:
     return password
 
 
-def _range(key: str, *, is_prefix: bool) -> tuple[bytes, bytes]:
-    return prefix_range(os.fsencode(key)) if is_prefix else (os.fsencode(key), b"")
+def _range(key: str, end: str | None, *, is_prefix: bool) -> tuple[bytes, bytes]:
+    if end is not None and (is_prefix or os.fsencode(end) <= os.fsencode(key)):
+        raise Failure("END must be after KEY, and does not go with --prefix", Exit.USAGE)
+    return prefix_range(os.fsencode(key)) if is_prefix else (os.fsencode(key), os.fsencode(end or ""))
 
 
 @user.command("list")
@@ -131,21 +134,21 @@ def delete_role(connection: Connection, name: str, yes: Yes = False) -> None:
 @role.command("grant")
 @with_connection
 def grant_permission(
-    connection: Connection, name: str, right: Right, key: Key, prefix: Prefix = False, yes: Yes = False
+    connection: Connection, name: str, right: Right, key: Key, end: End = None, prefix: Prefix = False, yes: Yes = False
 ) -> None:
     """Give a role a permission."""
     if prefix and not key:
         confirm(f"The prefix is empty. Give the role {name} ALL keys?", yes)
     with connection.client() as client:
-        client.auth.role_grant(name, right.value, *_range(key, is_prefix=prefix))
+        client.auth.role_grant(name, right.value, *_range(key, end, is_prefix=prefix))
 
 
 @role.command("revoke")
 @with_connection
-def revoke_permission(connection: Connection, name: str, key: Key, prefix: Prefix = False) -> None:
+def revoke_permission(connection: Connection, name: str, key: Key, end: End = None, prefix: Prefix = False) -> None:
     """Take a permission from a role."""
     with connection.client() as client:
-        client.auth.role_revoke(name, *_range(key, is_prefix=prefix))
+        client.auth.role_revoke(name, *_range(key, end, is_prefix=prefix))
 
 
 @auth.command()
