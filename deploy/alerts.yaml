@@ -32,6 +32,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has little room on its disk."}
+      - alert: ActdLargeDeletion
+        expr: time() - max by (job) (actd_large_deletion_timestamp_seconds) < 3600
+        labels: {severity: warning}
+        annotations: {summary: "One request has deleted many keys of {{ $labels.job }}."}
       - alert: ActdBackupBehind
         expr: actd_backup_lag_seconds > 60 unless actd_backup_lag_seconds < 60 + actd_backup_interval_seconds
         for: 1m

@@ -123,6 +123,12 @@ def notes(reading: Reading) -> Iterator[Finding]:
         evidence = "It follows etcd or a backup, and refuses writes until `actd migrate switch` or `standby promote`."
         remedy = "To see how far it is, run one of these on a member:"
         yield Finding("read_only", "note", READ_ONLY, evidence, remedy, _SOURCE_COMMANDS)
+    deletions = [each.state.deletion for each in reading.answering if each.state.deletion]
+    if (last := max(deletions, key=lambda each: each.revision, default=None)) and reading.time - last.time < DAY_S:
+        evidence = f"Revision {last.revision} has deleted {last.keys:,} keys at {time_text(last.time)}."
+        remedy = "The log has earlier ones as large_deletion. If it was a mistake that nobody has undone yet:"
+        undo = f"actdctl undo --revision {last.revision}"
+        yield Finding("large_deletion", "note", "A large deletion", evidence, remedy, (undo,))
     if len(reading.voters) == 1:
         evidence = "Nothing is served while it is down, and its disk can have the only copy of a write."
         remedy = "For production, add two members. For each:"

@@ -36,7 +36,7 @@ from actors.runtime.scheduler import Scheduler, Share, Task, Timer
 from config.cluster import ClusterConfig
 from protocol.commands import decode_batch
 from protocol.damage import Damage
-from protocol.documents.status import DoubtfulTimes
+from protocol.documents.status import Deletion, DoubtfulTimes
 from protocol.entries import Entry, without_time
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, StoreDamaged
 from protocol.message import LocalMessage, Message
@@ -90,7 +90,7 @@ from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
 from storage.mvcc.records import STATE_KEY, unpack_state
-from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
+from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt, stamp_of
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
@@ -200,6 +200,9 @@ def measure_store(
     if store.doubts and (doubt := last_doubt(store.engine)) is not None:
         until = 0 if doubt.until_ms == OPEN else doubt.until_ms // 1000
         metrics.status.doubt = DoubtfulTimes(first=doubt.first, last=min(doubt.last, store.revision), until_time=until)
+    revision, keys = store.large_deletion
+    stamp = stamp_of(store.engine, revision) if keys else None
+    metrics.status.deletion = Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000) if stamp else None
     leases = store.leases
     for name, counter in (
         ("lease_granted", "granted"),
@@ -264,15 +267,13 @@ class ApplierActor:
         self._spools = SpoolDirectory(disk, f"applier-{identity.incarnation}")
         self._reads = ReadQueue(self._spools, config.limits.max_response_bytes, self._errors)
         self._held_for_job: deque[tuple[Message, Source]] = deque()
-        self._reports = AppliedReports(
-            config.raft, has_backup=config.backup is not None, reuses_space=config.storage.auto_disarm_nospace
-        )
+        self._reports = AppliedReports(config)
         self._stopped = False
         self._held_until_applied: deque[tuple[Message, Source]] = deque()
         """Gateway messages that follow an early reply whose entry is not applied yet."""
         self._event_publisher = EventPublisher(Share(scheduler))
         self._v2_waits = V2Waits(self._errors)
-        self._defragmentation = Defragmentation()
+        self._defragmentation = Defragmentation(disk, is_automatic=config.storage.auto_disarm_nospace)
         peek = (lambda _path: None) if open_checkpoint is None else partial(self._opener.peek, open_checkpoint)
         self._checkpoints = Checkpoints(self._require_store, disk, scheduler, peek)
         self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
@@ -498,7 +499,7 @@ class ApplierActor:
         )
         return [
             Send("raft", opened),
-            self._reports.update_gateway(store, self._scheduler.now),
+            self._reports.update_gateway(store, self._scheduler.now, is_first=True),
             auth_update(store),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
         ]
@@ -559,7 +560,7 @@ class ApplierActor:
         )
         effects += [
             Send("raft", installed),
-            self._reports.update_gateway(store, self._scheduler.now),
+            self._reports.update_gateway(store, self._scheduler.now, is_first=True),
             auth_update(store),
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
@@ -667,7 +668,7 @@ class ApplierActor:
         if store.auth.changed:
             effects.append(auth_update(store, is_of_entry=True))
         if reports.has_news(store):
-            effects.append(reports.update_gateway(store, scheduler.now))
+            effects += [reports.update_gateway(store, scheduler.now), *self._defragment(store)]
         if self._leases.lessor.leader_term is not None:
             self._update_lease_timers(store, entry, effects)
         if applied is not None and applied.results and not is_answered:
@@ -777,7 +778,7 @@ class ApplierActor:
             self._is_walk_blocked = True  # a slice reads before it writes, so the store is still good for the rest
             return self._on_unreadable(str(self._classify(error)))
         if self._config.storage.auto_disarm_nospace and not store.compacting:
-            effects.append(self._reports.update_gateway(store, self._scheduler.now))
+            effects += [self._reports.update_gateway(store, self._scheduler.now), *self._defragment(store)]
         for wait in ended:
             ticket = (wait.origin.incarnation, wait.origin.batch_number, wait.position)
             effects.append(answered(store, ticket, int(ErrorCode.OK), wait.body))
@@ -801,9 +802,9 @@ class ApplierActor:
         return self._checkpoints.flushing > 0 or self._defragmentation.is_running
 
     def _defragment(self, store: MvccStore) -> list[Effect]:
-        """Begin a defragmentation if one is asked for and none runs."""
-        is_due = self._reads.defragmentations and not self._defragmentation.is_running
-        return [self._defragmentation.begin(store.engine)] if is_due else []
+        """Begin a defragmentation if one is asked for or due, and none runs."""
+        is_due = bool(self._reads.defragmentations) or self._defragmentation.is_due(store)
+        return [self._defragmentation.begin(store)] if is_due and not self._defragmentation.is_running else []
 
     def _on_table_defragmented(self, _message: TableDefragmented) -> list[Effect]:
         if self._is_store_lost:
@@ -922,7 +923,8 @@ class ApplierActor:
         if self.store is None:
             return effects
         self._reads.gateway_started()
-        return [*effects, self._reports.update_gateway(self.store, self._scheduler.now), auth_update(self.store)]
+        progress = self._reports.update_gateway(self.store, self._scheduler.now, is_first=True)
+        return [*effects, progress, auth_update(self.store)]
 
     def _on_stop_actor(self, message: StopActor) -> list[Effect]:
         if self._has_job:

@@ -35,6 +35,7 @@ from protocol.messages.raft_applier import (
     StoreJobFailed,
 )
 from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
+from protocol.protobuf.rpc_pb2 import AlarmType
 from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_4
 from storage.engine.disk import Disk
@@ -51,7 +52,10 @@ BACKGROUND_ATTEMPTS: Final = 4
 class Defragmentation:
     """The progress of a defragmentation."""
 
-    def __init__(self) -> None:
+    def __init__(self, disk: Disk, *, is_automatic: bool) -> None:
+        self._disk, self._is_automatic = disk, is_automatic
+        self._compacted = 0
+        """The last compaction that had finished when a defragmentation began."""
         self._tables_left: list[tuple[bytes, bytes]] = []
         self._started_at = 0.0
 
@@ -59,11 +63,19 @@ class Defragmentation:
     def is_running(self) -> bool:
         return bool(self._tables_left)
 
-    def begin(self, engine: Engine) -> RunInBackground:
+    def is_due(self, store: MvccStore) -> bool:
+        """Return whether one can end NOSPACE: without writes, RocksDB keeps the files of a compacted history.
+
+        The new files must fit beside the old ones, which a checkpoint can hold. A value can be in two tables.
+        """
+        is_wanted = self._is_automatic and store.finished > self._compacted and store.alarms.has(AlarmType.NOSPACE)
+        return is_wanted and not store.compacting and 3 * store.size_in_use < self._disk.free_bytes()
+
+    def begin(self, store: MvccStore) -> RunInBackground:
         """Return the job that rewrites the first table."""
-        self._tables_left = list(TABLES)
-        self._started_at = engine.timings.clock()
-        return self._rewrite(engine)
+        self._tables_left, self._compacted = list(TABLES), store.finished
+        self._started_at = store.engine.timings.clock()
+        return self._rewrite(store.engine)
 
     def end(self) -> None:
         self._tables_left.clear()

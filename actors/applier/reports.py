@@ -2,8 +2,9 @@
 
 from typing import Final
 
-from actors.runtime.effects import Effect, Send
-from config.cluster import RaftConfig
+from actors.runtime.effects import Effect, Log, Send
+from config.cluster import ClusterConfig
+from protocol.errors import StoreDamaged
 from protocol.messages.gateway_applier import (
     AuthChanged,
     StoreProgressed,
@@ -14,6 +15,7 @@ from protocol.messages.raft_applier import (
 from protocol.messages.raft_backup import PointApplied
 from protocol.types import Index, Millis, Revision
 from protocol.versions import V0_4
+from storage.mvcc.stamps import revisions_before
 from storage.mvcc.store import MvccStore
 from storage.v2.records import next_expiry
 
@@ -21,6 +23,7 @@ GATEWAY_INTERVAL_MS: Final = 1000
 """Time between progress updates to the gateway."""
 GATEWAY_GROWTH_BYTES: Final = 1024 * 1024
 """The gateway gets an update at once when the store has grown by this much: requests do not show what they store."""
+AGES_PER_RETENTION: Final = 10
 REPORT_ENTRIES: Final = 64
 REPORT_BYTES: Final = 4 * 1024 * 1024
 REPORT_DELAY_MS: Final = 100
@@ -31,9 +34,12 @@ its limits, and one wake-up of raft per entry would be the largest cost of a sin
 class AppliedReports:
     """What was reported last, and when the next report is due."""
 
-    def __init__(self, raft: RaftConfig, *, has_backup: bool, reuses_space: bool) -> None:
-        self._reuses_space = reuses_space
-        self._has_backup = has_backup
+    def __init__(self, config: ClusterConfig) -> None:
+        raft = config.raft
+        self._reuses_space = config.storage.auto_disarm_nospace
+        self._has_backup = config.backup is not None
+        self._age_step_ms = config.compaction.auto_retention_ms // AGES_PER_RETENTION
+        self._logged_deletion = 0
         # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
         self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
         self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
@@ -68,13 +74,17 @@ class AppliedReports:
             self._raft_due = Millis(now + REPORT_DELAY_MS)
             self.unreported_bytes = 0
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
+            revision, keys = store.large_deletion
+            if revision > self._logged_deletion:
+                self._logged_deletion, remedy = revision, f"if that was a mistake: actdctl undo --revision {revision}"
+                effects.append(Log("info", "large_deletion", {"revision": revision, "keys": keys, "remedy": remedy}))
             if self._has_backup:
                 point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
                 effects.append(Send("raft", PointApplied.make(point=point, highest_ms=store.highest_ms)))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
 
-    def update_gateway(self, store: MvccStore, now: Millis) -> Effect:
+    def update_gateway(self, store: MvccStore, now: Millis, *, is_first: bool = False) -> Effect:
         """Return the store's progress for the gateway."""
         if self._reuses_space:
             store.defragmented()  # RocksDB gives the space back by itself; only etcd's way of counting keeps it
@@ -93,8 +103,17 @@ class AppliedReports:
             last_batch=store.last_batch,
             has_followed=store.source.has_followed,
             is_following=store.follows,
+            ages=self._ages(store) if is_first and self._age_step_ms else (),
         )
         return Send("gateway", progressed)
+
+    def _ages(self, store: MvccStore) -> tuple[tuple[int, int], ...]:
+        """One step is not counted, so that one leap of the clock makes no revision too old."""
+        try:
+            revisions = revisions_before(store.engine, store.state(), self._age_step_ms, AGES_PER_RETENTION + 1)
+        except StoreDamaged:  # the scrub reports that
+            return ()
+        return tuple([(revision, steps * self._age_step_ms) for steps, revision in enumerate(revisions)])
 
     def has_news(self, store: MvccStore) -> bool:
         """Return whether the gateway needs an update immediately: an alarm has changed, or the store has grown."""

@@ -244,6 +244,7 @@ class RaftActor(ActorEffects):
         handlers.add(gateway_raft.SendLeaseRequests, self._on_lease_requests)
         handlers.add(gateway_raft.ServingClientsChanged, lambda _message, core, now: core.note_clients(now))
         handlers.add(gateway_raft.VolumeFilled, self.probes.on_volume_filled)
+        handlers.add(gateway_raft.ListSilentMembers, self.probes.on_list_silent)
         handlers.add(gateway_raft.TransferLeadership, self._on_transfer)
         handlers.add(gateway_raft.TraceRaft, lambda message, _core, _now: self._on_trace_raft(message))
         handlers.add(lifecycle.ActorStarted, self._on_actor_started)

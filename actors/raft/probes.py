@@ -21,7 +21,7 @@ from protocol.commands import EMPTY_BATCH
 from protocol.documents.status import Link
 from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
-from protocol.messages.gateway_raft import VolumeFilled, VolumeNeeded
+from protocol.messages.gateway_raft import ListSilentMembers, SilentMembersListed, VolumeFilled, VolumeNeeded
 from protocol.types import MemberId, Millis
 from protocol.versions import V0_4
 from raft.core import Raft
@@ -154,6 +154,10 @@ class PeerProbes:
         voters = core.configuration.voters
         if self._links and 2 * len(able.intersection(voters)) <= len(voters):
             self._actor.scheduler.send("gateway", VolumeNeeded())
+
+    def on_list_silent(self, _message: ListSilentMembers, _core: Raft, now: Millis) -> None:
+        silent = tuple([member for member, link in self._links.items() if link.is_silent(now)])
+        self._actor.scheduler.send("gateway", SilentMembersListed(members=silent))
 
     def hurry(self, core: Raft, now: Millis) -> None:
         """Ping at once if this member would not know the time as leader."""

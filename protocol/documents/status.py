@@ -128,6 +128,14 @@ class DoubtfulTimes(Document):
     until_time: Annotated[float, Gauge("actd_time_doubtful_until_timestamp_seconds")]
 
 
+class Deletion(Document):
+    """The last range whose deletion has taken many keys."""
+
+    revision: Annotated[int, Gauge("actd_large_deletion_revision")] = 0
+    keys: Annotated[int, Gauge("actd_large_deletion_keys")] = 0
+    time: Annotated[float, Gauge("actd_large_deletion_timestamp_seconds")]
+
+
 class Feeder(Document):
     """The running feeder of this member."""
 
@@ -248,6 +256,7 @@ class MemberStatus(EtcdStatus):
     recent_leader_changes: Annotated[int, Gauge("actd_recent_leader_changes")] = 0
     jumped_time: Annotated[float | None, Gauge("actd_time_jumped_timestamp_seconds")] = None
     doubt: DoubtfulTimes | None = None
+    deletion: Deletion | None = None
 
     disks: tuple[Disk, ...] = ()
     recent_fsync_s: Annotated[float | None, Gauge("actd_recent_fsync_seconds")] = None

@@ -88,6 +88,7 @@ class StoreProgressed(LocalMessage):
     `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.
     `copied_at`: the store is a copy that is not verified yet, and was installed or opened at this index.
     `last_batch`: the highest incarnation and number of this member's batches that it has applied.
+    `ages`: for a periodic compaction, after a start of the store or the gateway: revisions with their least age in ms.
     """
 
     applied: Index
@@ -100,6 +101,7 @@ class StoreProgressed(LocalMessage):
     last_batch: tuple[int, int] = (0, 0)
     has_followed: bool = False
     is_following: bool = False
+    ages: tuple[tuple[int, int], ...] = ()
 
 
 class AuthChanged(LocalMessage):

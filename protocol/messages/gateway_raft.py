@@ -178,3 +178,13 @@ class VolumeFilled(LocalMessage):
 
 class VolumeNeeded(LocalMessage):
     """The other voters that run and have space are no quorum, so the writes must stop before this member does."""
+
+
+class ListSilentMembers(LocalMessage):
+    """Raft answers with `SilentMembersListed`."""
+
+
+class SilentMembersListed(LocalMessage):
+    """The members that have sent no ping for some seconds."""
+
+    members: tuple[MemberId, ...]

@@ -404,6 +404,25 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     return first, low
 
 
+def revisions_before(engine: Engine, state: StoreState, step_ms: int, count: int) -> list[int]:
+    """Return up to `count` revisions, each at least `step_ms` older than the one before, or than the last entry.
+
+    A longer time without a write is one step too, because it can be a leap of the clock.
+    """
+    found: list[int] = []
+    oldest, revision, unix_ms = max(state.compacted, 1), int(state.revision), state.unix_ms
+    while len(found) < count:
+        revision = _last_by(engine, unix_ms - step_ms, oldest, revision)
+        while revision > oldest and (doubt := doubt_of(engine, revision)) is not None:
+            revision = doubt.first - 1
+        stamp = stamp_of(engine, revision) if revision > oldest else None
+        if stamp is None:
+            break
+        found.append(revision)
+        unix_ms = stamp.unix_ms
+    return found
+
+
 def is_of_other_history(earlier: Engine, later: Engine) -> bool:
     """Return whether the times of two stores show that the later one lacks the last revision of the earlier one."""
     state, later_state = unpack_state(earlier.get(STATE_KEY)), unpack_state(later.get(STATE_KEY))

@@ -140,6 +140,11 @@ class MvccStore(CommandHandlers):
         return self._writer.size_in_use
 
     @property
+    def large_deletion(self) -> tuple[int, int]:
+        """As `KeyWriter.large_deletion`."""
+        return self._writer.large_deletion
+
+    @property
     def put_bytes(self) -> int:
         """Logical bytes of all puts since the store was opened."""
         return self._writer.put_bytes

@@ -58,6 +58,9 @@ A small request can delete all keys, or put many large values again with `ignore
 """
 DELETION_BYTES: Final = 600
 """Size of the rows of a deletion, without its key, which five of them contain."""
+LARGE_DELETION_KEYS: Final = 1000
+LARGE_DELETION_KEYS_MIN: Final = 10
+"""Between these two, the deletion of a range is large if it takes a tenth of all keys."""
 _OLD_TOMBSTONE: Final = pack_old_version(TOMBSTONE, 0)
 Version = tuple[bytes, int, int, int, int]
 """What a put needs of the live version that it replaces: create revision (a varint), version, main and sub-revision,
@@ -93,6 +96,8 @@ class KeyWriter:
         self.size_in_use = 0
         self.put_bytes = 0
         """Size of all versions put since the store was opened."""
+        self.large_deletion = (0, 0)
+        """The revision and the number of keys of the last large one since the store was opened."""
         self._size_peak = 0
         self._recent_versions: dict[bytes, Version] = {}
         self._recent_bytes = 0
@@ -301,9 +306,12 @@ def do_delete(
         fits = fits and room.take(record_bytes(record))
         if fits:
             previous.append(b"\x1a" + with_value(writer.unwritten, record)[1:-TRAILER_BYTES])
-    if writer.sub == first:
+    count = writer.sub - first
+    if not count:
         return b""
-    made = b"\x10" + varint(writer.sub - first) + b"".join(previous)
+    if count >= LARGE_DELETION_KEYS_MIN and (count >= LARGE_DELETION_KEYS or 10 * count >= writer.keys.total + count):
+        writer.large_deletion = writer.main, count
+    made = b"\x10" + varint(count) + b"".join(previous)
     if fits or not request.prev_kv:
         return made
     return joined([made, _replaced_pairs(writer, b"\x1a", first + len(previous))])

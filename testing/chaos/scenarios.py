@@ -97,7 +97,9 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         Scenario("bad-network", ("delay", "loss")),
         Scenario("slow-disk", ("fsync-delay",)),
         Scenario("broken-disk", ("fsync-error", "disk-full")),
-        Scenario("full-disk", ("file-system-full",), small_disks=True),
+        Scenario(
+            "full-disk", ("file-system-full",), small_disks=True, settings={"storage": {"auto_disarm_nospace": True}}
+        ),
         Scenario("clock-jumps", ("clock-jump",), fault_duration_s=(0.5, 1.0)),
         Scenario(
             "watchers",

@@ -285,6 +285,20 @@ def test_full_member_raises_the_alarm_starts_from_its_reserve_and_recovers(tmp_p
         wait_until((disk.path / "n1" / "reserve").exists, 60, "the reserve is made again")
 
 
+def test_alarm_of_a_full_volume_ends_by_itself_after_a_compaction(tmp_path: Path) -> None:
+    with (
+        closing(SmallDisk(tmp_path / "small", "64m")) as disk,
+        running(Cluster(tmp_path / "node", 1, storage=SMALL_FILES | {"auto_disarm_nospace": True})) as cluster,
+    ):
+        cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
+        cluster.await_serving("n1")
+        with cluster.client() as client:
+            fill_store(client)
+            client.compact(client.delete_prefix("fill/").revision)
+            wait_until(lambda: disk.free_bytes() > 32 << 20 and not client.alarms(), 60, lambda: cluster.log)
+            client.put("again", "served")
+
+
 def test_full_disk_uses_the_reserve_then_stops_its_node_until_space_is_free(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:

@@ -191,6 +191,19 @@ def test_single_member_has_only_notes_until_its_log_is_deleted(tmp_path: Path) -
         assert "The files of s1 are gone" in ctl("doctor", "--endpoints", url, *SOON, code=Exit.NO).lines[0]
 
 
+def test_large_deletion_is_logged_and_undone_as_advised(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1)) as cluster, cluster.client() as client:
+        cluster.start()
+        for number in range(19):
+            put_until_acknowledged(client, f"{number % 2}/{number}", "v")
+        revision, endpoints = client.delete_prefix("0/").revision, f"--endpoints={urls(cluster, 'n1')}"
+        assert client.delete_prefix("1/").deleted == 9, "which is not large"
+        undo = f"actdctl undo --revision {revision}"
+        wait_until(lambda: undo in cluster.log, 30, lambda: cluster.log)
+        assert undo in "".join(ctl("doctor", endpoints).lines)
+        assert ctl(*undo.split()[1:], "--yes", endpoints).lines[-1] == "changed 10 keys"
+
+
 def test_directory_that_takes_the_place_of_a_running_one_is_named_and_not_touched(tmp_path: Path) -> None:
     """As a volume that is mounted late."""
     data, volume = tmp_path / "s1", tmp_path / "volume"

@@ -29,6 +29,7 @@ CASES = [
     ("StoreFills", *(f"etcd_mvcc_db_total_size_in_bytes=9 etcd_server_quota_backend_bytes={n}" for n in (0, 10))),
     ("DiskFills", *(f"actd_disk_size_bytes=10 actd_disk_free_bytes={n}" for n in (2, 1))),
     ("BackupBehind", "actd_backup_lag_seconds=90 actd_backup_interval_seconds=60", "actd_backup_lag_seconds=90"),
+    ("LargeDeletion", *(f"actd_large_deletion_timestamp_seconds={n}" for n in (1, 6000))),
     ("BackupStopped", "actd_backup_info=1 actd_backup_lag_seconds=0", "actd_backup_info=1"),
     ("BackupFailing", "actd_backup_failing=0", "actd_backup_failing=1"),
     ("BackupDamaged", "actd_backup_vanished_timestamp_seconds=0", "actd_backup_vanished_timestamp_seconds=6000"),

@@ -11,7 +11,13 @@ from protocol.commands import Origin, encode_batch
 from protocol.documents.status import Link
 from protocol.entries import Entry, EntryKind, has_jumped_time, time_of, with_time
 from protocol.messages import peer, raft_wal
-from protocol.messages.gateway_raft import ProposeBatch, VolumeFilled, VolumeNeeded
+from protocol.messages.gateway_raft import (
+    ListSilentMembers,
+    ProposeBatch,
+    SilentMembersListed,
+    VolumeFilled,
+    VolumeNeeded,
+)
 from protocol.types import Incarnation, Index, MemberId, Millis, StoreId, Term
 
 EPOCH_MS = 1_700_000_000_000
@@ -60,6 +66,8 @@ def test_full_volume_stops_the_writes_only_if_the_others_are_no_quorum(third: st
     driver.turn(VolumeFilled())
     assert sent(driver, N2, peer.VolumeFull)
     assert (Send("gateway", VolumeNeeded()) in driver.effects) == (third != "healthy")
+    driver.turn(ListSilentMembers())
+    assert Send("gateway", SilentMembersListed(members=(N3,) * (third == "silent"))) in driver.effects
 
 
 def test_only_a_member_with_its_own_directory_gets_a_reply() -> None:

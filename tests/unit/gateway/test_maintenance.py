@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
 from actors.gateway.services.maintenance.compaction import HOUR_MS
+from actors.runtime.effects import Send
 from config.cluster import CompactionConfig
 from protocol.commands import Command, CommandKind, decode_batch
 from protocol.errors import ErrorCode
@@ -126,6 +127,18 @@ def test_member_with_room_disarms_nospace_unless_another_member_has_it(
     assert [each.args[1] for each in propose.mock_calls] == [disarm] * is_disarmed
 
 
+@pytest.mark.parametrize("silent", [(), (OTHER,)])
+def test_leader_with_room_disarms_nospace_of_a_member_that_is_down(silent: tuple[MemberId, ...]) -> None:
+    gateway = make_core(quota_bytes=QUOTA, auto_disarm_nospace=True)
+    lead(gateway, 1, ME)
+    stands(gateway, 0, (rpc.NOSPACE, OTHER))
+    effects = [*gateway.wake(Millis(1000)), *gateway.end_turn(Millis(1000))]
+    assert Send("raft", gateway_raft.ListSilentMembers()) in effects
+    with patch.object(gateway, "propose") as propose:
+        tell(gateway, "raft", gateway_raft.SilentMembersListed(members=silent), 1000)
+    assert tuple(rpc.AlarmRequest.FromString(each.args[1]).memberID for each in propose.mock_calls) == silent
+
+
 def test_full_volume_raises_the_alarm_without_a_request() -> None:
     gateway = make_core()
     lead(gateway, 1)
@@ -225,6 +238,16 @@ def test_new_leader_compacts_by_revisions_it_recorded_as_follower() -> None:
     assert clock.run(34) == []
     lead(clock.gateway, 3)
     assert clock.run(2) == [(35, 25)]
+
+
+def test_revisions_from_before_a_start_are_compacted_when_they_are_old_enough() -> None:
+    clock, ages = Clock(10 * HOUR_MS), ((7, 9 * HOUR_MS), (4, 10 * HOUR_MS))
+    tell(
+        clock.gateway,
+        "applier",
+        gateway_applier.StoreProgressed(applied=1, revision=9, compacted=0, logical_bytes=0, ages=ages),
+    )
+    assert clock.run(599) == [(6, 4), (60, 7)]
 
 
 def test_idle_store_is_compacted_once() -> None:

@@ -14,7 +14,14 @@ from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import LeaseId
 from protocol.v2 import V2Action, V2Command, encode_v2_command
 from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY, unpack_state
-from storage.mvcc.stamps import USER_CHARACTERS_MAX, Stamp, is_of_other_history, revisions_at, stamp_of
+from storage.mvcc.stamps import (
+    USER_CHARACTERS_MAX,
+    Stamp,
+    is_of_other_history,
+    revisions_at,
+    revisions_before,
+    stamp_of,
+)
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import MEMBER, StoreDriver
@@ -111,3 +118,16 @@ def test_times_show_a_store_whose_last_write_a_later_one_lacks(last_ms: int, com
         while later.store.compacting:
             later.store.compact_step(100)
     assert is_of_other_history(earlier.store.engine, later.store.engine) == is_other
+
+
+@pytest.mark.parametrize(
+    ("times_s", "expected"),
+    [([1, 2, 3, 4, 5, 6, 7, 8], [7, 5, 3]), ([1, 2, 3, 4, 5, 6, 7, 10**8], [8, 6, 4]), ([None, None, 5, 7], [4])],
+    ids=["steady", "a leap is one step", "without a time"],
+)
+def test_revisions_before_are_a_step_apart(times_s: list[int | None], expected: list[int]) -> None:
+    driver = new_driver()
+    for time_s in times_s:
+        driver.unix_ms = time_s and 1000 * time_s
+        driver.put(b"key")
+    assert revisions_before(driver.store.engine, driver.store.state(), 2000, 3) == expected

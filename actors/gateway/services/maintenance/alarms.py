@@ -1,6 +1,7 @@
 """Logs the alarms, and ends NOSPACE when there is room again, if `storage.auto_disarm_nospace` says so.
 
-Invariant: a member never disarms the alarm of another member, because it knows neither its quota nor its volume.
+Invariant: nobody disarms the alarm of another member that it hears, because only that knows its quota and its volume.
+One that returns without room raises its alarm again.
 """
 
 from typing import Final
@@ -10,8 +11,9 @@ from actors.runtime.effects import Log
 from actors.runtime.scheduler import Timer
 from protocol.commands import CommandKind
 from protocol.messages.gateway_applier import StoreProgressed
+from protocol.messages.gateway_raft import ListSilentMembers, SilentMembersListed
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import NO_MEMBER, Millis
+from protocol.types import NO_MEMBER, MemberId, Millis
 from storage.alarms import Alarm, alarm_name
 
 INTERVAL_MS: Final = 1000
@@ -28,6 +30,7 @@ class AlarmWatch:
         self._logged: tuple[Alarm, ...] = ()
         self._is_disarming = False
         core.on_progress.append(self._on_progress)
+        core.handlers.add(SilentMembersListed, lambda message: self._disarm(message.members))
 
     def _on_progress(self, message: StoreProgressed) -> None:
         self._alarms = message.alarms
@@ -41,8 +44,10 @@ class AlarmWatch:
         core = self._core
         if core.watermark.is_caught_up:  # a replay shows those of the past
             self._log()
-            if core.config.storage.auto_disarm_nospace and not self._is_disarming and core.quota.has_room():
+            if core.config.storage.auto_disarm_nospace and core.quota.has_room():
                 self._disarm()
+                if core.is_leader and not self._is_disarming:
+                    core.scheduler.send("raft", ListSilentMembers())
         self._plan()
 
     def _log(self) -> None:
@@ -55,11 +60,11 @@ class AlarmWatch:
                 effects.append(Log("info", "alarm_ended", fields))
         self._logged = self._alarms
 
-    def _disarm(self) -> None:
-        """The leader also ends the alarm of a member that a repair or a removal has left behind."""
+    def _disarm(self, silent: tuple[MemberId, ...] = ()) -> None:
+        """The leader also ends the alarm of a member that is down, or that a repair or a removal has left behind."""
         core = self._core
-        known = {NO_MEMBER, *(view.member for view in core.members)}
-        for kind, member in self._alarms:
+        known = {NO_MEMBER, *(view.member for view in core.members)}.difference(silent)
+        for kind, member in () if self._is_disarming else self._alarms:
             if kind == rpc.NOSPACE and (member == core.identity.member or (core.is_leader and member not in known)):
                 self._is_disarming = True
                 request = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=member, alarm=rpc.NOSPACE)

@@ -1,6 +1,7 @@
 """Auto-compaction: decides when to compact, and to which revision (etcd-semantics, rule 26).
 
 Each member records the revisions over time, so that a new leader can continue; only the leader compacts.
+The store tells the ages of those from before a start, or a cluster that restarts each day would never compact.
 Invariants: a revision is compacted once; one compaction is in progress at a time.
 """
 
@@ -40,6 +41,8 @@ class AutoCompaction:
         self._samples: deque[int] = deque(maxlen=config.auto_retention_ms // self._sample_every_ms + 1)
         self._next_at = Millis(0)
         """The earliest time of the next periodic compaction."""
+        self._inherited: list[tuple[int, int]] = []
+        """Revisions from before the start, each with the time from which it can be compacted."""
         self._done = 0
         self._is_in_progress = False
         self._timer = Timer(core.scheduler, self._sample)
@@ -47,9 +50,10 @@ class AutoCompaction:
             core.on_progress.append(self._on_progress)
 
     def _on_progress(self, message: StoreProgressed) -> None:
-        self._revision = message.revision
+        self._revision, now = message.revision, self._core.scheduler.now
+        if message.ages:
+            self._inherited = [(each, now + self._config.auto_retention_ms - age_ms) for each, age_ms in message.ages]
         if self._timer.due is None:
-            now = self._core.scheduler.now
             self._samples.append(message.revision)
             self._next_at = Millis(now + self._config.auto_retention_ms)
             self._timer.set(Millis(now + self._sample_every_ms))
@@ -59,6 +63,7 @@ class AutoCompaction:
         self._timer.set(Millis(now + self._sample_every_ms))
         if self._config.auto_mode == "periodic":
             target = self._samples[0] if now >= self._next_at else 0
+            target = max([target, *[revision for revision, due in self._inherited if due <= now]])
             self._samples.append(self._revision)
         else:
             target = self._revision - self._config.auto_retention_revisions
@@ -72,6 +77,6 @@ class AutoCompaction:
         """Note the end of a compaction; a failed one is repeated with the next sample."""
         scheduler, self._is_in_progress = self._core.scheduler, False
         if code in (ErrorCode.OK, ErrorCode.COMPACTED):
-            self._done, self._next_at = target, Millis(scheduler.now + self._interval_ms)
+            self._done, self._next_at = target, max(self._next_at, Millis(scheduler.now + self._interval_ms))
         else:
             scheduler.effects.append(Log("warning", "auto_compaction_failed", {"code": ErrorCode(code).name}))
