@@ -12,6 +12,7 @@ from actors.raft import repairs
 from actors.raft.repairs import Repairs
 from storage.wal.writer import Wal
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
+from testing.simulator.faults.damage import ALL_KINDS
 from testing.simulator.faults.wrong_value import RULE
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.repair import run_repair_seed
@@ -29,11 +30,12 @@ class Damaged:
     size: int = 3
     faults: frozenset[str] = frozenset()
     story: str | None = None
+    kinds: tuple[str, ...] = ALL_KINDS
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         assert actor_factory is None, "runs with repairs have their own actor factory"
         options = Options(nodes=self.size, clients=1, faults=self.faults, extreme_settings=frozenset())
-        return run_repair_seed(seed, options, story=self.story)
+        return run_repair_seed(seed, options, story=self.story, kinds=self.kinds)
 
 
 DAMAGED = Damaged()
@@ -46,7 +48,12 @@ def ignores_the_end_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @planted(
     "the leader replaces a member for a node that is not at its address",
-    Damaged("nodes with damaged files, and partitions", faults=frozenset({"partition"})),
+    Damaged(
+        "nodes with damaged files, and partitions",
+        faults=frozenset({"partition", "pause_node"}),
+        story="minority",
+        kinds=(),
+    ),
     {"only damage is repaired", "full tolerance returns"},
 )
 def needs_no_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,7 +69,11 @@ def does_not_wait_for_the_other_repair(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repairs, "_obstacle", obstacle)
 
 
-@planted("a received store is installed without being read", DAMAGED, "damage is never copied")
+@planted(
+    "a received store is installed without being read",
+    Damaged(story="minority", kinds=("block_of_source",)),
+    "damage is never copied",
+)
 def reads_no_received_block(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "_read_more", lambda _slices: False)
 

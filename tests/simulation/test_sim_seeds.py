@@ -66,7 +66,7 @@ def test_random_seed_breaks_no_rule(offset: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("run", "count"), [(run_seed, 60), (run_member_seed, 15)])
-def test_more_random_seeds_break_no_rule(run: Run, count: int) -> None:
-    for seed in range(RANDOM_SEEDS_FROM + 10, RANDOM_SEEDS_FROM + 10 + count):
+@pytest.mark.parametrize(("run", "first"), [*((run_seed, each) for each in (10, 25, 40, 55)), (run_member_seed, 10)])
+def test_more_random_seeds_break_no_rule(run: Run, first: int) -> None:
+    for seed in range(RANDOM_SEEDS_FROM + first, RANDOM_SEEDS_FROM + first + 15):
         assert passed(run(seed)).acknowledged > 0

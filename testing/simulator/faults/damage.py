@@ -41,6 +41,7 @@ CUTS: Final = ("zero_end", "truncate", "old_file")
 """These can take the end of the log, and leave no other trace."""
 KINDS: Final = (*OF_FILES, "wipe", "wipe", "no_log", "no_store", "no_store", "no_identity", "rollback", "rollback")
 OF_BLOCKS: Final = ("block", "block", "block_of_source", "block_of_source")
+ALL_KINDS: Final = (*KINDS, *OF_BLOCKS)
 PAUSES_TIMEOUTS: Final = (1.5, 3.0, 6.0)
 """A seed chooses the mean time between two faults from these."""
 
@@ -60,7 +61,7 @@ class Backup(NamedTuple):
 class DamageInjector:
     """Damages machines at random times while faults are active, and knows which have not recovered yet."""
 
-    def __init__(self, world: World, *, hits_majority: bool, kinds: tuple[str, ...] = (*KINDS, *OF_BLOCKS)) -> None:
+    def __init__(self, world: World, *, hits_majority: bool, kinds: tuple[str, ...] = ALL_KINDS) -> None:
         self._kinds = kinds
         self._world = world
         self._rng = world.rng("damage")

@@ -21,7 +21,7 @@ from testing.simulator.clients.operator import request_change
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.settings import draw_config
 from testing.simulator.cluster.world import World
-from testing.simulator.faults.damage import DamageInjector
+from testing.simulator.faults.damage import ALL_KINDS, DamageInjector
 from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.faults.wrong_value import WrongValue
 from testing.simulator.runs.failures import SimulationFailed
@@ -51,11 +51,16 @@ STOPPED_TIMEOUTS: Final = 10
 
 
 def run_repair_seed(
-    seed: int, options: Options | None = None, *, show: Show | None = None, story: str | None = None
+    seed: int,
+    options: Options | None = None,
+    *,
+    show: Show | None = None,
+    story: str | None = None,
+    kinds: tuple[str, ...] = ALL_KINDS,
 ) -> Report:
     """Run one seed with damaged files and return its report. A broken rule is in the report.
 
-    `story` is one of `STORIES`; by default the seed chooses.
+    `story` is one of `STORIES`; by default the seed chooses. `kinds` are those of the damage.
     """
     options = options or Options()
     options = replace(options, ticks=TICKS if options.ticks == Options().ticks else options.ticks)
@@ -83,7 +88,7 @@ def run_repair_seed(
         with reporting(world, report):
             _run_with_wrong_value(world, options)
         return report
-    damage = DamageInjector(world, hits_majority=story == "majority")
+    damage = DamageInjector(world, hits_majority=story == "majority", kinds=kinds)
     with reporting(world, report):
         run_fault_phase(world, options)
         repair(world)
