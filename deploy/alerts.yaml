@@ -76,6 +76,21 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} hears another cluster with its id."}
+      - alert: ActdUnsharedWrites
+        expr: actd_unshared_writes_info > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has set data aside with writes that the cluster may lack."}
+      - alert: ActdMemberAwaited
+        expr: actd_repair_awaited_info > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} waits for a member to return after a recovery or a restore."}
+      - alert: ActdRotationUnfinished
+        expr: actd_tls_rotation_unfinished > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has begun a rotation of its CAs, and still trusts the old ones."}
       - alert: ActdScrubOverdue
         expr: time() - (actd_store_scrub_timestamp_seconds > 0 or process_start_time_seconds) > 3600 + 3 * (actd_store_scrub_interval_seconds > 0)
         for: 10m
