@@ -5,11 +5,12 @@ you confirm, or name with `--to`. The users in their directories get new certifi
 follow with `actd renew` within `--grace`. Run it again after an interruption.
 """
 
+import json
 import ssl
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -18,7 +19,7 @@ from typing import Annotated, Final
 import typer
 from cryptography.x509 import load_pem_x509_certificate
 
-from actd import Member
+from actd import ActdError, Member
 from actd.units import duration_text
 from actors.tls.trust import TRUST_CHECK_S
 from actors.tls.x509 import time_with_life_left
@@ -26,7 +27,18 @@ from commands.command import Command
 from commands.pki import console
 from commands.pki.authorities import OTHER_ROTATION, SIDES, Authorities, Authority, Side
 from commands.pki.directory import CLIENT_PORT, AuthoritiesDamaged, NodeDirectory
-from commands.pki.port import Hello, Merge, Reply, Request, ask, asking, is_accepted, keeper_address, tls_context
+from commands.pki.port import (
+    MESSAGE_BYTES_MAX,
+    Hello,
+    Merge,
+    Reply,
+    Request,
+    ask,
+    asking,
+    is_accepted,
+    keeper_address,
+    tls_context,
+)
 from protocol.errors import ConfigError
 from protocol.urls import parse_url
 
@@ -63,6 +75,14 @@ def read_members(node: NodeDirectory) -> list[Member]:
             remedy = REMEDY.format(each.member)
             raise ConfigError(f"{printable(each.name)} has not returned since `actd recover`; {remedy}")
         return sorted(client.members(), key=address_of)
+
+
+def read_users(node: NodeDirectory) -> list[str] | None:
+    """Return `Merge.users`, if they fit. A thief must not be able to block the rotation with names of its choice."""
+    with suppress(ActdError, ValueError), node.client(CALL_S_MAX) as client:
+        users = list(client.auth.users())
+        return users if len(json.dumps(users, ensure_ascii=False).encode()) < MESSAGE_BYTES_MAX // 2 else None
+    return None
 
 
 def print_members(members: Sequence[Member]) -> None:
@@ -172,14 +192,16 @@ class Rotation:
             for side, generation in reply.generations.items():  # an interrupted rotation has not reached everybody
                 self._generations[side] = max(self._generations[side], generation)
 
-    def begin(self) -> None:
-        """Make the new authorities, and return when all recipients sign with them."""
+    def begin(self, users: list[str] | None = None) -> None:
+        """Make the new authorities, and return when all recipients sign with them. `users` is as in `Merge`."""
         authorities, trusted = self._authorities, self._authorities.bundle("members")
         for side in self._sides:
             new = Authority.make(side, authorities.signer(side))
             new.generation = self._generations[side] + 1
             authorities.sides[side].append(new)
-        request = Merge(authorities=authorities, recipients=[each.peer_urls[0] for each in self._recipients])
+        request = Merge(
+            authorities=authorities, recipients=[each.peer_urls[0] for each in self._recipients], users=users
+        )
         for member in self._recipients:
             self._merge(member, request, trusted)
             typer.echo(f"{address_of(member)} has the new keys.")
@@ -314,7 +336,7 @@ def main(
         rotation = Rotation(node, recipients, sides)
         rotation.check()
         check_heard(node, recipients)
-        rotation.begin()
+        rotation.begin(read_users(node))
         # 0 is past on every clock.
         ends_s = {side: time.time() + grace_s if side == "clients" and grace_s else 0 for side in sides}
         rotation.finish(ends_s)

@@ -240,8 +240,11 @@ class Keeper:
 
     def _merge(self, request: port.Merge, caller: Caller) -> port.Reply:
         if request.recipients:  # or a user that was deleted a moment ago gets a certificate of the new CA
-            with suppress(actd.ActdError):
+            try:
                 self._retire(self._users)
+            except actd.ActdError:
+                if request.users is not None:
+                    self._retire(request.users.copy)
         merged = self._node.merge(request.authorities, caller)
         is_finished = not merged.is_rotating
         self._log.warning("authorities_received", caller=caller.host, **merged.generations, is_finished=is_finished)

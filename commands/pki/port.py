@@ -54,6 +54,8 @@ class Merge(BaseModel):
     authorities: Authorities
     recipients: list[str] = []
     """For the log: the peer URLs of all members that get new keys."""
+    users: list[str] | None = None
+    """Those that exist, for a keeper that cannot ask the cluster."""
 
 
 class Renew(BaseModel):

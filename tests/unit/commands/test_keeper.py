@@ -296,6 +296,14 @@ def test_credentials_of_a_deleted_user_are_not_renewed(nodes: list[NodeDirectory
     assert node.renew() == [node.credentials("kept").certificate]
 
 
+def test_keeper_that_reaches_no_member_renews_only_the_users_of_the_rotation(nodes: list[NodeDirectory]) -> None:
+    users = [nodes[1].credentials(name) for name in ("kept", "deleted")]
+    for user in users:
+        user.path.mkdir()
+    rotation_at(nodes[0], nodes).begin(["kept"])
+    assert [user.certificate.exists() for user in users] == [True, False]
+
+
 def test_node_that_joins_again_keeps_no_authority_of_its_own(nodes: list[NodeDirectory]) -> None:
     node, real = nodes[0], nodes[1].authorities()
     node.merge(Authorities.make(HOUR_S))
