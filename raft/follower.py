@@ -144,6 +144,9 @@ class Follower:
         """The term of a leader that claims that this log has lost entries, and since when no other has spoken."""
         self._last_commit = (Term(0), Index(0))
         """The term and commit index of the last heartbeat that was answered."""
+        self._appended_term = Term(0)
+        self._unheard = (Term(0), Millis(0))
+        """The term of a leader that has not shown that it hears this member, and the time of its first heartbeat."""
 
     def _accept_leader(self, sender: MemberId, message: PeerMessage) -> bool:
         """Follow the sender if its term is current; otherwise reply with our term and return False."""
@@ -168,7 +171,7 @@ class Follower:
         if not self._accept_leader(sender, message):
             return
         state = self._state
-        log, previous = state.log, message.previous
+        log, previous, self._appended_term = state.log, message.previous, message.term
         if previous.index < log.mark.index:
             # Entries before the mark are committed, so they match. Later ones are sent again, and are then compared.
             acknowledge(state, log.mark.index)
@@ -260,6 +263,8 @@ class Follower:
         is_voter = state.member in state.configuration.voters
         if message.term == state.term and (message.term, message.commit) < self._last_commit and is_voter:
             return  # a late one; or its leader was set back with its memory, and must have no read confirmed
+        if is_voter and not message.commit and self._gives_way(sender, message.term):
+            return
         loss = _loss(state, message)
         if loss and message.term >= state.term:
             self._check_claim(sender, message.term, loss)
@@ -280,6 +285,20 @@ class Follower:
                 lacks_store=state.wants_store,
             )
             state.send(sender, reply)
+
+    def _gives_way(self, sender: MemberId, term: Term) -> bool:
+        """Whether to drop a heartbeat without a commit, so that this member can take part in an election.
+
+        The copy of a leader in a drill never gets an answer, and would keep a voter from its real cluster. A real one
+        can still have to tell its address, so it is followed and dropped in turns.
+        """
+        state = self._state
+        if term != state.term or term == self._appended_term or state.voted_for == sender or state.version < V0_4:
+            return False
+        if self._unheard[0] != term:
+            self._unheard = term, state.now
+        turn = (state.now - self._unheard[1]) // (CLAIM_ELECTION_TIMEOUTS * state.config.election_timeout_ms)
+        return turn % 2 == 1 and state.leader in (sender, NO_MEMBER)
 
     def _check_claim(self, sender: MemberId, term: Term, loss: str) -> None:
         """Raise `PeerFault` unless a leader's claim of lost entries is to be believed.

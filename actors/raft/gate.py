@@ -220,6 +220,7 @@ class PeerGate:
 
     def _on_description(self, message: peer.ClusterDescription, source: Source, core: Raft, _now: Millis) -> None:
         self._addresses.on_described(core, source.member, message)
+        self._timelines.on_described(core, message)
 
     def _on_refusal(self, message: peer.PeerRefused, source: Source, core: Raft, now: Millis) -> None:
         self.admission.on_refused(core, source.member, message, now)

@@ -137,6 +137,8 @@ class Timelines:
         self._removed_at: Millis | None = None
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
+        self._may_be_left = False
+        """It has started at an address that its member has left, and nothing has reached it at the new one yet."""
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
@@ -153,6 +155,9 @@ class Timelines:
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
         may_be_copy = self.memory.is_copy or self.memory.has_moved
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and not is_alone
+        own = membership.committed_configuration(core).members.get(core.member)
+        has_left = own is not None and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
+        self._may_be_left = has_left and not may_be_copy and len(core.configuration.voters) > 1
         if self._actor.is_mute:
             self._hurry(core, now)
             remedy = "if it has moved: `actdctl member update`, or without a quorum `actd recover`; else `actd fork`"
@@ -215,7 +220,8 @@ class Timelines:
         is_stray = self.memory.is_copy and not self._is_at_member and self.is_elsewhere(core)
         is_sole_copy = is_stray and bool(core.configuration.witnesses_of(core.member))
         is_silent_copy = is_mute and not self._leads_mutely(core)
-        core.elections.is_barred = is_silent_copy or is_sole_copy or is_withdrawn or self.abstains
+        is_left = self._may_be_left and not self._has_had_leader and self.is_elsewhere(core)
+        core.elections.is_barred = is_silent_copy or is_sole_copy or is_left or is_withdrawn or self.abstains
 
     def _leads_mutely(self, core: Raft) -> bool:
         """Whether this is an only voter that has moved. It serves, as any copy of an only member does."""
@@ -249,9 +255,15 @@ class Timelines:
 
     def speak(self, core: Raft) -> None:
         """End the silence of a copy: the others have this address for its member, or an operator says so."""
-        if self._actor.is_mute:
-            self._actor.is_mute = False
+        if self._actor.is_mute or self._may_be_left:
+            self._actor.is_mute = self._may_be_left = False
             self._update_gate(core)
+
+    def on_described(self, core: Raft, described: peer.ClusterDescription) -> None:
+        """Take part if a member that knows of the move has reached this node. One that has missed it would elect it."""
+        own, listed = core.configuration.members.get(core.member), {each.member: each for each in described.members}
+        if self._may_be_left and own and core.member in listed and listed[core.member].peer_urls == own.peer_urls:
+            self.speak(core)
 
     # --- reports ------------------------------------------------------------------------------------
 

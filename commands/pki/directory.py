@@ -340,8 +340,11 @@ class NodeDirectory:
             return status.header.member_id, status.leader, status.raftTerm
         return None
 
-    def _is_in_touch(self, other: Client, member: str) -> bool:
-        """Whether `member`, to which `other` speaks, talks to the node that runs here. Nobody answers a clone."""
+    def _is_in_touch(self, other: Client, member: str) -> bool | None:
+        """Whether `member`, to which `other` speaks, talks to the node that runs here. Nobody answers a clone.
+
+        None if this node has no gateway, as while it waits for its repair.
+        """
         there, own = other.status(), self.member().client_urls[0]
         if (here := self._local_view()) and here[1] and here[1:] == (there.leader, there.raft_term):
             return True
@@ -352,7 +355,7 @@ class NodeDirectory:
                 own, TlsFiles(self.root.ca, self.root.certificate, self.root.certificate), ASKING_S
             ).links
             return any(each.member == member and each.round_trip_s is not None for each in links)
-        return False
+        return None
 
     def _check_answers_at(self, url: str) -> None:
         """Raise `ConfigError` if the member at `url` has this node's id, but is not the one that runs here."""
@@ -373,18 +376,18 @@ class NodeDirectory:
         member, own = self.member(), read_timeline(self.data) if self.has_data else NO_TIMELINE
         urls, without_leader = [url for url in self.root.endpoints() if url not in member.client_urls], list[str]()
         runs = self.running is not None or is_locked(self.data)
-        is_command_at_store = runs and self.running is None and self._local_view() is not None
         with suppress(ActdError):
             while urls:
                 with self._connect(urls, ASKING_S) as client:
                     members, status = client.members(linearizable=False), client.member_status()
-                    is_apart = runs and not self._is_in_touch(client, status.id or "")
+                    is_in_touch = not runs or self._is_in_touch(client, status.id or "")
                 at = [url for each in members if f"{each.id:x}" == status.id for url in each.client_urls if url in urls]
                 listed = {f"{each.id:x}" for each in members if set(each.peer_urls) & set(member.peer_urls)}
                 if listed & set(status.active_peers) and not runs:
                     raise ConfigError(f"{self.path}: is a copy, unless its node has just stopped: the cluster hears it")
                 # It hears another node at this address. But that one can be down, so a command takes no such risk.
-                is_twin = is_apart and (listed & set(status.active_peers) or is_command_at_store)
+                is_doubtful = is_in_touch is False and self.running is None
+                is_twin = is_doubtful or (not is_in_touch and listed & set(status.active_peers))
                 if (
                     at
                     and listed

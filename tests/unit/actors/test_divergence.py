@@ -235,8 +235,7 @@ def test_old_image_of_an_only_voter_is_refused_and_reported_while_its_member_is_
     reported = []
     removal = peer.PeerRefused(reason="removed in the clone", store=STORES[N1], removed=True)
     for messages in ([image], [image, removal], *[[]] * CLAIM_ELECTION_TIMEOUTS):
-        driver.follow()
-        driver.turn(*messages, sender=N2)
+        driver.turn(peer.Heartbeat(term=Term(1), commit=Index(1), round=0), *messages, sender=N2)
         assert (raft_of(driver).term, raft_of(driver).leader) == (1, N2)
         driver.actor.measure()
         reported.append(bool(driver.actor.metrics.status.diverged))
@@ -575,3 +574,28 @@ def test_second_leader_of_a_term_is_refused_and_reported_while_its_original_is_h
     assert [each.member for each in driver.actor.metrics.status.diverged] == [f"{N3:x}"]
     driver.turn(peer.Heartbeat(term=Term(copy.term + 1), commit=Index(0), round=0), copy, sender=N3)
     assert (core.term, core.leader) == (copy.term + 1, N3)
+
+
+@pytest.mark.parametrize("hears", [False, True])
+def test_only_a_leader_that_hears_a_voter_keeps_it_from_elections(*, hears: bool) -> None:
+    driver = bound_driver()
+    core = raft_of(driver)
+    heartbeat = peer.Heartbeat(term=Term(core.term + 9), commit=Index(0), round=0)
+    if hears:
+        driver.turn(append(heartbeat.term, Entry(heartbeat.term, Index(3), EntryKind.NOOP, b"")), sender=N3)
+    for _ in range(5 * CLAIM_ELECTION_TIMEOUTS):
+        driver.turn(heartbeat, sender=N3)
+        driver.wait(Millis(driver.now + driver.config.election_timeout_ms // 2))
+        driver.persist()
+    assert (bool(driver.to_peers(peer.RequestVote)), core.leader) == (not hears, N3)
+
+
+@pytest.mark.parametrize("knows", [False, True])
+def test_node_at_an_address_that_its_member_has_left_waits_for_one_that_knows_that(*, knows: bool) -> None:
+    driver, before = RaftDriver(), raft_of(bound_driver()).configuration
+    driver.actor.identity = driver.actor.identity._replace(peer_urls=before.members[N1].peer_urls)
+    moved = replace(before, members=before.members | {N1: before.members[N1]._replace(peer_urls=("http://new:2380",))})
+    driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, moved.encode()),), term=Term(1), commit=Index(1))
+    views = (moved if knows else before).views()
+    driver.turn(peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=N3)
+    assert raft_of(driver).elections.is_barred != knows
