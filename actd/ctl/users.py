@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from actd.calls import describe_range, prefix_range
+from actd.calls import FROM_KEY, describe_range, prefix_range
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.keys import Key, Prefix
@@ -19,7 +19,8 @@ user = typer.Typer(
 )
 role = typer.Typer(help="Manage roles and their permissions.", no_args_is_help=True, rich_markup_mode=None)
 auth = typer.Typer(help="Turn authentication on or off.", no_args_is_help=True, rich_markup_mode=None)
-End = Annotated[str | None, typer.Argument(metavar="[END]", help="all keys from KEY up to, but without, END")]
+End = Annotated[str | None, typer.Option("--end", metavar="END", help="all keys from KEY up to, but without, END")]
+FromKey = Annotated[bool, typer.Option("--from-key", help="KEY and all keys after it")]
 
 
 class Right(StrEnum):
@@ -38,10 +39,11 @@ def _new_password() -> str:
     return password
 
 
-def _range(key: str, end: str | None, *, is_prefix: bool) -> tuple[bytes, bytes]:
-    if end is not None and (is_prefix or os.fsencode(end) <= os.fsencode(key)):
-        raise Failure("END must be after KEY, and does not go with --prefix", Exit.USAGE)
-    return prefix_range(os.fsencode(key)) if is_prefix else (os.fsencode(key), os.fsencode(end or ""))
+def _range(key: str, end: str | None, *, is_prefix: bool, is_open: bool) -> tuple[bytes, bytes]:
+    first = os.fsencode(key)
+    if is_prefix + is_open + (end is not None) > 1 or (end is not None and os.fsencode(end) <= first):
+        raise Failure("give only one of --prefix, --from-key, and an --end that is after KEY", Exit.USAGE)
+    return prefix_range(first) if is_prefix else (first, FROM_KEY if is_open else os.fsencode(end or ""))
 
 
 @user.command("list")
@@ -134,21 +136,30 @@ def delete_role(connection: Connection, name: str, yes: Yes = False) -> None:
 @role.command("grant")
 @with_connection
 def grant_permission(
-    connection: Connection, name: str, right: Right, key: Key, end: End = None, prefix: Prefix = False, yes: Yes = False
+    connection: Connection,
+    name: str,
+    right: Right,
+    key: Key,
+    end: End = None,
+    from_key: FromKey = False,
+    prefix: Prefix = False,
+    yes: Yes = False,
 ) -> None:
     """Give a role a permission."""
     if prefix and not key:
         confirm(f"The prefix is empty. Give the role {name} ALL keys?", yes)
     with connection.client() as client:
-        client.auth.role_grant(name, right.value, *_range(key, end, is_prefix=prefix))
+        client.auth.role_grant(name, right.value, *_range(key, end, is_prefix=prefix, is_open=from_key))
 
 
 @role.command("revoke")
 @with_connection
-def revoke_permission(connection: Connection, name: str, key: Key, end: End = None, prefix: Prefix = False) -> None:
+def revoke_permission(
+    connection: Connection, name: str, key: Key, end: End = None, from_key: FromKey = False, prefix: Prefix = False
+) -> None:
     """Take a permission from a role."""
     with connection.client() as client:
-        client.auth.role_revoke(name, *_range(key, end, is_prefix=prefix))
+        client.auth.role_revoke(name, *_range(key, end, is_prefix=prefix, is_open=from_key))
 
 
 @auth.command()

@@ -310,10 +310,10 @@ def test_users_and_roles_are_managed(client: Client) -> None:
     assert ctl("user", "list").lines == ["ann\tshop"]
     assert [(each.kind, each.range_end) for each in client.auth.role_permissions("shop")] == [("read", b"a0")]
     assert "users: ann" in ctl("role", "delete", "shop", code=Exit.USAGE).err
-    ctl("role", "grant", "shop", "write", "b", "d")
+    ctl("role", "grant", "shop", "write", "b", "--end=d")
     ctl("role", "revoke", "shop", "a/", "--prefix")
     assert [(each.key, each.range_end) for each in client.auth.role_permissions("shop")] == [(b"b", b"d")]
-    ctl("role", "revoke", "shop", "b", "d")
+    ctl("role", "revoke", "shop", "b", "--end=d")
     ctl("user", "revoke", "ann", "shop")
     assert ctl("user", "list").lines + ctl("role", "list").lines == ["ann", "shop"]
     ctl("user", "delete", "ann", "--yes")
@@ -327,8 +327,9 @@ def test_slips_give_no_rights_and_delete_no_history(client: Client) -> None:
     for line in (
         ["user", "add", "ann:secret", "--no-password"],
         ["role", "grant", "user:bob", "read", "", "--prefix"],
-        ["role", "grant", "user:bob", "read", "a", ""],
-        ["role", "grant", "user:bob", "read", "a", "b", "--prefix"],
+        ["role", "grant", "user:bob", "read", "a", "--end="],
+        ["role", "grant", "user:bob", "read", "a", "b"],
+        ["role", "grant", "user:bob", "read", "a", "--from-key", "--prefix"],
         ["compact", "--to=0", "--yes"],
         ["compact", "--to=2999-01-01", "--yes"],
         ["snapshot", "status"],
