@@ -114,7 +114,7 @@ class ReadKind(IntEnum):
     """This and `CHANGES` have the documents of `protocol.documents.history`."""
     CHANGES = 153
     COPIED_BYTES = 154
-    """The size of the pairs that a command would copy, in decimal; the body is the msgpack of a gateway's `Lookup`."""
+    """The size of the pairs that a command would copy, in decimal; the body is a gateway's `Lookup` and its room."""
     V2 = 160
     """A read of a v2 node (`protocol.v2`)."""
     PERMIT_V2_WAIT = 161

@@ -36,7 +36,7 @@ from actors.runtime.scheduler import Scheduler, Share, Task, Timer
 from config.cluster import ClusterConfig
 from protocol.commands import decode_batch
 from protocol.damage import Damage
-from protocol.documents.status import Deletion, DoubtfulTimes
+from protocol.documents.status import DoubtfulTimes
 from protocol.entries import Entry, without_time
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, StoreDamaged
 from protocol.message import LocalMessage, Message
@@ -90,7 +90,7 @@ from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
 from storage.mvcc.records import STATE_KEY, unpack_state
-from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt, stamp_of
+from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
@@ -200,9 +200,6 @@ def measure_store(
     if store.doubts and (doubt := last_doubt(store.engine)) is not None:
         until = 0 if doubt.until_ms == OPEN else doubt.until_ms // 1000
         metrics.status.doubt = DoubtfulTimes(first=doubt.first, last=min(doubt.last, store.revision), until_time=until)
-    revision, keys = store.large_deletion
-    stamp = stamp_of(store.engine, revision) if keys else None
-    metrics.status.deletion = Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000) if stamp else None
     leases = store.leases
     for name, counter in (
         ("lease_granted", "granted"),
@@ -273,7 +270,7 @@ class ApplierActor:
         """Gateway messages that follow an early reply whose entry is not applied yet."""
         self._event_publisher = EventPublisher(Share(scheduler))
         self._v2_waits = V2Waits(self._errors)
-        self._defragmentation = Defragmentation(disk, is_automatic=config.storage.auto_disarm_nospace)
+        self._defragmentation = Defragmentation(disk, config.storage)
         peek = (lambda _path: None) if open_checkpoint is None else partial(self._opener.peek, open_checkpoint)
         self._checkpoints = Checkpoints(self._require_store, disk, scheduler, peek)
         self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
@@ -951,6 +948,7 @@ class ApplierActor:
         self.metrics.status.scrub_interval_s = self._config.storage.scrub_interval_ms / 1000
         if self.store is not None:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
+            self.metrics.status.deletion = self._reports.last_deletion(self.store)
 
     def _classify(self, error: Exception) -> Exception:
         return error if self.store is None else self.store.engine.classify_error(error)

@@ -20,6 +20,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.scheduler import Scheduler
+from config.cluster import StorageConfig
 from protocol.entries import INCONSISTENT_STORE, LogPosition, MemberHash
 from protocol.errors import DiskFailed, StoreDamaged
 from protocol.message import Message
@@ -43,7 +44,8 @@ from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import CheckWalk, HashCheck
 from storage.mvcc.records import TABLES
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import EXPORT_PREFIX, SCRUB_PREFIX, snapshot_path
+from storage.snapshot_dirs import EXPORT_PREFIX, SCRUB_PREFIX, SNAPSHOT_DIR, snapshot_path
+from storage.volumes import full_reserve_bytes
 
 BACKGROUND_ATTEMPTS: Final = 4
 """A checkpoint is begun again if later writes are flushed before it is complete. After so many, the writes wait."""
@@ -52,8 +54,12 @@ BACKGROUND_ATTEMPTS: Final = 4
 class Defragmentation:
     """The progress of a defragmentation."""
 
-    def __init__(self, disk: Disk, *, is_automatic: bool) -> None:
-        self._disk, self._is_automatic = disk, is_automatic
+    def __init__(self, disk: Disk, config: StorageConfig) -> None:
+        self._disk, self._is_automatic, self._reserve_bytes = (
+            disk,
+            config.auto_disarm_nospace,
+            full_reserve_bytes(config),
+        )
         self._compacted = 0
         """The last compaction that had finished when a defragmentation began."""
         self._tables_left: list[tuple[bytes, bytes]] = []
@@ -66,10 +72,15 @@ class Defragmentation:
     def is_due(self, store: MvccStore) -> bool:
         """Return whether one can end NOSPACE: without writes, RocksDB keeps the files of a compacted history.
 
-        The new files must fit beside the old ones, which a checkpoint can hold. A value can be in two tables.
+        It replaces a few files at a time, for which a reserve is enough. But all must fit beside the old ones if a
+        checkpoint holds those, or after a start, which an attempt can have caused. A value can be in two tables.
         """
         is_wanted = self._is_automatic and store.finished > self._compacted and store.alarms.has(AlarmType.NOSPACE)
-        return is_wanted and not store.compacting and 3 * store.size_in_use < self._disk.free_bytes()
+        if not is_wanted or store.compacting:
+            return False
+        free_bytes = self._disk.free_bytes()
+        is_in_pieces = store.counters["compacted_revisions"] > 0 and not self._disk.list(SNAPSHOT_DIR)
+        return 3 * store.size_in_use < free_bytes or (is_in_pieces and self._reserve_bytes < free_bytes)
 
     def begin(self, store: MvccStore) -> RunInBackground:
         """Return the job that rewrites the first table."""

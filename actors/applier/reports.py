@@ -4,6 +4,7 @@ from typing import Final
 
 from actors.runtime.effects import Effect, Log, Send
 from config.cluster import ClusterConfig
+from protocol.documents.status import Deletion
 from protocol.errors import StoreDamaged
 from protocol.messages.gateway_applier import (
     AuthChanged,
@@ -15,7 +16,7 @@ from protocol.messages.raft_applier import (
 from protocol.messages.raft_backup import PointApplied
 from protocol.types import Index, Millis, Revision
 from protocol.versions import V0_4
-from storage.mvcc.stamps import revisions_before
+from storage.mvcc.stamps import revisions_before, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.v2.records import next_expiry
 
@@ -23,7 +24,9 @@ GATEWAY_INTERVAL_MS: Final = 1000
 """Time between progress updates to the gateway."""
 GATEWAY_GROWTH_BYTES: Final = 1024 * 1024
 """The gateway gets an update at once when the store has grown by this much: requests do not show what they store."""
-AGES_PER_RETENTION: Final = 10
+AGES_PER_RETENTION: Final = 40
+LEAPS_MAX: Final = 4
+"""So many steps are not counted for an age, because a leap of the clock looks like one."""
 REPORT_ENTRIES: Final = 64
 REPORT_BYTES: Final = 4 * 1024 * 1024
 REPORT_DELAY_MS: Final = 100
@@ -39,7 +42,8 @@ class AppliedReports:
         self._reuses_space = config.storage.auto_disarm_nospace
         self._has_backup = config.backup is not None
         self._age_step_ms = config.compaction.auto_retention_ms // AGES_PER_RETENTION
-        self._logged_deletion = 0
+        self._deletion = (0, 0)
+        """The revision and the keys of the last large one."""
         # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
         self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
         self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
@@ -74,15 +78,25 @@ class AppliedReports:
             self._raft_due = Millis(now + REPORT_DELAY_MS)
             self.unreported_bytes = 0
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
-            revision, keys = store.large_deletion
-            if revision > self._logged_deletion:
-                self._logged_deletion, remedy = revision, f"if that was a mistake: actdctl undo --revision {revision}"
-                effects.append(Log("info", "large_deletion", {"revision": revision, "keys": keys, "remedy": remedy}))
+            if store.large_deletions:
+                effects.append(self._log_deletions(store.large_deletions))
             if self._has_backup:
                 point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
                 effects.append(Send("raft", PointApplied.make(point=point, highest_ms=store.highest_ms)))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
+
+    def _log_deletions(self, deletions: dict[int, int]) -> Log:
+        """Take them out. They share a line, so that no client floods the log."""
+        self._deletion, keys = max(deletions.items()), sum(deletions.values())
+        commands = "; ".join([f"actdctl undo --revision {revision}" for revision in deletions])
+        deletions.clear()
+        return Log("info", "large_deletion", {"keys": keys, "remedy": f"if that was a mistake: {commands}"})
+
+    def last_deletion(self, store: MvccStore) -> Deletion | None:
+        revision, keys = self._deletion
+        stamp = stamp_of(store.engine, revision) if keys else None
+        return Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000) if stamp else None
 
     def update_gateway(self, store: MvccStore, now: Millis, *, is_first: bool = False) -> Effect:
         """Return the store's progress for the gateway."""
@@ -108,12 +122,11 @@ class AppliedReports:
         return Send("gateway", progressed)
 
     def _ages(self, store: MvccStore) -> tuple[tuple[int, int], ...]:
-        """One step is not counted, so that one leap of the clock makes no revision too old."""
         try:
-            revisions = revisions_before(store.engine, store.state(), self._age_step_ms, AGES_PER_RETENTION + 1)
+            revisions = revisions_before(store.engine, store.state(), self._age_step_ms, AGES_PER_RETENTION + LEAPS_MAX)
         except StoreDamaged:  # the scrub reports that
             return ()
-        return tuple([(revision, steps * self._age_step_ms) for steps, revision in enumerate(revisions)])
+        return tuple([(each, steps * self._age_step_ms) for steps, each in enumerate(revisions[LEAPS_MAX:], 1)])
 
     def has_news(self, store: MvccStore) -> bool:
         """Return whether the gateway needs an update immediately: an alarm has changed, or the store has grown."""

@@ -129,7 +129,7 @@ class DoubtfulTimes(Document):
 
 
 class Deletion(Document):
-    """The last range whose deletion has taken many keys."""
+    """The last request that has deleted many keys."""
 
     revision: Annotated[int, Gauge("actd_large_deletion_revision")] = 0
     keys: Annotated[int, Gauge("actd_large_deletion_keys")] = 0

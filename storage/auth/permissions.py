@@ -322,9 +322,11 @@ def _sizes(permissions: PermissionChecks, identity: Identity, body: bytes, _read
 
 
 def _copied_bytes(permissions: PermissionChecks, identity: Identity, body: bytes, _reader: Reader) -> None:
-    for keys in msgpack.unpackb(body):
-        for key in keys:
-            permissions.require_write(identity, key)
+    copied_keys, long_keys, deleted_ranges, _ = msgpack.unpackb(body)
+    for key in copied_keys + long_keys:
+        permissions.require_write(identity, key)
+    for key, range_end in deleted_ranges:
+        permissions.require_write(identity, key, range_end)
 
 
 def _changes(permissions: PermissionChecks, identity: Identity, body: bytes, _reader: Reader) -> None:

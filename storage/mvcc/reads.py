@@ -6,6 +6,7 @@ Invariant: the first slice fixes the state that a job reads; `compaction_max` sa
 """
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgpack
@@ -39,7 +40,16 @@ from storage.mvcc.apply import Result
 from storage.mvcc.changes import changes_slices
 from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
-from storage.mvcc.records import KV, LEASE, LEASE_END, attached_key, attachment_bounds, parse_lease_key
+from storage.mvcc.records import (
+    KV,
+    LEASE,
+    LEASE_END,
+    attached_key,
+    attachment_bounds,
+    kv_bounds,
+    parse_lease_key,
+    request_bounds,
+)
 from storage.mvcc.sizes import SizesRequest, sizes_slices
 from storage.mvcc.stamps import revisions_at
 from storage.mvcc.status import StatusFields, status_body
@@ -48,6 +58,9 @@ from storage.mvcc.txn import is_serializable
 from storage.mvcc.values import record_bytes
 from storage.v2.reads import v2_response_slices
 
+SAMPLED_KEYS: Final = 32
+DELETED_ROWS_BYTES: Final = 64
+"""On the disk, the rows of a deletion take about so much besides the key."""
 _ANY_COMPACTION: Final = 1 << 62
 NO_COMPACTION: Final = -2
 """Below the compacted revision of a new store, which is -1."""
@@ -100,8 +113,18 @@ def lease_key_slices(engine: Engine, times: LeaseTimeToLiveResponse, header: byt
     return b"".join(fields)
 
 
-def copied_bytes_slices(engine: Engine, copied_keys: list[bytes], long_keys: list[bytes]) -> Slices:
-    """Add up the pairs of `copied_keys`, without their keys. Refuse the command if one of `long_keys` would be new."""
+def copied_bytes_slices(
+    store: MvccStore,
+    copied_keys: list[bytes],
+    long_keys: list[bytes],
+    deleted_ranges: list[list[bytes]],
+    room_bytes: int,
+) -> Slices:
+    """Add up the pairs of `copied_keys`, without their keys.
+
+    Refuse the command if one of `long_keys` would be new, or if its deletions would write more than `room_bytes`.
+    """
+    engine = store.engine
     for key in long_keys:
         if engine.get(KV + key) is None:
             raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
@@ -112,6 +135,15 @@ def copied_bytes_slices(engine: Engine, copied_keys: list[bytes], long_keys: lis
         size += 0 if row is None else record_bytes(row) - len(key)
         if budget.is_spent_by(row, lookups=1):
             yield None
+    for key, range_end in deleted_ranges:
+        start, end = request_bounds(key, range_end)
+        count = store.keys.count(engine, start, end)
+        sizes = [len(each) for each in islice(engine.scan_keys(*kv_bounds(start, end)), SAMPLED_KEYS)] if count else []
+        # The key is in four rows, of which two are neighbours and share it.
+        room_bytes -= count * (3 * sum(sizes) // max(len(sizes), 1) + DELETED_ROWS_BYTES)
+        if room_bytes < 0:
+            raise ClientError(ErrorCode.NO_SPACE)
+        yield None
     return b"%d" % size
 
 
@@ -294,8 +326,7 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
     if kind == ReadKind.SIZES:
         return sizes_slices(store, SizesRequest(*msgpack.unpackb(body))), _ANY_COMPACTION
     if kind == ReadKind.COPIED_BYTES:
-        copied_keys, long_keys = msgpack.unpackb(body)
-        return copied_bytes_slices(store.engine, copied_keys, long_keys), _ANY_COMPACTION
+        return copied_bytes_slices(store, *msgpack.unpackb(body)), _ANY_COMPACTION
     if kind == ReadKind.CHANGES:
         return changes_slices(store, decode(ChangesRequest, body)), store.compacted
     if kind == ReadKind.LEASES:

@@ -140,9 +140,9 @@ class MvccStore(CommandHandlers):
         return self._writer.size_in_use
 
     @property
-    def large_deletion(self) -> tuple[int, int]:
-        """As `KeyWriter.large_deletion`."""
-        return self._writer.large_deletion
+    def large_deletions(self) -> dict[int, int]:
+        """As `KeyWriter.large_deletions`."""
+        return self._writer.large_deletions
 
     @property
     def put_bytes(self) -> int:

@@ -60,7 +60,7 @@ DELETION_BYTES: Final = 600
 """Size of the rows of a deletion, without its key, which five of them contain."""
 LARGE_DELETION_KEYS: Final = 1000
 LARGE_DELETION_KEYS_MIN: Final = 10
-"""Between these two, the deletion of a range is large if it takes a tenth of all keys."""
+"""Between these two, a deletion is large if it takes a tenth of all keys."""
 _OLD_TOMBSTONE: Final = pack_old_version(TOMBSTONE, 0)
 Version = tuple[bytes, int, int, int, int]
 """What a put needs of the live version that it replaces: create revision (a varint), version, main and sub-revision,
@@ -96,8 +96,9 @@ class KeyWriter:
         self.size_in_use = 0
         self.put_bytes = 0
         """Size of all versions put since the store was opened."""
-        self.large_deletion = (0, 0)
-        """The revision and the number of keys of the last large one since the store was opened."""
+        self.large_deletions: dict[int, int] = {}
+        """The number of deleted keys by revision, until somebody takes them out. The ends of leases do not count."""
+        self._deleted = (0, 0)
         self._size_peak = 0
         self._recent_versions: dict[bytes, Version] = {}
         self._recent_bytes = 0
@@ -185,6 +186,13 @@ class KeyWriter:
         self.size_in_use += len(tombstone) + LOG_KEY_BYTES
         self.sub += 1
         self.count_pending(DELETION_BYTES + 5 * len(key))
+
+    def count_deleted(self, count: int) -> None:
+        """Count the keys of a range that the open revision has deleted."""
+        count += self._deleted[1] if self._deleted[0] == self.main else 0
+        self._deleted = self.main, count
+        if count >= LARGE_DELETION_KEYS_MIN and (count >= LARGE_DELETION_KEYS or 9 * count >= self.keys.total):
+            self.large_deletions[self.main] = count
 
     def count_pending(self, size: int) -> None:
         """Count changes that are larger than their request; write all versions if they exceed the limit."""
@@ -309,8 +317,7 @@ def do_delete(
     count = writer.sub - first
     if not count:
         return b""
-    if count >= LARGE_DELETION_KEYS_MIN and (count >= LARGE_DELETION_KEYS or 10 * count >= writer.keys.total + count):
-        writer.large_deletion = writer.main, count
+    writer.count_deleted(count)
     made = b"\x10" + varint(count) + b"".join(previous)
     if fits or not request.prev_kv:
         return made

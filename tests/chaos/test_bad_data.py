@@ -16,7 +16,7 @@ import pytest
 from clusters import Cluster, put_until_acknowledged, running, wait_until
 from mounts import SmallDisk
 
-from actd import Client
+from actd import Client, Delete, Put
 from actd.errors import ActdError, NoSpace
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -297,6 +297,23 @@ def test_alarm_of_a_full_volume_ends_by_itself_after_a_compaction(tmp_path: Path
             client.compact(client.delete_prefix("fill/").revision)
             wait_until(lambda: disk.free_bytes() > 32 << 20 and not client.alarms(), 60, lambda: cluster.log)
             client.put("again", "served")
+
+
+def test_deletion_that_does_not_fit_into_the_volume_is_refused(tmp_path: Path) -> None:
+    with (
+        closing(SmallDisk(tmp_path / "small", "64m")) as disk,
+        running(Cluster(tmp_path / "node", 1, storage=SMALL_FILES)) as cluster,
+    ):
+        cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
+        cluster.await_serving("n1")
+        with cluster.client() as client:
+            for number in range(60):
+                client.txn().then(*[Put(b"fill/%d/" % number + os.urandom(2000), "") for _ in range(100)]).commit()
+            with pytest.raises(NoSpace):
+                client.delete_prefix("fill/")
+            with pytest.raises(NoSpace):
+                client.txn().then(Delete("fill/", "fill0")).commit()
+            assert client.delete_prefix("fill/0/").deleted == 100
 
 
 def test_full_disk_uses_the_reserve_then_stops_its_node_until_space_is_free(

@@ -1,5 +1,6 @@
-"""Commands that only the store can judge: a put with `ignore_value` stores a value that its request does not have, and
-a key above `limits.max_key_bytes` is allowed if it exists already.
+"""Commands that only the store can judge: a put with `ignore_value` stores a value that its request does not have, a
+key above `limits.max_key_bytes` is allowed if it exists already, and the deletion of a range writes rows for each key.
+If those did not fit into the volume, each member would fail at that entry at each start.
 
 They wait before the log and go one at a time: a read of their keys, then the command. Reads in parallel would all see
 the store before the first command. Copies that fit into the quota even with the largest values do not wait.
@@ -17,8 +18,12 @@ from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TurnHook
 from config.cluster import LimitsConfig
 from protocol.commands import ReadKind
+from storage.engine.disk import Disk
 from storage.spool import whole
 
+DELETED_PER_STORED_BYTE_MAX: Final = 4
+ROOM_BYTES_MIN: Final = 1 << 20
+"""A small deletion is never refused, because nothing else makes room."""
 _READ: Final = linearizable(ReadKind.COPIED_BYTES)
 
 
@@ -26,7 +31,7 @@ class Lookups:
     """The commands of one gateway that wait for a read of their keys."""
 
     def __init__(
-        self, limits: LimitsConfig, calls: Calls, quota: Quota, ask: Callable[[Call, Route, bytes], None]
+        self, limits: LimitsConfig, calls: Calls, quota: Quota, disk: Disk, ask: Callable[[Call, Route, bytes], None]
     ) -> None:
         """`ask` is `Core.ask`."""
         self._turns: FairQueue[Call] = FairQueue()
@@ -35,6 +40,7 @@ class Lookups:
         self._limits = limits
         self._calls = calls
         self._quota = quota
+        self._disk = disk
         self._ask = ask
         self._hook = TurnHook(calls.scheduler, self._begin_next, adds_calls=True)
         calls.rooms.append(self)
@@ -52,8 +58,14 @@ class Lookups:
     def _too_long(self, lookup: Lookup) -> list[bytes]:
         return [key for key in lookup.long_keys if len(key) > self._limits.max_key_bytes]
 
+    def _room_bytes(self) -> int:
+        """The other half is for the files that RocksDB merges."""
+        return max(self._disk.free_bytes() // 2, ROOM_BYTES_MIN)
+
     def _can_skip(self, call: Call, lookup: Lookup) -> bool:
         copied_bytes_max = len(lookup.copied_keys) * self._limits.max_request_bytes
+        if lookup.deleted_ranges and DELETED_PER_STORED_BYTE_MAX * self._quota.used_bytes > self._room_bytes():
+            return False
         return not self._too_long(lookup) and self._quota.promise(call, copied_bytes_max)
 
     def _begin_next(self) -> bool:
@@ -79,7 +91,8 @@ class Lookups:
 
     def _steps(self, call: Call, route: Route, lookup: Lookup, body: bytes) -> Steps:
         try:
-            self._ask(call, _READ, msgpack.packb((lookup.copied_keys, self._too_long(lookup))))
+            question = (lookup.copied_keys, self._too_long(lookup), lookup.deleted_ranges, self._room_bytes())
+            self._ask(call, _READ, msgpack.packb(question))
             answer = yield
             self._ask(call, route._replace(copied_bytes=int(whole(answer))), body)
             return (yield)

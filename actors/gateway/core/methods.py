@@ -53,6 +53,7 @@ class Lookup(NamedTuple):
     """Those that it puts with `ignore_value`."""
     long_keys: tuple[bytes, ...] = ()
     """Those that it puts and that are longer than `KEY_LIMIT_BYTES_MIN`."""
+    deleted_ranges: tuple[tuple[bytes, bytes], ...] = ()
 
 
 class Route(NamedTuple):

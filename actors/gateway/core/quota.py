@@ -20,6 +20,7 @@ from storage.volumes import UNLIMITED_BYTES
 
 PUT_OVERHEAD_BYTES: Final = 256
 """Added to key and value when a put is counted against the quota (etcd-semantics, rule 52)."""
+SPARED_LOOKS: Final = 10
 
 
 class Quota:
@@ -43,14 +44,15 @@ class Quota:
         """The quota, or the size at which the volume is full if that is less."""
         self._calls = calls
         self._raise_alarm = raise_alarm
-        self._used_bytes = 0
+        self.used_bytes = 0
         """The size in the last `StoreProgressed`, and what was applied since.
 
         Not what was proposed: while nothing is applied no report comes, and refused puts would add up to an alarm.
         """
         self._reported = Index(0)
-        self._is_needed = False
+        self._is_needed = self._is_always_needed = False
         """Whether the volume counts."""
+        self._spared_looks = 0
         self._promised: dict[Call, int] = {}
         """The most that each copy on its way can store. One whose client is gone can still be applied."""
         self._promised_bytes = 0
@@ -60,19 +62,28 @@ class Quota:
 
     def would_exceed(self, size: int, count: int) -> bool:
         """Whether `count` further commands of `size` bytes together exceed the quota."""
-        needed = self._used_bytes + size + count * PUT_OVERHEAD_BYTES
+        needed = self.used_bytes + size + count * PUT_OVERHEAD_BYTES
         if self._limit_bytes <= needed < self._quota_bytes:
             self._measure_volume()  # somebody may have made room
         return self._limit_bytes <= needed
 
-    def has_room(self) -> bool:
-        """Whether the store can grow by a twentieth in quota and volume, so that an alarm would not return at once."""
-        return min(self._quota_bytes - self._used_bytes, self._measure_volume()) > self._used_bytes // 20
+    def look_for_room(self) -> bool:
+        """Return whether the store can grow by a twentieth, so that an alarm would not return at once.
+
+        Each member calls this each second of an alarm, so all know the full ones. A volume no longer counts when the
+        others have been a quorum without it for `SPARED_LOOKS`.
+        """
+        margin_bytes = self.used_bytes // 20
+        is_full = self._measure_volume() <= margin_bytes
+        self._spared_looks = self._spared_looks + 1 if is_full and not self._is_always_needed else 0
+        if is_full:
+            self._calls.scheduler.send("raft", VolumeFilled())
+        return self._quota_bytes - self.used_bytes > margin_bytes and (not is_full or self._spared_looks > SPARED_LOOKS)
 
     def _measure_volume(self) -> int:
         spare_bytes = self.spare_bytes()
         self._limit_bytes = min(
-            self._quota_bytes, self._used_bytes + spare_bytes if self._is_needed else UNLIMITED_BYTES
+            self._quota_bytes, self.used_bytes + spare_bytes if self._is_needed else UNLIMITED_BYTES
         )
         return spare_bytes
 
@@ -88,10 +99,10 @@ class Quota:
     def applied(self, batch: Batch, results: tuple[tuple[int, bytes], ...], index: Index, commands: Batcher) -> None:
         """Count the batch in the entry `index`, unless the store has reported its size since."""
         if index > self._reported:
-            self._used_bytes += batch.size + len(batch.calls) * PUT_OVERHEAD_BYTES
+            self.used_bytes += batch.size + len(batch.calls) * PUT_OVERHEAD_BYTES
             for at, (code, _) in enumerate(results):
                 if code and code not in (ErrorCode.PENDING, ErrorCode.QUEUED):  # denied puts raise no alarm
-                    self._used_bytes -= len(batch.calls[at].request) + PUT_OVERHEAD_BYTES
+                    self.used_bytes -= len(batch.calls[at].request) + PUT_OVERHEAD_BYTES
         elif commands.waiting and self.would_exceed(0, 0):
             self._raise()  # those that wait were admitted while there was room
         if self._promised:
@@ -99,10 +110,10 @@ class Quota:
                 self._promised_bytes -= self._promised.pop(call, 0)
 
     def on_progressed(self, message: StoreProgressed, voters: list[MemberId]) -> None:
-        self._used_bytes, self._reported = message.logical_bytes, message.applied
+        self.used_bytes, self._reported = message.logical_bytes, message.applied
         self.is_raised = (rpc.NOSPACE, self._member) in message.alarms
         is_voter = self._member in voters
-        self._is_needed = is_voter and len(voters) < 3
+        self._is_needed = self._is_always_needed = is_voter and len(voters) < 3
         if self._measure_volume() < 0 and is_voter:
             if self._is_needed:
                 self._raise()
@@ -110,7 +121,7 @@ class Quota:
                 self._calls.scheduler.send("raft", VolumeFilled())
 
     def on_needed(self, _message: VolumeNeeded) -> None:
-        self._is_needed = True
+        self._is_needed, self._spared_looks = True, 0
         if self._measure_volume() < 0:
             self._raise()
 

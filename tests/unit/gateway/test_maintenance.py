@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.gateway.actor import Gateway
+from actors.gateway.core.quota import SPARED_LOOKS
 from actors.gateway.services.maintenance.compaction import HOUR_MS
 from actors.runtime.effects import Send
 from config.cluster import CompactionConfig
@@ -137,6 +138,14 @@ def test_leader_with_room_disarms_nospace_of_a_member_that_is_down(silent: tuple
     with patch.object(gateway, "propose") as propose:
         tell(gateway, "raft", gateway_raft.SilentMembersListed(members=silent), 1000)
     assert tuple(rpc.AlarmRequest.FromString(each.args[1]).memberID for each in propose.mock_calls) == silent
+
+
+def test_full_volume_counts_until_the_quorum_has_not_needed_it_for_a_while() -> None:
+    quota = make_core().quota
+    quota.spare_bytes = lambda: 0
+    for _ in range(2):
+        quota.on_needed(VolumeNeeded())
+        assert [quota.look_for_room() for _ in range(SPARED_LOOKS + 1)] == [False] * SPARED_LOOKS + [True]
 
 
 def test_full_volume_raises_the_alarm_without_a_request() -> None:

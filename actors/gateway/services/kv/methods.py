@@ -5,6 +5,7 @@ from typing import Final
 from actors.gateway.core.methods import (
     STORE,
     AtLearner,
+    Lookup,
     Method,
     Route,
     StreamMethod,
@@ -56,7 +57,10 @@ def _check_page(body: bytes, _operations_max: int) -> Route:
 
 
 def _check_delete(body: bytes, _operations_max: int) -> Route:
-    _require(validation.check_delete(rpc.DeleteRangeRequest.FromString(body)))
+    request = rpc.DeleteRangeRequest.FromString(body)
+    _require(validation.check_delete(request))
+    if request.range_end:
+        return _DELETE._replace(lookup=Lookup(deleted_ranges=((request.key, request.range_end),)))
     return _DELETE
 
 

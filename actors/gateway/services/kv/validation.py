@@ -157,7 +157,9 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
         return TxnCheckResult(refused.code)
     if check.writes_twice:
         return TxnCheckResult(ErrorCode.DUPLICATE_KEY)
-    lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys)) if check.copied_keys or check.long_keys else None
+    lookup = None
+    if check.copied_keys or check.long_keys or check.deleted_ranges:
+        lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys), tuple(check.deleted_ranges))
     return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, lookup, check.long_compares > 1)
 
 
@@ -167,6 +169,7 @@ class _TxnCheck:
     __slots__ = (
         "_until_pause",
         "copied_keys",
+        "deleted_ranges",
         "has_put",
         "long_compares",
         "long_keys",
@@ -178,6 +181,7 @@ class _TxnCheck:
         self.copied_keys: dict[bytes, None] = {}
         """Each once, because only one branch can put it."""
         self.long_keys: list[bytes] = []
+        self.deleted_ranges: dict[KeyRange, None] = {}
         self.long_compares = 0
         """Those of a value; one of a range counts twice."""
         self.has_put = False
@@ -221,6 +225,8 @@ class _TxnCheck:
             elif request_type == "request_delete_range":
                 code = check_delete(operation.request_delete_range)
                 deleted.append((operation.request_delete_range.key, operation.request_delete_range.range_end))
+                if deleted[-1][1]:
+                    self.deleted_ranges[deleted[-1]] = None
             elif request_type == "request_txn":
                 self.writes = True
                 branches = yield from self.txn(operation.request_txn, operations_left, inner=True)

@@ -44,7 +44,7 @@ class AlarmWatch:
         core = self._core
         if core.watermark.is_caught_up:  # a replay shows those of the past
             self._log()
-            if core.config.storage.auto_disarm_nospace and core.quota.has_room():
+            if core.quota.look_for_room() and core.config.storage.auto_disarm_nospace:
                 self._disarm()
                 if core.is_leader and not self._is_disarming:
                     core.scheduler.send("raft", ListSilentMembers())
