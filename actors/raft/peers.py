@@ -124,6 +124,8 @@ class PeerAddresses:
         """Further URLs of members, each with the end of its use."""
         self._confirmed: Addresses = {}
         """What each member has announced last, under this configuration."""
+        self._seconded: tuple[str, ...] = ()
+        """What another process with the leader's id has announced: the node at its old address."""
         self.planned: Addresses = {}
         """The URLs in a confirmed plan of `actd recover`. Until `_planned_until` they count instead of the table's."""
         self._planned_until = Millis(0)
@@ -194,7 +196,9 @@ class PeerAddresses:
     def update_peers(self, core: Raft) -> None:
         """Connect this actor and the WAL actor to the current peer addresses."""
         for member, urls in list(self._announced.items()):
-            self._announced[member] = {url: until for url, until in urls.items() if until > core.now}
+            # A leader stops to announce when it gets answers, and the entry with its move can come much later.
+            kept = self._unlisted(core, member) if member == core.leader else set()
+            self._announced[member] = {url: until for url, until in urls.items() if until > core.now or url in kept}
             if not self._announced[member]:
                 del self._announced[member]
         if core.now >= self._planned_until:
@@ -205,6 +209,12 @@ class PeerAddresses:
             self._dialled = {**peers}
             self._actor.emit(UpdatePeers(peers))
             self._actor.emit(Send("wal", raft_wal.PeersChanged(peers=tuple(peers.items()))))
+
+    def _unlisted(self, core: Raft, member: MemberId) -> set[str]:
+        record = core.configuration.members.get(member)
+        return set(connect_urls(self._confirmed.get(member, ()))) - set(
+            connect_urls(record.peer_urls if record else ())
+        )
 
     def addresses(self, core: Raft) -> Addresses:
         """Return the URLs to try for each member."""
@@ -254,6 +264,8 @@ class PeerAddresses:
 
     def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
         """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
+        if sender == core.leader and message.term < core.term:
+            self._seconded = message.peer_urls[:ANNOUNCED_URLS_MAX]
         is_current = isinstance(message, peer.Announcement) and (message.is_moving or message.last >= core.log.last)
         if is_current or core.version < V0_4:
             self._confirmed[sender] = message.peer_urls[:ANNOUNCED_URLS_MAX]
@@ -329,7 +341,8 @@ class PeerAddresses:
         """Use the leader's addresses of new members, and its own, until the log has newer ones.
 
         A copy of the leader sends these too. So its own must have been announced, and they replace those of the table
-        only if members have taken addresses of each other. Otherwise they are tried when nobody answers at the table's.
+        only if the node at the old address names them too, or members have taken addresses of each other. Otherwise
+        they are tried when nobody answers at the table's.
         """
         if sender == core.leader and core.leading is None:
             self._described = {}
@@ -342,6 +355,8 @@ class PeerAddresses:
             return True
         if view.member != core.leader or set(view.peer_urls).isdisjoint(self._confirmed.get(core.leader, ())):
             return False
+        if view.peer_urls == self._seconded:
+            return True
         others = [each for each in (*views, *core.configuration.views()) if each.member != view.member]
         return not {*view.peer_urls, *record.peer_urls}.isdisjoint([url for each in others for url in each.peer_urls])
 

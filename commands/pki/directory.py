@@ -362,7 +362,8 @@ class NodeDirectory:
         with suppress(ActdError), self._connect([url], ASKING_S) as client:
             before, there = self._local_view(), client.status()
             is_twin = before and before[0] == there.member_id and before[1:] != (there.leader, there.raft_term)
-            if (is_twin and self._local_view() == before) or (self.running is None and not is_locked(self.data)):
+            is_silent = before is None and self.running is None  # it is stopped, or has never had a leader
+            if (is_twin or is_silent) and self._local_view() == before:
                 raise ConfigError(f"{self.path}: is a copy: another node answers at {url}; run this there")
 
     def other_endpoint(self) -> list[str]:

@@ -469,7 +469,7 @@ def test_damaged_member_that_asks_for_no_copy_does_not_count_as_whole(damaged: M
 
 
 def test_leader_at_a_new_address_is_dialled_there_only_after_that_of_the_table() -> None:
-    """It can be a drill that has run `member update`."""
+    """It can be a drill that has run `member update`, unless the node at the old address says the same."""
     driver = bound_driver()
     core, urls = raft_of(driver), ("http://drill:2380",)
     views = tuple(view._replace(peer_urls=urls) if view.member == N2 else view for view in core.configuration.views())
@@ -480,3 +480,10 @@ def test_leader_at_a_new_address_is_dialled_there_only_after_that_of_the_table()
         sender=N2,
     )
     assert driver.actor.addresses.addresses(core)[N2] == ("http://n2:2380", *urls)
+    for _ in range(ANNOUNCED_ELECTION_TIMEOUTS + 1):
+        driver.now = Millis(driver.now + driver.config.election_timeout_ms)
+        driver.turn(peer.Heartbeat(term=core.term, commit=core.commit, round=0), sender=N2)
+    assert driver.actor.addresses.addresses(core)[N2] == ("http://n2:2380", *urls)
+    of_old_node = peer.Announcement(term=Term(0), peer_urls=urls, store=STORES[N1], last=LOG_START, is_moving=False)
+    driver.turn(of_old_node, peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=N2)
+    assert driver.actor.addresses.addresses(core)[N2] == urls
