@@ -264,7 +264,7 @@ class PeerAddresses:
 
     def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
         """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""
-        if sender == core.leader and message.term < core.term:
+        if sender == core.leader and isinstance(message, peer.Announcement) and message.last.term < core.term:
             self._seconded = message.peer_urls[:ANNOUNCED_URLS_MAX]
         is_current = isinstance(message, peer.Announcement) and (message.is_moving or message.last >= core.log.last)
         if is_current or core.version < V0_4:

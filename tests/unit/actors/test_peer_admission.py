@@ -484,6 +484,6 @@ def test_leader_at_a_new_address_is_dialled_there_only_after_that_of_the_table()
         driver.now = Millis(driver.now + driver.config.election_timeout_ms)
         driver.turn(peer.Heartbeat(term=core.term, commit=core.commit, round=0), sender=N2)
     assert driver.actor.addresses.addresses(core)[N2] == ("http://n2:2380", *urls)
-    of_old_node = peer.Announcement(term=Term(0), peer_urls=urls, store=STORES[N1], last=LOG_START, is_moving=False)
+    of_old_node = peer.Announcement(term=core.term, peer_urls=urls, store=STORES[N1], last=LOG_START, is_moving=False)
     driver.turn(of_old_node, peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=N2)
     assert driver.actor.addresses.addresses(core)[N2] == urls
