@@ -49,6 +49,8 @@ ASK_INTERVAL_MS: Final = 200
 REPORT_INTERVAL_S: Final = 30.0
 UNANSWERED_MAX: Final = 25
 """After so many questions without an answer, the last reason for waiting no longer holds."""
+OWN_CONTACTS_FIRST: Final = 10
+"""For so many questions; far less than the patience after which a node goes another way."""
 SUCCESSOR_REPORTS: Final = 3
 """So many reports of a later timeline, without a sign of the node's own between them, let the node ask that one."""
 DEPARTURE_PATIENCE_S: Final = 10.0
@@ -120,7 +122,7 @@ class Repair:
         self._voters, self._name = set(voters), name
         self._tickets: deque[bytes] = deque(maxlen=TICKETS_MAX)
         self._cluster, self._timeline = history
-        self._reports = self._unanswered = 0
+        self._reports = self._unanswered = self._without_leader = 0
         self._successors: dict[int, int] = {}
         """Later timelines that may repair the node, each with the last entry that they surely have of its log."""
         self._add_contacts(contacts)
@@ -147,6 +149,7 @@ class Repair:
         """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""
         self._tickets.rotate()
         self._unanswered += 1
+        self._without_leader += 1
         if self._unanswered == UNANSWERED_MAX:
             self.waits_for = self._silence
         request = peer.RepairRequest(
@@ -190,7 +193,12 @@ class Repair:
             self.gives_way_to_backup = [urls for urls in self.gives_way_to_backup if asking.isdisjoint(urls)]
 
     def _is_meant(self, header: PeerHeader, store: StoreId) -> bool:
-        """Whether a member that was not asked has this node's directory in its log, or the one that it has lost."""
+        """Whether a member that was not asked has this node's directory in its log, or the one that it has lost.
+
+        So has a drill. It counts only when the members that were asked have shown no leader for a while.
+        """
+        if self.contacts and self._without_leader < OWN_CONTACTS_FIRST:
+            return False
         return store != NO_STORE and self._old_store in (store, NO_STORE) and header.cluster == self._cluster
 
     def _on_report(self, report: peer.TimelineReport) -> None:
@@ -222,7 +230,7 @@ class Repair:
         # Without data it has no timeline of its own. If it found this one by a report, that can be a drill.
         is_found = self._timeline == NO_TIMELINE and self._reports >= SUCCESSOR_REPORTS
         if shared_until is None and not is_found and (reply.ticket or not reply.reason):  # its timeline has a leader
-            self._reports, self._successors = 0, {}
+            self._reports, self._successors, self._without_leader = 0, {}, 0
         if reply.verdict == "refused":
             if self._leaves is None:
                 if reply.reason == removed_member(header.receiver):

@@ -387,7 +387,7 @@ class NodeDirectory:
                 if listed & set(status.active_peers) and not runs:
                     raise ConfigError(f"{self.path}: is a copy, unless its node has just stopped: the cluster hears it")
                 # It hears another node at this address. But that one can be down, so a command takes no such risk.
-                is_doubtful = is_in_touch is False and self.running is None
+                is_doubtful = self.running is None and (is_in_touch is False or (not runs and self.is_copy))
                 is_twin = is_doubtful or (not is_in_touch and listed & set(status.active_peers))
                 if (
                     at

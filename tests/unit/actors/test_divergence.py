@@ -12,7 +12,7 @@ from test_raft import N1, N2, N3, STORES, RaftDriver
 from actors.raft.echo import _blank_report
 from actors.raft.timelines import NEWBORN_MS, Rival, _has_branch, _shows_rollback
 from actors.runtime.actor import Source
-from actors.supervisor.repair import NO_ANSWER, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
+from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, LogMark, LogPosition, with_time
 from protocol.errors import ErrorCode, LogsDiverged, StartRefused
@@ -404,6 +404,16 @@ def test_reason_for_waiting_ends_with_the_answers() -> None:
         for _ in range(unanswered):
             repair.next_request()
         assert repair.waits_for == expected
+
+
+def test_node_without_data_turns_to_a_caller_only_if_its_own_members_show_no_leader() -> None:
+    repair = Repair(Damaged(Damage.EMPTY, ""), (0, 0), StoreId(3), (), ["http://n2:2380"], (ClusterId(1), NO_TIMELINE))
+    header = PeerHeader.unpack(ANONYMOUS_HEADER)._replace(cluster=ClusterId(1))
+    for ticket in (b"", b"of a leader"):
+        for _ in range(OWN_CONTACTS_FIRST):
+            repair.next_request()
+            repair._on_reply(header, peer.RepairReply(store=3, verdict="wait", reason="any", ticket=ticket, members=()))
+        assert repair._is_meant(header, StoreId(1)) == (not ticket)
 
 
 def test_only_voter_that_has_served_beside_other_voters_remembers_that() -> None:
