@@ -261,9 +261,10 @@ class _Queue(Recipe[AnyClient]):
             ActdError: with `outcome_unknown`, both may have been done. It is safe to repeat the call.
         """
         key, parts = self._claim_of(claim.key), TxnParts()
-        parts.add((create_revision(key) == claim.token,), (*results, Delete(claim.key), Delete(key)), ())
+        is_held = (create_revision(key) == claim.token, create_revision(claim.key) > 0)
+        parts.add(is_held, (*results, Delete(claim.key), Delete(key)), ())
         if not (done := await self._driver.call(parts.call())):
-            raise NotHeld("the claim has ended: by its lease, a release or an earlier acknowledgement")
+            raise NotHeld("the claim has ended: by its lease, a release, a deletion or an earlier acknowledgement")
         return done
 
     @shared

@@ -360,6 +360,10 @@ def test_claimed_element_returns_to_its_place_and_is_acknowledged_once(client: C
             queue.acknowledge(ended, Put("claimed result", "late"))
     queue.acknowledge(again, Put("claimed result", "done"))
     assert [(each.value, each.version) for each in client.get_prefix("claimed")] == [(b"done", 1)]
+    queue.enqueue("cancelled")
+    client.delete((cancelled := queue.claim(living)).key)
+    with pytest.raises(NotHeld):
+        queue.acknowledge(cancelled)
 
 
 def test_each_result_is_written_once_although_consumers_die(node: Servers, client: Client) -> None:
