@@ -64,6 +64,8 @@ class Defragmentation:
         """The last compaction that had finished when a defragmentation began."""
         self._tables_left: list[tuple[bytes, bytes]] = []
         self._started_at = 0.0
+        self.has_failed = False
+        """The last table was not rewritten."""
 
     @property
     def is_running(self) -> bool:
@@ -94,7 +96,7 @@ class Defragmentation:
     def next_table(self, engine: Engine, *, stop_early: bool) -> RunInBackground | None:
         """Return the job for the next table; None after the last. With `stop_early`, skip the remaining tables."""
         del self._tables_left[0]
-        if stop_early:
+        if stop_early or self.has_failed:
             self._tables_left.clear()
         if self._tables_left:
             return self._rewrite(engine)
@@ -106,7 +108,7 @@ class Defragmentation:
 
         def job() -> Message:
             try:
-                engine.compact_range(start, end)
+                self.has_failed = not engine.compact_range(start, end)
             except StoreDamaged as error:
                 return StoreJobFailed(reason=str(error), is_flush=False)
             return TableDefragmented()

@@ -158,8 +158,8 @@ class Engine(Protocol):
         """Return the paths of the files of which a checkpoint consists; its directory can have others."""
         ...
 
-    def compact_range(self, start: bytes | None, end: bytes | None) -> None:
-        """Free the space of deleted and overwritten keys. Can be called from another thread."""
+    def compact_range(self, start: bytes | None, end: bytes | None) -> bool:
+        """Free the space of deleted and overwritten keys, or return False. Can be called from another thread."""
         ...
 
     def disk_bytes(self) -> int:

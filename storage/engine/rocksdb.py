@@ -306,12 +306,14 @@ class RocksEngine:
         tables = sorted(table["name"].lstrip("/") for table in self._db.live_files())
         return [f"{self._path}/{name}" for name in (*tables, manifest_of(self._root / self._path), CURRENT)]
 
-    def compact_range(self, start: bytes | None, end: bytes | None) -> None:
-        """Merge the files of the range; releases the GIL."""
+    def compact_range(self, start: bytes | None, end: bytes | None) -> bool:
+        """Merge the files of the range; releases the GIL. rocksdict drops the result, so only a counter tells it."""
+        errors = self._count("background-errors")
         try:
             self._db.compact_range(start, end)
         except Exception as error:
             raise _failure("compaction failed", error) from error
+        return self._count("background-errors") == errors
 
     def disk_bytes(self) -> int:
         """Return the size of table files and memtables."""

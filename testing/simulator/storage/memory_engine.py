@@ -147,9 +147,10 @@ class SimEngine:
             raise DiskFailed(f"{self._path} has no image")
         return [f"{self._path}/{IMAGE}"]
 
-    def compact_range(self, start: bytes | None, end: bytes | None) -> None:
+    def compact_range(self, start: bytes | None, end: bytes | None) -> bool:
         """Do nothing: deleted keys take no space."""
         assert start is None or end is None or start <= end, "the start is after the end"
+        return True
 
     def disk_bytes(self) -> int:
         """Return the size of all keys and values."""
