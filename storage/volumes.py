@@ -57,6 +57,12 @@ class Volumes:
         """Return how much can be written before the alarm is due; negative if it is."""
         return min((free - ALARM_RESERVES * reserve for _, free, reserve in self._measure()), default=UNLIMITED_BYTES)
 
+    def store_free_bytes(self) -> int:
+        with suppress(OSError):
+            if (usage := shutil.disk_usage(self._places[-1])).total:
+                return usage.free
+        return UNLIMITED_BYTES
+
     def keep_reserve(self, before_write: Callable[[], None] = lambda: None) -> None:
         """Make the file on each volume that can be full soon, unless that would cause the alarm."""
         for place, free, reserve in self._measure():

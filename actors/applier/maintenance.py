@@ -55,11 +55,8 @@ class Defragmentation:
     """The progress of a defragmentation."""
 
     def __init__(self, disk: Disk, config: StorageConfig) -> None:
-        self._disk, self._is_automatic, self._reserve_bytes = (
-            disk,
-            config.auto_disarm_nospace,
-            full_reserve_bytes(config),
-        )
+        self._disk = disk
+        self._is_automatic, self._reserve_bytes = config.auto_disarm_nospace, full_reserve_bytes(config)
         self._compacted = 0
         """The last compaction that had finished when a defragmentation began."""
         self._tables_left: list[tuple[bytes, bytes]] = []

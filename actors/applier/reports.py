@@ -1,5 +1,6 @@
 """What the applier tells raft and the gateway about its store, and when."""
 
+from contextlib import suppress
 from typing import Final
 
 from actors.runtime.effects import Effect, Log, Send
@@ -95,8 +96,10 @@ class AppliedReports:
 
     def last_deletion(self, store: MvccStore) -> Deletion | None:
         revision, keys = self._deletion
-        stamp = stamp_of(store.engine, revision) if keys else None
-        return Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000) if stamp else None
+        with suppress(StoreDamaged):
+            if keys and (stamp := stamp_of(store.engine, revision)):
+                return Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000)
+        return None
 
     def update_gateway(self, store: MvccStore, now: Millis, *, is_first: bool = False) -> Effect:
         """Return the store's progress for the gateway."""

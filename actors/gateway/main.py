@@ -52,7 +52,8 @@ def run_gateway(context: ProcessContext) -> int:
     sockets = SocketPoller()
     links = context.open_links(sockets, zmq_context, "gateway")
     core.unix_ns = time.time_ns
-    core.quota.spare_bytes = Volumes(context.disk().root, context.config.storage).spare_bytes
+    volumes = Volumes(context.disk().root, context.config.storage)
+    core.quota.spare_bytes, core.quota.free_bytes = volumes.spare_bytes, volumes.store_free_bytes
     gateway = GatewayLoop(core, loop, links, context.supervisor_link, lambda report: view.on_metrics(report))
     health = HealthService(serving=False)
 

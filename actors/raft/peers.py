@@ -212,9 +212,8 @@ class PeerAddresses:
 
     def _unlisted(self, core: Raft, member: MemberId) -> set[str]:
         record = core.configuration.members.get(member)
-        return set(connect_urls(self._confirmed.get(member, ()))) - set(
-            connect_urls(record.peer_urls if record else ())
-        )
+        listed = connect_urls(record.peer_urls if record else ())
+        return set(connect_urls(self._confirmed.get(member, ()))).difference(listed)
 
     def addresses(self, core: Raft) -> Addresses:
         """Return the URLs to try for each member."""

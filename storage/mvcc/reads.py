@@ -6,7 +6,6 @@ Invariant: the first slice fixes the state that a job reads; `compaction_max` sa
 """
 
 from collections.abc import Callable
-from itertools import islice
 from typing import Final, NamedTuple
 
 import msgpack
@@ -58,7 +57,6 @@ from storage.mvcc.txn import is_serializable
 from storage.mvcc.values import record_bytes
 from storage.v2.reads import v2_response_slices
 
-SAMPLED_KEYS: Final = 32
 DELETED_ROWS_BYTES: Final = 64
 """On the disk, the rows of a deletion take about so much besides the key."""
 _ANY_COMPACTION: Final = 1 << 62
@@ -114,17 +112,12 @@ def lease_key_slices(engine: Engine, times: LeaseTimeToLiveResponse, header: byt
 
 
 def copied_bytes_slices(
-    store: MvccStore,
-    copied_keys: list[bytes],
-    long_keys: list[bytes],
-    deleted_ranges: list[list[bytes]],
-    room_bytes: int,
+    engine: Engine, copied_keys: list[bytes], long_keys: list[bytes], deleted_ranges: list[list[bytes]], room_bytes: int
 ) -> Slices:
     """Add up the pairs of `copied_keys`, without their keys.
 
     Refuse the command if one of `long_keys` would be new, or if its deletions would write more than `room_bytes`.
     """
-    engine = store.engine
     for key in long_keys:
         if engine.get(KV + key) is None:
             raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
@@ -136,14 +129,14 @@ def copied_bytes_slices(
         if budget.is_spent_by(row, lookups=1):
             yield None
     for key, range_end in deleted_ranges:
-        start, end = request_bounds(key, range_end)
-        count = store.keys.count(engine, start, end)
-        sizes = [len(each) for each in islice(engine.scan_keys(*kv_bounds(start, end)), SAMPLED_KEYS)] if count else []
-        # The key is in four rows, of which two are neighbours and share it.
-        room_bytes -= count * (3 * sum(sizes) // max(len(sizes), 1) + DELETED_ROWS_BYTES)
-        if room_bytes < 0:
-            raise ClientError(ErrorCode.NO_SPACE)
-        yield None
+        for row_key in engine.scan_keys(*kv_bounds(*request_bounds(key, range_end))):
+            room_bytes -= 3 * len(row_key) + DELETED_ROWS_BYTES  # of its four rows, two are neighbours and share it
+            if room_bytes < 0:
+                raise ClientError(ErrorCode.NO_SPACE)
+            if budget.is_spent_by(row_key):
+                yield None
+        if budget.is_spent_by(None, lookups=1):
+            yield None
     return b"%d" % size
 
 
@@ -326,7 +319,7 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
     if kind == ReadKind.SIZES:
         return sizes_slices(store, SizesRequest(*msgpack.unpackb(body))), _ANY_COMPACTION
     if kind == ReadKind.COPIED_BYTES:
-        return copied_bytes_slices(store, *msgpack.unpackb(body)), _ANY_COMPACTION
+        return copied_bytes_slices(store.engine, *msgpack.unpackb(body)), _ANY_COMPACTION
     if kind == ReadKind.CHANGES:
         return changes_slices(store, decode(ChangesRequest, body)), store.compacted
     if kind == ReadKind.LEASES:

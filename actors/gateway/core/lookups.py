@@ -18,7 +18,6 @@ from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TurnHook
 from config.cluster import LimitsConfig
 from protocol.commands import ReadKind
-from storage.engine.disk import Disk
 from storage.spool import whole
 
 DELETED_PER_STORED_BYTE_MAX: Final = 4
@@ -31,7 +30,7 @@ class Lookups:
     """The commands of one gateway that wait for a read of their keys."""
 
     def __init__(
-        self, limits: LimitsConfig, calls: Calls, quota: Quota, disk: Disk, ask: Callable[[Call, Route, bytes], None]
+        self, limits: LimitsConfig, calls: Calls, quota: Quota, ask: Callable[[Call, Route, bytes], None]
     ) -> None:
         """`ask` is `Core.ask`."""
         self._turns: FairQueue[Call] = FairQueue()
@@ -40,7 +39,6 @@ class Lookups:
         self._limits = limits
         self._calls = calls
         self._quota = quota
-        self._disk = disk
         self._ask = ask
         self._hook = TurnHook(calls.scheduler, self._begin_next, adds_calls=True)
         calls.rooms.append(self)
@@ -60,7 +58,7 @@ class Lookups:
 
     def _room_bytes(self) -> int:
         """The other half is for the files that RocksDB merges."""
-        return max(self._disk.free_bytes() // 2, ROOM_BYTES_MIN)
+        return max(self._quota.free_bytes() // 2, ROOM_BYTES_MIN)
 
     def _can_skip(self, call: Call, lookup: Lookup) -> bool:
         copied_bytes_max = len(lookup.copied_keys) * self._limits.max_request_bytes

@@ -37,7 +37,8 @@ class Quota:
         self.is_raised = False
         """Whether the alarm NOSPACE is raised for this member."""
         self.spare_bytes: Callable[[], int] = lambda: UNLIMITED_BYTES
-        """As `Volumes.spare_bytes`; set by the process."""
+        self.free_bytes: Callable[[], int] = lambda: UNLIMITED_BYTES
+        """Both as in `Volumes`; set by the process."""
         self._member = member
         self._quota_bytes = quota_bytes or UNLIMITED_BYTES
         self._limit_bytes = self._quota_bytes

@@ -131,7 +131,7 @@ class Core:
         self._early = EarlyReplies(identity, watermark, self.access)
         self.quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
         self.order = WriteOrder(calls, self.ask)
-        self._lookups = Lookups(config.limits, calls, self.quota, disk, self.ask)
+        self._lookups = Lookups(config.limits, calls, self.quota, self.ask)
         self.writes = Writes(calls, numbers, watermark, late, self._early, self.quota, self.has_leader)
         self.reads = Reads(calls, numbers, watermark, late, self.metrics, election_timeout_ms, self.has_leader)
         self._election_timer = Timer(self.scheduler, self._on_cut_off)

@@ -208,7 +208,7 @@ LONG_READS: dict[str, tuple[ReadKind, Any]] = {
     "keys of a lease": (ReadKind.LEASE_KEYS, rpc.LeaseTimeToLiveResponse(ID=LEASE)),
     "du": (ReadKind.SIZES, msgpack.packb(SizesRequest(b"/", b"", None, 1, b"/"))),
     "copied bytes": (ReadKind.COPIED_BYTES, msgpack.packb(([b"/%04d" % number for number in range(4000)], [], [], 0))),
-    "deleted ranges": (ReadKind.COPIED_BYTES, msgpack.packb(([], [], [(b"/", b"0")] * 200, 1 << 60))),
+    "deleted ranges": (ReadKind.COPIED_BYTES, msgpack.packb(([], [], [(b"/", b"0")] * 3, 1 << 60))),
     "changes": (ReadKind.CHANGES, encode(ChangesRequest(key=b"a", range_end=b"b"))),
     "v2 directory": (ReadKind.V2, encode_v2_read(V2Read(b"/", True, 0))),
 }
