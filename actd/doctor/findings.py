@@ -510,9 +510,18 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
     if "NOSPACE" in reading.alarms:
         evidence = "A store has reached its quota or filled its disk, and the alarm NOSPACE is active."
         change = advice.QUOTA.text(reading.newest, int(2 * reading.newest.quota_bytes) or "BYTES")
+        way = f"make room on the disk, or restart each member in turn with {change}"
+        full = [
+            each.name
+            for each in reading.answering
+            if any(
+                disk.free_bytes < min(LOW_DISK_BYTES, (1 - FULL_SHARE) * disk.size_bytes) for disk in each.state.disks
+            )
+        ]
+        if full and not any(each.state.size_bytes > each.quota_bytes / 2 > 0 for each in reading.answering):
+            way = f"make room on the disk of {' and '.join(full)}; the quota is not the cause"
         remedy = (
-            f"Nothing is lost if you make room on the disk, or restart each member in turn with {change}. "
-            "Or see what fills it, and delete keys or history; "
+            f"Nothing is lost if you {way}. Or see what fills it, and delete keys or history; "
             "`compact` ends `undo` for all that its --to does not keep:"
         )
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "actdctl alarm disarm")

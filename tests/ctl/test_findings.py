@@ -367,3 +367,11 @@ def test_wrong_peer_url_and_different_retentions_are_found_before_they_harm() ->
 
 def test_cluster_of_init_without_authentication_is_a_finding() -> None:
     assert [kinds(member(1, f"{SETUP('init')};actd_auth_enabled {on}")) for on in (0, 1)] == [["no_users"], []]
+
+
+def test_alarm_of_a_small_store_names_the_full_disk_instead_of_the_quota() -> None:
+    alarm = 'etcd_debugging_server_alarms{server_id="2",alarm_type="NOSPACE"} 1'
+    disk = 'actd_disk_size_bytes{directory="d"} 1e9;actd_disk_free_bytes{directory="d"} 1.2e8'
+    reading = Reading(NOW, (member(1, alarm), member(2, disk), member(3)))
+    (found,) = diagnose(reading, reading, lambda _name: None)
+    assert "the disk of n2; the quota is not the cause" in found.remedy
