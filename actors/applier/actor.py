@@ -811,10 +811,10 @@ class ApplierActor:
         following = self._defragmentation.next_table(store.engine, stop_early=bool(self._held_for_job))
         if following is not None:
             return [following]
+        store.defragmented()  # also after a failure: only a write shows that a damaged block was its cause
         if self._defragmentation.has_failed:
             failed = Log("error", "defragmentation_failed", {"remedy": "make room; store/LOG has the cause"})
             return [failed, *self._reads.defragmented(store, ErrorCode.NO_SPACE), *self._handle_after_background()]
-        store.defragmented()
         # Report the new size before the answers: a client may write as soon as it has its answer.
         answers = self._reads.defragmented(store, ErrorCode.OK)
         return [self._reports.update_gateway(store, self._scheduler.now), *answers, *self._handle_after_background()]

@@ -44,8 +44,7 @@ from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import CheckWalk, HashCheck
 from storage.mvcc.records import TABLES
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import EXPORT_PREFIX, SCRUB_PREFIX, SNAPSHOT_DIR, snapshot_path
-from storage.volumes import full_reserve_bytes
+from storage.snapshot_dirs import EXPORT_PREFIX, SCRUB_PREFIX, snapshot_path
 
 BACKGROUND_ATTEMPTS: Final = 4
 """A checkpoint is begun again if later writes are flushed before it is complete. After so many, the writes wait."""
@@ -56,7 +55,7 @@ class Defragmentation:
 
     def __init__(self, disk: Disk, config: StorageConfig) -> None:
         self._disk = disk
-        self._is_automatic, self._reserve_bytes = config.auto_disarm_nospace, full_reserve_bytes(config)
+        self._is_automatic = config.auto_disarm_nospace
         self._compacted = 0
         """The last compaction that had finished when a defragmentation began."""
         self._tables_left: list[tuple[bytes, bytes]] = []
@@ -71,15 +70,10 @@ class Defragmentation:
     def is_due(self, store: MvccStore) -> bool:
         """Return whether one can end NOSPACE: without writes, RocksDB keeps the files of a compacted history.
 
-        It replaces a few files at a time, for which a reserve is enough. But all must fit beside the old ones if a
-        checkpoint holds those, or after a start, which an attempt can have caused. A value can be in two tables.
+        All new files must fit beside the old ones: a checkpoint can hold those, and nothing bounds one merge.
         """
         is_wanted = self._is_automatic and store.finished > self._compacted and store.alarms.has(AlarmType.NOSPACE)
-        if not is_wanted or store.compacting:
-            return False
-        free_bytes = self._disk.free_bytes()
-        is_in_pieces = store.counters["compacted_revisions"] > 0 and not self._disk.list(SNAPSHOT_DIR)
-        return 3 * store.size_in_use < free_bytes or (is_in_pieces and self._reserve_bytes < free_bytes)
+        return is_wanted and not store.compacting and 3 * store.size_in_use < self._disk.free_bytes()
 
     def begin(self, store: MvccStore) -> RunInBackground:
         """Return the job that rewrites the first table."""
