@@ -4,6 +4,7 @@ If those did not fit into the volume, each member would fail at that entry at ea
 
 They wait before the log and go one at a time: a read of their keys, then the command. Reads in parallel would all see
 the store before the first command. Copies that fit into the quota even with the largest values do not wait.
+Deletions go side by side, because they are common.
 """
 
 from collections.abc import Callable
@@ -81,8 +82,10 @@ class Lookups:
         try:
             if route.lookup is not None and not self._can_skip(call, route.lookup):
                 self._calls.run(call, self._steps(call, route, route.lookup, body))
-                return
-            self._ask(call, route, body)
+                if route.lookup.copied_keys or route.lookup.long_keys:
+                    return
+            else:
+                self._ask(call, route, body)
         except Exception as error:  # noqa: BLE001 - only this call fails
             self._calls.fail(call, error)
         self._current = None
@@ -92,11 +95,12 @@ class Lookups:
             question = (lookup.copied_keys, self._too_long(lookup), lookup.deleted_ranges, self._room_bytes())
             self._ask(call, _READ, msgpack.packb(question))
             answer = yield
-            self._ask(call, route._replace(copied_bytes=int(whole(answer))), body)
+            self._ask(call, route._replace(lookup=None, copied_bytes=int(whole(answer))), body)
             return (yield)
         finally:
-            self._current = None
-            self._hook.plan()
+            if self._current is call:
+                self._current = None
+                self._hook.plan()
 
     def waiting_calls(self) -> list[Call]:
         return list(self._commands)
