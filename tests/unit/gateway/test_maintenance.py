@@ -135,9 +135,8 @@ def test_leader_with_room_disarms_nospace_of_a_member_that_is_down(silent: tuple
     stands(gateway, 0, (rpc.NOSPACE, OTHER))
     effects = [*gateway.wake(Millis(1000)), *gateway.end_turn(Millis(1000))]
     assert Send("raft", gateway_raft.ListSilentMembers()) in effects
-    with patch.object(gateway, "propose") as propose:
-        tell(gateway, "raft", gateway_raft.SilentMembersListed(members=silent), 1000)
-    assert tuple(rpc.AlarmRequest.FromString(each.args[1]).memberID for each in propose.mock_calls) == silent
+    tell(gateway, "raft", gateway_raft.SilentMembersListed(members=silent), 1000)
+    assert tuple(rpc.AlarmRequest.FromString(body[1:]).memberID for body in commands_of(gateway, 1000, 0)) == silent
 
 
 def test_full_volume_counts_until_the_quorum_has_not_needed_it_for_a_while() -> None:
