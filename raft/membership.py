@@ -359,6 +359,21 @@ def _add(state: MemberState, change: MemberChange) -> ErrorCode:
     learners = len(configuration.members) - len(voters)
     if change.is_learner and learners >= state.config.max_learners:
         return ErrorCode.TOO_MANY_LEARNERS
+    return _new_address(state, change)
+
+
+def _new_address(state: MemberState, change: MemberChange) -> ErrorCode:
+    """Refuse an address while another member that has run has never answered this process.
+
+    Copies of a quorum elect a leader too. The other members' answers go to the originals, until a copy has an address
+    of its own. After that nobody can tell it from a member that has moved.
+    """
+    for member, record in sorted(state.configuration.members.items()) if state.config.strict_reconfig_check else []:
+        has_run = member != change.member and record.store != NO_STORE
+        if has_run and state.is_unheard(member) and not is_active(state, member):
+            reason = f"member {member:x} has not answered since this leader's start, so this cluster can be a copy"
+            state.log_event("new_address_refused", {"reason": reason, "remedy": "start or remove that member"})
+            return ErrorCode.UNHEALTHY
     return ErrorCode.OK
 
 
@@ -405,7 +420,7 @@ def _update(state: MemberState, change: MemberChange) -> ErrorCode:
         return ErrorCode.PEER_URL_EXISTS
     # The clone of an only voter commits too, and would draw the others to itself. But their answers go to its original.
     witnesses = configuration.witnesses_of(change.member) if state.config.strict_reconfig_check else []
-    return ErrorCode.UNHEALTHY if witnesses and not _connected(state, witnesses) else ErrorCode.OK
+    return ErrorCode.UNHEALTHY if witnesses and not _connected(state, witnesses) else _new_address(state, change)
 
 
 def _promote(state: MemberState, change: MemberChange) -> ErrorCode:

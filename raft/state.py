@@ -126,6 +126,8 @@ class MemberState:
         only if no other member can be elected."""
         self.reports_damage: Callable[[MemberId], bool] = lambda _member: False
         """Whether a member's store is damaged, also if it may not ask for another one; set by the owner."""
+        self.is_unheard: Callable[[MemberId], bool] = lambda _member: False
+        """Whether a member has answered no ping since this one's start; set by the owner."""
         self.wants_store = self.lacks_store
         """The member asks for a snapshot although it has the log, because its store is gone or damaged."""
         self.is_unverified = False

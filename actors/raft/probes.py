@@ -7,8 +7,8 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics, the time of new entries, and whose store counts as
-whole. They add an entry for a jump of that time if no write follows it within a second.
+Invariant: pings and their replies change nothing but metrics, the time of new entries, and who counts as whole or as
+heard. They add an entry for a jump of that time if no write follows it within a second.
 """
 
 from collections import deque
@@ -38,7 +38,7 @@ SETTLE_MS: Final = 60_000
 class _Link:
     def __init__(self, now: Millis) -> None:
         self.heard_at = self.replied_at = now
-        self.is_damaged = False
+        self.is_damaged = self.has_replied = False
         self.full_until = 0
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
@@ -138,6 +138,10 @@ class PeerProbes:
         link = self._links.get(member)
         return link is not None and not link.is_silent(now) and not link.is_damaged
 
+    def is_unheard(self, member: MemberId) -> bool:
+        link = self._links.get(member)
+        return link is not None and not link.has_replied
+
     def reports_damage(self, member: MemberId) -> bool:
         link = self._links.get(member)
         return self._is_damaged() if member == self._actor.identity.member else link is not None and link.is_damaged
@@ -198,7 +202,7 @@ class PeerProbes:
         if isinstance(message, peer.Ping):
             self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self.unix_ms()))
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
-            link.replied_at, round_trip_ms = now, now - message.sent_at
+            link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))

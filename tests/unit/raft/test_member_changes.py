@@ -8,9 +8,9 @@ from config.cluster import RaftConfig
 from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ConfirmMembership, ForwardMemberChange, ForwardMemberChangeReply, Heartbeat
-from protocol.types import Index, MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, StoreId, Term
 from raft.configuration import Configuration
-from raft.membership import CHANGES_WAITING_MAX
+from raft.membership import CHANGES_WAITING_MAX, bind_store
 from raft.roles import Cause, Role
 from testing.simulator.raft_core.cluster import CoreCluster, WireMessage
 
@@ -402,6 +402,19 @@ def test_voter_with_the_only_whole_store_is_not_removed() -> None:
     members.cluster.advance(500)
     assert members.ask(remove(1)) is ErrorCode.UNHEALTHY
     assert members.ask(remove(2)) is ErrorCode.OK
+
+
+def test_quorum_that_a_member_has_never_answered_takes_no_new_address() -> None:
+    members = Members(5)
+    bind_store(members.cluster.core(1), MemberId(5), StoreId(5))
+    members.cluster.crash(5)
+    members.cluster.advance(1500)
+    update = MemberChange(ChangeKind.UPDATE, MemberId(2), peer_urls=("http://elsewhere:2380",))
+    members.cluster.core(1).is_unheard = lambda _member: True
+    assert [members.ask(update), members.ask(add(6))] == [ErrorCode.UNHEALTHY] * 2
+    assert members.ask(update._replace(member=MemberId(5))) is ErrorCode.OK
+    members.cluster.core(1).is_unheard = lambda _member: False
+    assert members.ask(add(6)) is ErrorCode.OK
 
 
 def test_cluster_without_quorum_can_change_without_strict_checks() -> None:
