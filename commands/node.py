@@ -218,9 +218,12 @@ def open_outputs(log: LogPlan) -> list[TextIO]:
 
 def erase_keys(settings: Settings, data_dir: Path) -> None:
     """Give up the keys of the CAs, if this is a node of `actd init` or `actd join`."""
-    if (node := directory_of(settings)) and node.erase_authorities(data_dir):
-        remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
-        get_logger().warning("authorities_erased", remedy=remedy)
+    remedy = "if others can read this disk, which has users' certificates, run `actd rotate --grace 0s` on a member"
+    try:
+        if (node := directory_of(settings)) and node.erase_authorities(data_dir):
+            get_logger().warning("authorities_erased", remedy=remedy)
+    except NodeError as error:
+        get_logger().error("authorities_kept", reason=str(error), remedy=remedy)
 
 
 def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:

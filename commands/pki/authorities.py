@@ -81,6 +81,8 @@ class Authority(BaseModel):
             raise ConfigError("an authority has another key than its certificate")
         is_ca = any(isinstance(each.value, BasicConstraints) and each.value.ca for each in certificate.extensions)
         is_alone = certificate.public_bytes(Encoding.PEM) == self.certificate
+        # The number of the signature's unused bits is the only byte that no signature covers and no parser checks.
+        is_alone &= certificate.public_bytes(Encoding.DER).endswith(b"\0" + certificate.signature)
         if not is_ca or not is_alone or len(self.model_dump_json()) > AUTHORITY_BYTES_MAX:
             raise ConfigError("an authority must be one small certificate of a CA")
 

@@ -432,9 +432,13 @@ class NodeDirectory:
                 path.unlink(missing_ok=True)
 
     def erase_authorities(self, data_dir: Path) -> bool:
-        """Give up the keys if the removed member at `data_dir` is this node; return whether they were there."""
+        """Give up the keys if the removed member at `data_dir` is this node; return whether they were there.
+
+        Raises:
+            NodeError: no member says whether this node has a successor, so the keys stay.
+        """
         with suppress(ConfigError, FileNotFoundError):
-            if self.data.resolve() == data_dir.resolve() and not self._is_listed():
+            if self.authorities_file.exists() and self.data.resolve() == data_dir.resolve() and not self._is_listed():
                 with self._locked():  # or a renewal could write them again
                     self.authorities_file.unlink()
                 return True
@@ -453,6 +457,7 @@ class NodeDirectory:
             with suppress(ActdError), self._connect(urls, ASKING_S) as client:
                 started = [each for each in client.members(linearizable=False) if each.name and not self.is_of(each)]
                 return any(set(each.peer_urls) & set(own.peer_urls) for each in started)
+            raise NodeError("no member answers, so this node may have a successor whose volume is not mounted")
         return False
 
     def merge(self, authorities: Authorities, sender: Caller | None = None) -> Authorities:

@@ -16,6 +16,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from typer.testing import CliRunner
 
 from actd import Member
+from actd.errors import ActdError
 from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.certificates import _shake_hands
 from actors.tls.contexts import Reloaded, RevocationLists, make_context
@@ -23,7 +24,7 @@ from actors.tls.trust import cas_of, is_still_trusted, trusted_part
 from actors.tls.x509 import issue
 from commands import init, join, start, user
 from commands.command import Command
-from commands.node import directory_of, keeper_of
+from commands.node import directory_of, erase_keys, keeper_of
 from commands.pki import console
 from commands.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, SIDES, Authorities, Authority, Caller, Side
 from commands.pki.directory import NodeDirectory, new_member
@@ -395,6 +396,15 @@ def test_no_flipped_bit_in_a_file_without_a_checksum_changes_the_trusted_cas() -
         assert list(map(parsed.bundle, SIDES)) == list(map(whole.bundle, SIDES))
 
 
+def test_signature_with_unused_bits_is_damage() -> None:
+    made = iter(lambda: Authority.make("members"), None)
+    whole = next(each for each in made if each.pair.certificate.signature[-1] % 2 == 0)
+    der, signature = ssl.PEM_cert_to_DER_cert(whole.certificate.decode()), whole.pair.certificate.signature
+    whole.certificate = ssl.DER_cert_to_PEM_cert(der.replace(b"\0" + signature, b"\1" + signature)).encode()
+    with pytest.raises((ConfigError, ValueError)):
+        whole.check()
+
+
 def test_a_release_with_a_further_field_takes_the_file_for_whole() -> None:
     class Later(Authorities):
         further: int = 0
@@ -407,6 +417,8 @@ def test_removed_member_leaves_the_keys_to_a_successor_at_its_address(tmp_path: 
     node, other = make_node(tmp_path, Authorities.make(HOUR_S)), new_member("other", 2379)
     node.remember([other])
     with mock.patch("commands.pki.directory.Client") as connect:
-        connect().__enter__().members.return_value = [other, *[node.member()] * is_listed]
+        connect().__enter__().members.side_effect = [ActdError("down"), [other, *[node.member()] * is_listed]]
+        erase_keys(node.settings(), node.data)
+        assert node.authorities_file.exists(), "silence is no evidence"
         node.erase_authorities(node.data)
     assert node.authorities_file.exists() == is_listed
