@@ -8,7 +8,7 @@ an interruption ([migration.md](../migration.md)).
 import signal
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,13 +17,14 @@ from typing import Annotated, Any, Final
 import psutil
 import typer
 
-from actd.endpoints import etcdctl_variable
+from actd.endpoints import etcdctl_variable, is_local
 from actd.units import duration_text
+from actors.feeder import peers
 from actors.feeder.client import LocalClient
 from actors.feeder.comparison import is_small
 from actors.feeder.etcd import is_fenced
 from actors.feeder.learner import COPY_ANEW
-from actors.feeder.position import Position
+from actors.feeder.position import EtcdMember, Position
 from actors.feeder.settings import FeederSettings, TlsFiles, read_settings
 from commands.command import Command
 from commands.follower import Flags, Follower, Host, NoRun, Yes, confirm, exclusive, local_node
@@ -192,6 +193,8 @@ def switch(
         etcd = _etcd(read_settings(node.data_dir), endpoints, user, cacert, cert, key, cluster=position.cluster)
         steps = Switch(node, etcd, _say)
         if undo:
+            if not force:
+                _check_feeder_is_here(node, position.members, position.learner)
             etcd.check_is_other(node)
             return steps.undo()
         if needs_fence := steps.needs_fence(state):
@@ -203,6 +206,15 @@ def switch(
             steps.fence(state)
         is_awaited = partial(steps.not_stopped, position.others, gone or ())
         return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, force=force)
+
+
+def _check_feeder_is_here(node: LocalClient, members: Iterable[EtcdMember], learner: int) -> None:
+    """Raise `NodeError` if a feeder runs elsewhere: a copy of its directory has all that it takes to command etcd."""
+    for url in [url for each in members if each.id == learner for url in each.peer_urls if peers.is_open(url)]:
+        with suppress(NodeError):
+            if is_local(parse_url(url).host) and node.report():
+                continue
+        raise NodeError(f"the feeder runs at {url}, and this node can be a copy; run this there, or add --force")
 
 
 def _say(line: str) -> None:
@@ -253,7 +265,7 @@ def cancel(
     data_dir: DataDir = None,
     endpoints: Endpoints = "",
     learner_url: LearnerUrl = "",
-    force: Annotated[bool, typer.Option("--force", help="lift a fence although actd cannot be asked")] = False,
+    force: Annotated[bool, typer.Option("--force", help="go on although actd cannot be asked here")] = False,
     cacert: ClientFile = None,
     cert: ClientFile = None,
     key: ClientFile = None,
@@ -282,6 +294,8 @@ def cancel(
             "etcd has the fence of a switch, so actd may have taken writes. Run this on a member of actd; or add "
             "--force, if all of them are stopped for good"
         )
+    if node and not force:
+        _check_feeder_is_here(node, members, learner)
     steps = [f"Remove the learner {learner:x} at {nameless.get(learner)} from etcd."] * (learner in nameless)
     steps += ["Disarm the alarm of the switch."] * is_fence_raised
     if not steps and not isinstance(own, Position):  # after a switch, actd itself can be at these endpoints

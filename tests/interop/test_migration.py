@@ -14,6 +14,7 @@ from migration_site import PASSWORD, MigrationSite, await_output, run_actd, runn
 import actd
 from actors.feeder.client import LocalClient
 from actors.feeder.position import feed_after
+from actors.supervisor.data_dir import FEEDER_SETTINGS, IDENTITY_FILE
 from protocol.commands import CommandKind
 from protocol.feed import SourceEntry
 from protocol.protobuf.rpc_pb2 import CORRUPT, NOSPACE, PutRequest
@@ -219,6 +220,10 @@ def test_repeated_start_finishes_after_a_kill(tmp_path: Path, file: str, party: 
 def test_switch_is_taken_back_if_etcd_goes_on(tmp_path: Path) -> None:
     with running_etcd(tmp_path, INSTALLED) as site:
         site.follow()
+        ((copy := tmp_path / "copy") / FEEDER_SETTINGS).parent.mkdir(parents=True)
+        for name in (IDENTITY_FILE, FEEDER_SETTINGS):
+            shutil.copy(site.data / name, copy / name)
+        assert "can be a copy" in run_actd("migrate", "cancel", copy, "--yes", status=2)
         assert "has not stopped" in site.migrate("switch", "--stop=true", "--wait=1s", "--yes", status=2)
         assert takes_writes(site.old)
         assert "was killed" in site.migrate("switch", "--stop=sleep 999; true", "--wait=1s", "--yes", status=2)
