@@ -35,7 +35,17 @@ from storage.dedup import window_key
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
 from storage.hash import hash_response_slices
-from storage.mvcc.records import AUTH_KEY, STATE_KEY, WINDOW_END, WINDOW_PREFIX, StoreState, pack_state, unpack_state
+from storage.mvcc.records import (
+    AUTH_KEY,
+    COUNTS_END,
+    COUNTS_KEY,
+    STATE_KEY,
+    WINDOW_END,
+    WINDOW_PREFIX,
+    StoreState,
+    pack_state,
+    unpack_state,
+)
 from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, is_in_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
@@ -180,6 +190,7 @@ class Replay:
         with ExitStack() as on_failure:
             try:
                 engine = on_failure.enter_context(closing(self._open_engine(path)))
+                engine.delete_range(COUNTS_KEY, COUNTS_END)  # no hash covers them, so the store counts its keys anew
                 store = MvccStore(engine, ClusterId(history.generation.cluster), NOBODY)
                 deque(engine.scan(b"", b"\xff"), maxlen=0)  # a block can have been damaged during the upload
             except Corruption as error:

@@ -190,6 +190,9 @@ class Source:
             except KeyMissing:
                 raise
             except ArchiveError as error:
+                now = self._archive.catalog(generation.cluster).histories.get(generation, history)
+                if history.copies and now.copies and now.copies[0].point > history.copies[-1].point:
+                    raise ArchiveError("later copies have replaced those that this was reading; repeat it") from None
                 try:
                     self._archive.write_note(generation, "damaged", time.time_ns())
                 except BucketFailed:

@@ -505,6 +505,8 @@ def main(
         raise ConfigError("from a URL, restore one --node; the others join it")
     moment = Source(source, to, identity, generation)
     moment.checks_revisions = not skip_hash_check
+    if skip_hash_check:
+        typer.echo("warning: with --skip-hash-check the data can differ from what clients have seen", err=True)
     return restore_moment(moment, snapshot or nodes[0], bump_revision, dry_run=dry_run)
 
 

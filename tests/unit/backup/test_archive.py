@@ -622,3 +622,13 @@ def test_entry_that_was_altered_before_its_file_was_sealed_is_damage() -> None:
     world.log()
     with pytest.raises(ArchiveError, match="does not have the entries"):
         world.restore()
+
+
+def test_restore_does_not_believe_saved_key_counts() -> None:
+    world = World()
+    world.seconds(3)
+    world.store.keys.add(b"absent")
+    world.store.save_counts()
+    world.copy()
+    restored = world.restore()
+    assert restored.keys.total == world.store.keys.total - 1
