@@ -293,7 +293,7 @@ class Follower:
         can still have to tell its address, so it is followed and dropped in turns.
         """
         state = self._state
-        if term != state.term or term == self._appended_term or state.voted_for == sender or state.version < V0_4:
+        if term != state.term or term == self._appended_term or state.version < V0_4:
             return False
         if self._unheard[0] != term:
             self._unheard = term, state.now

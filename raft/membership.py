@@ -368,13 +368,13 @@ def _new_address(state: MemberState, change: MemberChange) -> ErrorCode:
     Copies of a quorum elect a leader too. The other members' answers go to the originals, until a copy has an address
     of its own. After that nobody can tell it from a member that has moved.
     """
-    for member, record in sorted(state.configuration.members.items()) if state.config.strict_reconfig_check else []:
-        has_run = member != change.member and record.store != NO_STORE
-        if has_run and state.is_unheard(member) and not is_active(state, member):
-            reason = f"member {member:x} has not answered since this leader's start, so this cluster can be a copy"
-            state.log_event("new_address_refused", {"reason": reason, "remedy": "start or remove that member"})
-            return ErrorCode.UNHEALTHY
-    return ErrorCode.OK
+    bound = [member for member, record in sorted(state.configuration.members.items()) if record.store != NO_STORE]
+    unheard = [member for member in bound if state.is_unheard(member) and not is_active(state, member)]
+    if not unheard or change.member in unheard or not state.config.strict_reconfig_check:  # several can have moved
+        return ErrorCode.OK
+    reason = f"member {unheard[0]:x} has not answered since this leader's start, so this cluster can be a copy"
+    state.log_event("new_address_refused", {"reason": reason, "remedy": "start, update or remove that member"})
+    return ErrorCode.UNHEALTHY
 
 
 def _urls_taken(configuration: Configuration, change: MemberChange) -> bool:

@@ -127,7 +127,7 @@ class MemberState:
         self.reports_damage: Callable[[MemberId], bool] = lambda _member: False
         """Whether a member's store is damaged, also if it may not ask for another one; set by the owner."""
         self.is_unheard: Callable[[MemberId], bool] = lambda _member: False
-        """Whether a member has answered no ping since this one's start; set by the owner."""
+        """Whether a member has answered no ping since this one's start, and no plan excuses that; set by the owner."""
         self.wants_store = self.lacks_store
         """The member asks for a snapshot although it has the log, because its store is gone or damaged."""
         self.is_unverified = False

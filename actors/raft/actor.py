@@ -408,7 +408,8 @@ class RaftActor(ActorEffects):
         core = Raft(self.identity.member, self.config, self._founding, recovered, self._rng, now, incarnation)
         core.log_event = self.log
         core.log.note_time(opened.unix_ms)
-        core.reports_damage, core.is_unheard = self.probes.reports_damage, self.probes.is_unheard
+        core.reports_damage = self.probes.reports_damage
+        core.is_unheard = lambda member: self.probes.is_unheard(member) and not self.addresses.planned
         core.wall_clock = self._time_for_entry
         core.replication.observe_round_trip = self._observe_round_trip
         self.health.update(core, now)

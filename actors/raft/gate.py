@@ -202,6 +202,10 @@ class PeerGate:
 
     def _on_announcement(self, message: peer.ConfirmMembership, source: Source, core: Raft, now: Millis) -> None:
         is_bound = _is_bound(core, source)
+        if source.member == core.member and is_bound and isinstance(message, peer.Announcement):
+            if self._actor.identity.memory.has_moved and message.last > core.log.last:
+                raise EntriesLost("the node at its old address still runs, and has later entries; stop that one")
+            return
         self._step(message, source, core, now)
         if is_bound:
             self._addresses.on_announced(core, source.member, message)

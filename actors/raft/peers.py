@@ -36,7 +36,8 @@ from actors.raft.lost_data import halt_for_loss
 from actors.raft.members import OwnRemoval
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Log, Send, UpdatePeers
+from actors.runtime.effects import Log, Send, SendToUrl, UpdatePeers
+from protocol import codec
 from protocol.caller import decode_token_assignment, decode_with_identity
 from protocol.commands import COMMAND_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind, decode_kinds_and_bodies
 from protocol.entries import TIME_MARK, decode_hash_check, decode_member_hash
@@ -118,6 +119,8 @@ class PeerAddresses:
         self._leaving_hook = actor.hook("addresses", self._tell_leaving_members)
         self._was_in_place = False
         """At some time since its start, this node was where the member table says."""
+        self._own_urls: set[str] = set()
+        """Those that the member table has had for this member since its start."""
         self._described: Addresses = {}
         """Addresses that other members have sent, for members whose address is not in this log."""
         self._announced: dict[MemberId, dict[str, Millis]] = {}
@@ -156,6 +159,7 @@ class PeerAddresses:
         self._announced = {member: urls for member, urls in self._announced.items() if member in members}
         own = members.get(core.member)
         is_elsewhere = own is not None and not set(self._actor.identity.peer_urls).issubset(own.peer_urls)
+        self._own_urls.update(own.peer_urls if own else ())
         self._announce_timer.set(core.now if is_elsewhere else None)
         self._was_in_place |= own is not None and moved_urls(own, self._actor.identity.peer_urls) == own.peer_urls
         self.update_peers(core)
@@ -246,20 +250,25 @@ class PeerAddresses:
 
     def _announce(self, core: Raft, to: MemberId) -> None:
         members = core.configuration.members
-        if core.member not in members or to == core.member:
+        if core.member not in members:
             return
         own, urls = members[core.member], self._actor.identity.peer_urls
         is_elsewhere = moved_urls(own, urls) != own.peer_urls
         is_moving = is_elsewhere and (self._was_in_place or bool(self.planned))
         if not is_moving:  # a node that has started elsewhere can be what its member has left behind
-            urls = own.peer_urls if is_elsewhere else tuple(dict.fromkeys((*own.peer_urls, *urls)))
+            further = [url for url in urls if not is_elsewhere and (url in self._own_urls or self.planned)]
+            urls = tuple(dict.fromkeys((*own.peer_urls, *further)))  # any other one can be that of a drill
         message = peer.ConfirmMembership(term=core.term, peer_urls=urls, store=members[to].store)
         if core.version >= V0_4:
             changes = core.configuration.voter_changes if core.configuration.all_voters() == (core.member,) else None
             message = peer.Announcement(
                 **message.__dict__, last=core.log.last, is_moving=is_moving, voter_changes=changes
             )
-        self._actor.send_peer(to, message)
+        if to != core.member:
+            self._actor.send_peer(to, message)
+        elif is_moving and not self.planned and core.version >= V0_4:  # a copy may have been started there too early
+            for url in connect_urls(own.peer_urls):
+                self._actor.emit(SendToUrl(url, codec.encode(message), to))
 
     def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
         """Try these URLs, too. The caller has checked that `sender` uses the data directory that it is bound to."""

@@ -25,7 +25,7 @@ from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from raft.core import Raft
-from raft.membership import committed_configuration, refusal
+from raft.membership import committed_configuration, is_active, refusal
 from raft.recovery import Moves, displaced, moved_urls, named_urls, uncounted
 
 RecoveryMessage = peer.RequestLogState | peer.LogState | peer.ContinueAlone
@@ -101,6 +101,9 @@ class Recovery:
         own, timelines = self._actor.identity.peer_urls, self._timelines
         is_move = (change.kind, change.member, set(change.peer_urls)) == (ChangeKind.UPDATE, core.member, set(own))
         is_move = is_move and core.version >= V0_4 and core.leading is not None and timelines.is_elsewhere(core)
+        is_move = is_move and not any(
+            is_active(core, each) for each in core.configuration.members if each != core.member
+        )
         if not is_move or self._store.damage is not None or refusal(core, change) is not ErrorCode.UNHEALTHY:
             return False
         self._continue_alone(core, core.member, now)

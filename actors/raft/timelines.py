@@ -17,7 +17,7 @@ from typing import Final
 from actors.raft.echo import Echo
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
-from actors.raft.peers import PeerAddresses, is_silent
+from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount
@@ -139,6 +139,8 @@ class Timelines:
         self._served_while_removed = False
         self._may_be_left = False
         """It has started at an address that its member has left, and nothing has reached it at the new one yet."""
+        self._deaf_until: Millis | None = None
+        """For so long the others can still try the address that it has left, so what reaches it shows nothing."""
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
@@ -158,6 +160,8 @@ class Timelines:
         own = membership.committed_configuration(core).members.get(core.member)
         has_left = own is not None and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
         self._may_be_left = has_left and not may_be_copy and len(core.configuration.voters) > 1
+        if self._may_be_left:
+            self._deaf_until = Millis(now + (ANNOUNCED_ELECTION_TIMEOUTS + 1) * core.config.election_timeout_ms)
         if self._actor.is_mute:
             self._hurry(core, now)
             remedy = "if it has moved: `actdctl member update`, or without a quorum `actd recover`; else `actd fork`"
@@ -215,7 +219,7 @@ class Timelines:
 
     def _update_gate(self, core: Raft) -> None:
         is_mute, is_withdrawn = self._actor.is_mute, self.memory.withdrawn_for != NO_TIMELINE
-        self.accepted = CLOSED if is_mute or is_withdrawn else self.own
+        self.accepted = CLOSED if is_mute or is_withdrawn or self._deaf_until else self.own
         # The copy of an only voter needs no votes, so it would lead as soon as a plan lets it speak.
         is_stray = self.memory.is_copy and not self._is_at_member and self.is_elsewhere(core)
         is_sole_copy = is_stray and bool(core.configuration.witnesses_of(core.member))
@@ -244,6 +248,8 @@ class Timelines:
             return False
         if self.memory.withdrawn_for != NO_TIMELINE:
             return isinstance(message, peer.TimelineChosen)
+        if self._deaf_until is not None:
+            return False
         if isinstance(message, peer.Heartbeat | peer.RequestVote):
             self.speak(core)
         return True
@@ -257,6 +263,7 @@ class Timelines:
         """End the silence of a copy: the others have this address for its member, or an operator says so."""
         if self._actor.is_mute or self._may_be_left:
             self._actor.is_mute = self._may_be_left = False
+            self._deaf_until = None
             self._update_gate(core)
 
     def on_described(self, core: Raft, described: peer.ClusterDescription) -> None:
@@ -280,6 +287,9 @@ class Timelines:
         is_urgent = is_eager or core.elections.abstains
         pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
         self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent)
+        if self._deaf_until is not None and now >= self._deaf_until:
+            self._deaf_until = None
+            self._update_gate(core)
         since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         for rival in self.rivals.values():
@@ -592,7 +602,8 @@ class Timelines:
 
     def check(self, core: Raft) -> None:
         is_withdrawn = self.memory.withdrawn_for != NO_TIMELINE
-        assert self.accepted == (CLOSED if self._actor.is_mute or is_withdrawn else self.own), "the gate is up to date"
+        is_closed = self._actor.is_mute or is_withdrawn or self._deaf_until is not None
+        assert self.accepted == (CLOSED if is_closed else self.own), "the gate is up to date"
         assert core.elections.is_barred or not (is_withdrawn or self.abstains), "a member that gives way does not vote"
         assert len(self.rivals) <= RIVALS_MAX, "strangers cannot make the state grow"
         assert self._timer.due is not None, "the next verdict is planned"

@@ -340,6 +340,11 @@ class NodeDirectory:
             return status.header.member_id, status.leader, status.raftTerm
         return None
 
+    @property
+    def has_leader(self) -> bool:
+        """Whether the node on this very directory has one. Otherwise it can be a clone, and must change no cluster."""
+        return bool((here := self._local_view()) and here[1])
+
     def _is_in_touch(self, other: Client, member: str) -> bool | None:
         """Whether `member`, to which `other` speaks, talks to the node that runs here. Nobody answers a clone.
 

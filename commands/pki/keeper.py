@@ -139,9 +139,9 @@ class Keeper:
         with suppress(actd.ActdError), self._node.client(CALL_S_MAX) as client:
             self._node.remember(client.members(linearizable=False))
             self._retire(client.auth.users)
-            if (
-                self._node.is_copy is not False and client.members()
-            ):  # with a leader it is no copy that waits for its fork
+            if not self._node.has_leader:
+                return
+            if self._node.is_copy is not False and client.members():  # so it is no copy that waits for its fork
                 self._node.note_place()
             for file in self._node.unnoted.glob("*"):
                 note_names(client, file.name)
@@ -266,6 +266,8 @@ class Keeper:
     def _admit(self, request: port.Join, caller: Caller) -> port.Reply:
         self._authorities_for(request.token, caller)
         self._log.warning("join_token_used", caller=caller.host, peer_url=request.peer_url)
+        if request.peer_url and not self._node.has_leader:
+            return port.Reply(refusal="this member has no leader; see `actdctl doctor` there", is_temporary=True)
         with self._node.client(CALL_S_MAX) as client:
             try:
                 members = client.members(linearizable=request.peer_url is not None)

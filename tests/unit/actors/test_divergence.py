@@ -10,6 +10,7 @@ from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
+from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
 from actors.raft.timelines import NEWBORN_MS, Rival, _has_branch, _shows_rollback
 from actors.runtime.actor import Source
 from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
@@ -591,6 +592,8 @@ def test_only_a_leader_that_hears_a_voter_keeps_it_from_elections(*, hears: bool
     driver = bound_driver()
     core = raft_of(driver)
     heartbeat = peer.Heartbeat(term=Term(core.term + 9), commit=Index(0), round=0)
+    driver.turn(peer.RequestVote(term=heartbeat.term, last=core.log.last, pre_vote=False, transfer=True), sender=N3)
+    assert core.voted_for == N3, "a vote can have gone to the original"
     if hears:
         driver.turn(append(heartbeat.term, Entry(heartbeat.term, Index(3), EntryKind.NOOP, b"")), sender=N3)
     for _ in range(5 * CLAIM_ELECTION_TIMEOUTS):
@@ -607,5 +610,28 @@ def test_node_at_an_address_that_its_member_has_left_waits_for_one_that_knows_th
     moved = replace(before, members=before.members | {N1: before.members[N1]._replace(peer_urls=("http://new:2380",))})
     driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, moved.encode()),), term=Term(1), commit=Index(1))
     views = (moved if knows else before).views()
+    driver.turn(peer.Heartbeat(term=Term(2), commit=Index(1), round=0), sender=N3)
+    assert not raft_of(driver).leader, "at first the others still try the old address"
+    driver.wait(Millis(driver.now + (ANNOUNCED_ELECTION_TIMEOUTS + 2) * driver.config.election_timeout_ms))
     driver.turn(peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=N3)
     assert raft_of(driver).elections.is_barred != knows
+
+
+@pytest.mark.parametrize(("has_moved", "ahead", "halts"), [(True, 1, True), (True, 0, False), (False, 1, False)])
+def test_moved_node_halts_if_the_old_one_has_gone_on(*, has_moved: bool, ahead: int, halts: bool) -> None:
+    driver = bound_driver()
+    core, identity = raft_of(driver), driver.actor.identity
+    driver.actor.identity = identity._replace(memory=identity.memory._replace(has_moved=has_moved))
+    last = LogPosition(core.log.last.term, Index(core.log.last.index + ahead))
+    old = peer.Announcement(term=core.term, peer_urls=("http://old:2380",), store=STORES[N1], last=last, is_moving=True)
+    driver.turn(old, sender=N1)
+    assert [each.damage for each in driver.halts()] == [Damage.OUTDATED] * halts
+
+
+def test_no_url_is_announced_that_the_member_has_never_had() -> None:
+    driver, table = RaftDriver(), raft_of(bound_driver()).configuration
+    listed = table.members[N1].peer_urls
+    driver.actor.identity = driver.actor.identity._replace(peer_urls=(*listed, "http://drill:2380"))
+    driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode()),), term=Term(1), commit=Index(1))
+    driver.wait(Millis(driver.now + driver.config.election_timeout_ms))
+    assert {each.peer_urls for _, each in driver.to_peers(peer.Announcement)} == {listed}
