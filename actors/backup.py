@@ -23,12 +23,12 @@ from backup.archive import Archive, KeyMissing
 from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
-from backup.replay import Replay, finish, is_of_copy, store_hash_slices
+from backup.replay import Replay, finish, store_hash_slices
 from backup.succession import BEAT_MS, BEAT_NAMES
+from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
-from protocol.commands import CommandKind, decode_batch
 from protocol.documents.status import BackupProgress
-from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash, time_of
+from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, time_of
 from protocol.errors import Corruption, DiskFailed, NodeError
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
@@ -77,7 +77,6 @@ LISTING_SHARE: Final = 10
 WITNESS_PATIENCE: Final = 10
 """A busy member can take so many times as long for its hash as this actor, which does nothing else."""
 WRONG_STORE: Final = "Unless it is repaired, compare it with a restore; to keep its data, give the backup a new URL"
-_HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
 
 
 class Pace(NamedTuple):
@@ -138,7 +137,7 @@ class BackupActor:
         self._known_index = int(str(arguments.get("inherited", 0)))
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
-        self._has_met_clone = False
+        self._has_met_clone, self._successor = False, 0
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         is_encrypted = bool(archive.recipients)
@@ -342,8 +341,8 @@ class BackupActor:
             self._has_matched = True
             entries += map(_without_secrets, more)
             if self._hashes is not None:
-                self._hashes += [each for each in _complete_hashes(more) if each.number > self._hashes_after]
-            has_writes = bool(entries) and (has_writes or _is_needed(more))
+                self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]
+            has_writes = bool(entries) and (has_writes or is_needed(more))
             is_copied = bool(entries) and entries[0].index <= max(self._copied, self._needed)
             is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
             is_doubt_new = bool(entries) and last.doubts != self._end.doubts  # only a file's name shows that
@@ -359,7 +358,9 @@ class BackupActor:
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
-                return (yield from self._take_leave(read))
+                yield from self._take_leave(read)
+                if self._is_relieved:
+                    return
             is_urgent = last.index < read.applied or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
 
@@ -577,26 +578,34 @@ class BackupActor:
         while True:
             yield BEAT_MS
             due = min(self._look_at, self._listed_at + self._pace.tidy_ms)
-            if self._now >= due + BEAT_MS and self._stop_at is None:
+            if (self._now >= due + BEAT_MS or self._was_paused) and self._stop_at is None:
                 self._quiet_since = self._listed_at = self._now
                 with suppress(NodeError):
-                    if not (yield from self._note_drills()):
+                    if (yield from self._note_drills()) is None:
                         self._on_overtaken()
 
     def _take_leave(self, read: LogRead) -> Task[None]:
-        """List once more, because no leader may follow."""
-        self._is_relieved = True
+        """List once more, because no leader may follow. If files are gone, the upkeep must still make a copy."""
+        was_relieved, self._is_relieved = self._is_relieved, True
         with suppress(NodeError):
-            is_own = yield from self._note_drills()
-            self._has_met_clone |= not is_own and read.is_finishing and read.voters == (self._member,)
+            own = yield from self._note_drills()
+            self._has_met_clone |= own is None and read.is_finishing and read.voters == (self._member,)
+            if own is not None and read.is_finishing and not was_relieved:
+                self._spans, self._resumed = own.spans, self._end.index
+                self._is_relieved = self._is_whole
 
-    def _note_drills(self) -> Task[bool]:
-        """Note the descendants as branches; or return False, if somebody else writes this generation."""
-        archive = self._archive.twin()
+    def _note_drills(self) -> Task[History | None]:
+        """Note the descendants as branches. Return this generation, or None if somebody else writes it."""
+        archive, was_paused = self._archive.twin(), self._was_paused
         catalog: Catalog = yield partial(archive.catalog, self._generation.cluster)
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
-            return False
+            return None
+        if was_paused and self._config.restore_at_start and self._about.voters == (self._member,):
+            later = [each for each in catalog.histories.values() if each.timelines_after(history)]
+            self._successor = next(
+                (each.generation.began_ms for each in later if each.about and each.about.is_successor), 0
+            )
         others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
         lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}
@@ -606,7 +615,7 @@ class BackupActor:
             branches, parted = {*history.about.branches, *drills}, {*history.about.parted, *drills.values()}
             about = history.about.model_copy(update={"branches": tuple(branches), "parted": tuple(parted)})
             yield partial(archive.write_about, history, about)
-        return True
+        return history
 
     def _has_replaced(self, other: History, own: History) -> bool:
         """Whether `other` has taken this leader's place during its pause. If it goes on, `other` is a branch."""
@@ -792,10 +801,10 @@ class BackupActor:
             described = yield from _call(partial(self._describe, path))
             patience_ms = WITNESS_PATIENCE * (self._now - began)
             self._rest_until = self._now + patience_ms
-            while self._now < self._rest_until + self._pace.upload_ms and not _is_confirmed(self._member, hashes):
+            while self._now < self._rest_until + self._pace.upload_ms and not is_confirmed(self._member, hashes):
                 yield SOON_MS
             until = self._now + WITNESS_PATIENCE * (self._now - began)
-            while _awaits_hash(self._member, hashes, needs_witness=self._pace.has_hash_checks and self._is_whole):
+            while awaits_hash(self._member, hashes, needs_witness=self._pace.has_hash_checks and self._is_whole):
                 if self._now >= until:
                     raise ArchiveError("the members have not compared their stores in time; it is tried again")
                 yield SOON_MS
@@ -803,9 +812,9 @@ class BackupActor:
                 yield SOON_MS
         finally:
             self._hashes = None
-        if _is_confirmed(self._member, hashes):
+        if is_confirmed(self._member, hashes):
             return described._replace(is_compared=True)
-        if _is_contradicted(self._member, hashes):
+        if is_contradicted(self._member, hashes):
             raise ArchiveError("this member's store differs from those of the others; a copy follows its repair")
         return described
 
@@ -902,6 +911,7 @@ class BackupActor:
 
     def _verify(self) -> Task[bool]:
         """Restore the backup and compare hashes; return False if a new gap or a later leader has got in the way."""
+        self._archive.forget()
         try:
             last: Point = yield partial(self._replay, Replay.verify)
         except (ArchiveError, Corruption) as error:
@@ -933,7 +943,9 @@ class BackupActor:
             generation=self._generation.began_ms * self._has_matched or None,
         )
         restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
-        return BackupReported(restorable=restorable, progress=dict(progress), has_met_clone=self._has_met_clone)
+        return BackupReported(
+            restorable=restorable, progress=dict(progress), has_met_clone=self._has_met_clone, successor=self._successor
+        )
 
 
 def _call(call: Callable[[], Result]) -> Task[Result]:
@@ -953,43 +965,3 @@ def _without_secrets(entry: Entry) -> Entry:
     configuration = Configuration.decode(entry.data)
     members = {member: record._replace(store=NO_STORE) for member, record in configuration.members.items()}
     return entry._replace(data=replace(configuration, members=members, returning={}).encode())
-
-
-def _is_needed(entries: list[Entry]) -> bool:
-    """Whether a restore needs some of them. Of the hash checks, it reads only that a store was replaced."""
-    return not all(map(is_hash_check, entries)) or any(map(is_of_copy, _complete_hashes(entries)))
-
-
-def _complete_hashes(entries: list[Entry]) -> list[MemberHash]:
-    batches = [decode_batch(entry.data) for entry in entries if entry.kind == EntryKind.COMMANDS]
-    bodies = [body for batch in batches for kind, body in batch.commands if kind == CommandKind.AS_NODE]
-    hashes = [decode_member_hash(body[1:]) for body in bodies if body[:1] == _HASH_CHECKS[1]]
-    return [each for each in hashes if each.is_complete]
-
-
-def _compared(member: MemberId, hashes: list[MemberHash]) -> list[tuple[MemberHash, MemberHash]]:
-    """Return each hash of `member` with each one of the same check, itself among them."""
-    return [(own, each) for own in hashes if own.member == member for each in hashes if each.number == own.number]
-
-
-def _awaits_hash(member: MemberId, hashes: list[MemberHash], *, needs_witness: bool) -> bool:
-    """Whether no check has the hashes of `member` and of another, although that is needed or others have answered."""
-    is_compared = any(each.member != member for _, each in _compared(member, hashes))
-    return not is_compared and (needs_witness or any(each.member != member for each in hashes))
-
-
-def _is_confirmed(member: MemberId, hashes: list[MemberHash]) -> bool:
-    pairs = _compared(member, hashes)
-    return any(own.crc == each.crc != INCONSISTENT_STORE and own.origin != each.origin for own, each in pairs)
-
-
-def _is_contradicted(member: MemberId, hashes: list[MemberHash]) -> bool:
-    pairs = _compared(member, hashes)
-    return any(own.crc == INCONSISTENT_STORE or each.crc not in (own.crc, INCONSISTENT_STORE) for own, each in pairs)
-
-
-def is_hash_check(entry: Entry) -> bool:
-    """Whether an entry only compares the members' stores, which an idle cluster does too."""
-    return entry.kind == EntryKind.COMMANDS and all(
-        kind == CommandKind.AS_NODE and body[:1] in _HASH_CHECKS for kind, body in decode_batch(entry.data).commands
-    )

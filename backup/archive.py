@@ -108,6 +108,10 @@ class Archive:
         vars(twin).update({name: each.copy() for name, each in vars(self).items() if type(each) in (dict, set)})
         return twin
 
+    def forget(self) -> None:
+        """Read all files anew, as a restore would."""
+        self._contents, self._intact = {}, set()
+
     def catalog(self, cluster: int | None = None, *, is_for_node: bool = False) -> Catalog:
         """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id.
 
@@ -452,7 +456,7 @@ class Archive:
 
     def entries(self, log: LogFile, part: LogFile, data: bytes) -> list[Entry]:
         """Return the entries of one of the `parts` of `log`. Raises as `decode`."""
-        rows = msgpack.Unpacker(max_buffer_size=FILE_BYTES_MAX, max_array_len=4, max_map_len=0)
+        rows = msgpack.Unpacker(max_buffer_size=FILE_BYTES_MAX, max_array_len=0, max_map_len=0)  # no nesting
         count, entries = part.last.index + 1 - part.first, []
         try:
             for piece in self.decode(log.name, data, FILE_BYTES_MAX, is_encrypted=part.name.endswith(names.ENCRYPTED)):

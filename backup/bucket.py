@@ -8,7 +8,7 @@ import shutil
 import stat
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, MutableSequence, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -38,6 +38,8 @@ ABANDONED_S: Final = 400
 PAGE_FILES: Final = 1000
 PAGE_BYTES: Final = 500_000
 """About the size of one answer of a listing."""
+PATH_BYTES: Final = 2000
+"""In a directory each file takes a round trip, which counts as so many bytes."""
 REASON_CHARACTERS_MAX: Final = 400
 _QUOTED_FILE: Final = re.compile(r"(?<=invalid type: string)(?!.*\$GOOGLE_SERVICE_ACCOUNT_KEY).*|(?<=file from )\{.*")
 """Credentials that were encoded twice, or given as a path, are quoted whole. Those from that variable are masked."""
@@ -48,6 +50,8 @@ _RANDOM: Final = re.compile(r"(?=[a-z]*[A-Z0-9])(?=[0-9]*[A-Za-z])" + _WORD.patt
 SPARED_SHARE: Final = 0.05
 SPARED_BYTES_MAX: Final = 2 << 30
 """What a directory leaves free of its file system, which can be that of a member, also because a mount is missing."""
+_open_requests: Final = threading.Semaphore(1024)
+"""Nothing ends a call on a mount that hangs."""
 
 
 class BucketFailed(NodeError):
@@ -126,7 +130,7 @@ def stale_listing(url: str) -> str:
 
 
 @contextmanager
-def _failing(place: object, *, passes: type[Exception] | tuple[()] = ()) -> Iterator[None]:
+def _failing(place: object, *, passes: type[Exception] | tuple[type[Exception], ...] = ()) -> Iterator[None]:
     try:
         yield
     except passes:
@@ -169,11 +173,13 @@ def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: boo
             answer.set_exception(
                 ValueError("its variables are unusable; look for a line break, or a URL without https://")
             )
+        _open_requests.release()
         answers.put(answer)
 
     late_s = LATE_S + size / SLOW_BYTES_PER_S
     for factor in (1, DEADLINE_FACTOR - 1) if can_repeat else (DEADLINE_FACTOR,):
-        threading.Thread(target=send, daemon=True).start()
+        if _open_requests.acquire(blocking=False):
+            threading.Thread(target=send, daemon=True).start()
         with suppress(queue.Empty):
             return answers.get(timeout=factor * late_s).result()
     raise TimeoutError(f"no answer within {DEADLINE_FACTOR * late_s:.0f} s")
@@ -202,17 +208,26 @@ class ObjectStore:
         return files
 
     def _list(self, prefix: str) -> dict[str, Stored]:
+        """No page can be asked for twice, so beside a late one the listing begins again, up to `RETRIES_MAX` times."""
+        files: dict[str, Stored] = {}
+        begun: list[Iterator[Any]] = []
+
+        def next_page(idle: list[Iterator[Any]]) -> tuple[Iterator[Any], Any]:
+            if idle:
+                pages = idle.pop()
+            else:
+                begun.append(pages := iter(self._store.list(prefix or None, chunk_size=PAGE_FILES)))
+            return pages, next(pages, None)
+
         with _failing(self._url):
-            (pages, page), files = within_deadline(partial(self._first_page, prefix), PAGE_BYTES), {}
+            pages, page = within_deadline(partial(next_page, []), PAGE_BYTES)
             while page:
                 for each in page:
                     files[each["path"]] = Stored(each["size"], int(each["last_modified"].timestamp() * 1000))
-                page = within_deadline(partial(next, pages, None), PAGE_BYTES, can_repeat=False)
+                pages, page = within_deadline(
+                    partial(next_page, [pages]), PAGE_BYTES, can_repeat=len(begun) <= RETRIES_MAX
+                )
             return files
-
-    def _first_page(self, prefix: str) -> tuple[Iterator[Any], Any]:
-        pages = iter(self._store.list(prefix or None, chunk_size=PAGE_FILES))
-        return pages, next(pages, None)
 
     def get(self, name: str) -> bytes:
         from obstore.exceptions import PermissionDeniedError
@@ -252,22 +267,35 @@ class Directory:
             elif self._must_exist:
                 raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
 
-    def list(self, prefix: str) -> dict[str, Stored]:
-        self._check_root()
-        with _failing(self.root):
-            # As for a member, a format's folder can be a link, and what is beside it does not matter.
-            if (self.root / FORMAT_DIR).is_symlink():
-                (self.root / FORMAT_DIR).stat()  # its volume may not be mounted
-            formats = [] if prefix or not self.root.exists() else sorted(self.root.iterdir())
-            folders = [self.root / prefix] if prefix else [each for each in formats if re.fullmatch(r"v\d+", each.name)]
-            return dict(file for folder in folders if prefix or folder.is_dir() for file in self._files(folder))
+    def _call(self, call: Callable[[], Result], size: int = 0) -> Result:
+        with _failing(self.root, passes=(BucketFailed, FileNotFoundError)):
+            return within_deadline(call, size)
 
-    def _files(self, folder: Path) -> Iterator[tuple[str, Stored]]:
-        """Pipes are left out, because reading them can take for ever. So are links to folders of no archive."""
-        try:
-            paths = sorted(folder.iterdir())
-        except FileNotFoundError:
-            return
+    def list(self, prefix: str) -> dict[str, Stored]:
+        files: dict[str, Stored] = {}
+        with _failing(self.root, passes=BucketFailed):
+            folders = self._call(partial(self._top_folders, prefix))
+            while folders:
+                paths = self._call(partial(_children, folders.pop()), PAGE_BYTES)
+                for name, stored in self._call(partial(self._described, paths), PATH_BYTES * len(paths)).items():
+                    if stored is None:
+                        folders.append(self.root / name)
+                    else:
+                        files[name] = stored
+        return dict(sorted(files.items()))
+
+    def _top_folders(self, prefix: str) -> MutableSequence[Path]:
+        self._check_root()
+        # As for a member, a format's folder can be a link, and what is beside it does not matter.
+        if (self.root / FORMAT_DIR).is_symlink():
+            (self.root / FORMAT_DIR).stat()  # its volume may not be mounted
+        if prefix:
+            return [self.root / prefix]
+        return [each for each in _children(self.root) if re.fullmatch(r"v\d+", each.name) and each.is_dir()]
+
+    def _described(self, paths: Sequence[Path]) -> dict[str, Stored | None]:
+        """Return the files, and with None the folders. Pipes are left out, and so are folders of no archive."""
+        found: dict[str, Stored | None] = {}
         for path in paths:
             name = str(path.relative_to(self.root))
             is_link = path.is_symlink()
@@ -281,14 +309,24 @@ class Directory:
                     raise
                 if is_link and (parsed := parse(name)):
                     with suppress(FileNotFoundError):  # it was deleted meanwhile
-                        yield name, Stored(parsed[1].size, path.lstat().st_mtime_ns // 10**6, is_unreadable=True)
+                        found[name] = Stored(parsed[1].size, path.lstat().st_mtime_ns // 10**6, is_unreadable=True)
                 continue
             if stat.S_ISREG(status.st_mode):
-                yield name, Stored(status.st_size, status.st_mtime_ns // 10**6)
+                found[name] = Stored(status.st_size, status.st_mtime_ns // 10**6)
             elif stat.S_ISDIR(status.st_mode) and path.name != "lost+found" and is_linked_folder == is_link:
-                yield from self._files(path)
+                is_foreign = name.startswith(f"{FORMAT_DIR}/") and not FOLDER.fullmatch(name)
+                found |= {} if is_foreign else {name: None}
+        return found
 
     def get(self, name: str) -> bytes:
+        return self._call(
+            partial(self._read, name), min(parsed[1].size, FILE_BYTES_MAX) if (parsed := parse(name)) else 0
+        )
+
+    def put(self, name: str, data: bytes) -> None:
+        self._call(partial(self._write, name, data), len(data))
+
+    def _read(self, name: str) -> bytes:
         with _failing(self.root, passes=FileNotFoundError):
             try:
                 with (self.root / name).open("rb") as file:
@@ -298,7 +336,7 @@ class Directory:
                     raise FileNotFoundError(name) from None
                 raise
 
-    def put(self, name: str, data: bytes) -> None:
+    def _write(self, name: str, data: bytes) -> None:
         self._check_root()
         path = self.root / name
         with _failing(self.root):
@@ -319,8 +357,14 @@ class Directory:
                 Path(unfinished).unlink(missing_ok=True)
 
     def delete(self, name: str) -> None:
-        with _failing(self.root):
-            (self.root / name).unlink(missing_ok=True)
+        self._call(partial((self.root / name).unlink, missing_ok=True))
+
+
+def _children(folder: Path) -> list[Path]:
+    try:
+        return sorted(folder.iterdir())
+    except FileNotFoundError:
+        return []
 
 
 def _inherit_owner(path: Path) -> None:

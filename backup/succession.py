@@ -91,6 +91,7 @@ def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: C
     if _latest(archive, cluster, asked)[1] != before:
         return None
     claim = Claim(archive, history, number)
+    claim.renew()  # a beat overwrites too, so a bucket that refuses this has shown no silence
     return claim if _latest(archive, cluster, asked)[1] | {claim.note: 0} == before | {claim.note: 0} else None
 
 

@@ -18,10 +18,10 @@ import typer
 from actd.moments import parse_moment
 from actd.units import size_text
 from actors.supervisor.data_dir import INCARNATION_EPOCH_S
-from backup.archive import FileDamaged, KeyMissing
+from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
-from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, LogFile, Point
+from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
@@ -193,11 +193,7 @@ class Source:
                 now = self._archive.catalog(generation.cluster).histories.get(generation, history)
                 if history.copies and now.copies and now.copies[0].point > history.copies[-1].point:
                     raise ArchiveError("later copies have replaced those that this was reading; repeat it") from None
-                try:
-                    self._archive.write_note(generation, "damaged", time.time_ns())
-                except BucketFailed:
-                    raise ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`") from None
-                raise ArchiveError(f"{error}. The cluster is asked for a new copy") from None
+                raise _with_alarm(error, self._archive, generation) from None
         if every_copy and history.copies != history.last_copies():  # second: no new copy cures old damage
             with self._replaying(directory, self._bytes_from(*history.copies)) as replay:
                 end = replay.verify(generation, every_copy=True)
@@ -213,6 +209,15 @@ class Source:
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end
+
+
+def _with_alarm(error: ArchiveError, archive: Archive, generation: Generation) -> ArchiveError:
+    """Leave the note that asks the cluster for a new copy; return the error with what follows."""
+    try:
+        archive.write_note(generation, "damaged", time.time_ns())
+    except BucketFailed:
+        return ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`")
+    return ArchiveError(f"{error}. The cluster is asked for a new copy")
 
 
 def revision_by_clock(highest: int, began_ms: int) -> int:
@@ -309,7 +314,17 @@ def verify(
 
     Exit status: 0 verified, 2 damaged or failed.
     """
-    source = Source(url, END, identity, generation)
+    try:
+        source = Source(url, END, identity, generation)
+    except ArchiveError as error:  # the listing alone can show the damage
+        archive = open_archive(url, ())
+        histories = archive.catalog().histories
+        last = max(
+            (each for each in histories if generation in (None, each.began_ms)),
+            key=lambda each: each.began_ms,
+            default=None,
+        )
+        raise (_with_alarm(error, archive, last) if last and histories[last].damaged else error) from None
     with scratch_directory("actd-backup-", directory) as work:
         end = source.verify(Path(work), every_copy=every_copy)
     if end.revision < reaches:

@@ -10,7 +10,7 @@ from typing import Final
 
 from actors.raft.effects import ActorEffects
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Log, Send, SpawnHelper
+from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from protocol.documents.status import BackupProgress
 from protocol.entries import highest_time, time_of
 from protocol.messages.lifecycle import StopActor
@@ -250,6 +250,9 @@ class BackupFeed:
         self._actor.emit(Send(BACKUP, message) if is_awaited else Send("applier", DropSnapshot(name=message.name)))
 
     def _on_report(self, message: BackupReported, _core: Raft, _now: Millis) -> None:
+        if message.successor:  # as at a start, which then names the remedies
+            reason = f"while this node was paused, another has taken its place, with generation {message.successor}"
+            self._actor.halt(Halt(f"{reason}; see `actd backup list`", failed=True, fatal=True))
         if self._is_check == (self._term is None):  # otherwise it is of the role that has ended
             self._report = message
 

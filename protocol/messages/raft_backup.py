@@ -77,6 +77,8 @@ class BackupReported(LocalMessage):
     progress: dict[str, object]
     has_met_clone: bool = False
     """Another process has written files of this leader's term, so the next actor must not take them for its own."""
+    successor: int = 0
+    """The generation of a node that has restored at its start, while this only voter was paused."""
 
 
 class BackupJobEnded(LocalMessage):

@@ -10,11 +10,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from actors.backup import BackupActor, Pace, is_hash_check
+from actors.backup import BackupActor, Pace
 from actors.runtime.actor import Actor
 from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target
 from backup.replay import Replay
+from backup.witnesses import is_hash_check
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
 from protocol.entries import has_doubtful_time, time_of

@@ -8,13 +8,14 @@ from itertools import pairwise
 import pyrage
 import pytest
 
-from actors.backup import SOON_MS, BackupActor, Pace, _awaits_hash
+from actors.backup import SOON_MS, BackupActor, Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from backup.succession import BEAT_MS
+from backup.witnesses import awaits_hash
 from config.backup import BackupConfig
 from protocol.entries import Entry, EntryKind, MemberHash
 from protocol.message import Message
@@ -103,7 +104,7 @@ def test_deposed_leader_no_longer_proposes_its_generation() -> None:
     [((), False), (((5, 1),), False), (((5, 2),), True), (((4, 1), (5, 2)), True), (((5, 2), (5, 1)), False)],
 )
 def test_copy_waits_for_the_own_hash_of_a_check_that_others_have_answered(logged: tuple, waits: bool) -> None:
-    awaits = partial(_awaits_hash, MemberId(1), [MemberHash(number, member, 7) for number, member in logged])
+    awaits = partial(awaits_hash, MemberId(1), [MemberHash(number, member, 7) for number, member in logged])
     assert (awaits(needs_witness=False), awaits(needs_witness=True)) == (waits, waits or len(logged) < 2)
 
 
@@ -398,3 +399,32 @@ def test_only_voter_copies_no_wrong_store(tables: tuple[bytes, ...], problem: st
     failures = [each for each in leader.run(3000, built) if isinstance(each, Log) and each.event == "backup_failed"]
     assert [problem in str(each.fields["reason"]) for each in failures] == [True] * bool(problem)
     assert len(store.archive.catalog().histories[GENERATION].copies) == (1 if problem else 2)
+
+
+@pytest.mark.parametrize(("pause_ms", "is_successor"), [(20_000, True), (20_000, False), (0, True)])
+def test_only_a_paused_voter_stops_and_only_for_its_successor(pause_ms: int, *, is_successor: bool) -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage, "voters": (1,)})
+    leader.run(7000)
+    leader.store.branch(Origin.RESTORE, 1000, is_successor=is_successor)
+    leader._now = Millis(leader._now + pause_ms)
+    leader.run(500)
+    assert bool(leader._actor._report().successor) == (is_successor and pause_ms > 0)
+
+
+def test_verification_reads_the_manifest_again() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.run(2000)
+    (name,) = [each for each in leader.bucket if "/copies/" in each]
+    leader.bucket.put(name, leader.bucket.get(name)[::-1])
+    assert "backup_verification_failed" in [each.event for each in leader.run(5000) if isinstance(each, Log)]
+
+
+def test_stop_makes_a_copy_if_the_last_listing_shows_a_loss() -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    leader.read = leader.read.model_copy(update={"voters": (1,), "is_finishing": True})
+    leader.run(2000)
+    leader.bucket.delete(next(each for each in leader.bucket if "/pieces/" in each))
+    effects = leader.run(9000, StopActor())
+    assert any(isinstance(each, Send) and isinstance(each.message, BuildSnapshot) for each in effects)
+    assert "backup_left_behind" in [each.event for each in effects if isinstance(each, Log)], "no checkpoint has come"

@@ -9,9 +9,11 @@ import os
 import threading
 import traceback
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import msgpack
@@ -25,6 +27,7 @@ from actors.supervisor import backup_check
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
 from backup.archive import JSON_BYTES_MAX, Archive, clusters_of, zstd
+from backup.bucket import Directory, ObjectStore
 from backup.catalog import ArchiveError, Target, point_text
 from config.backup import BackupConfig
 from protocol.types import ClusterId
@@ -266,3 +269,30 @@ def test_no_node_restores_or_founds_by_a_listing_that_can_be_old(
     monkeypatch.setattr("backup.bucket.MOUNTS", mounts)
     reason = reason_not_to_found(BackupConfig(url=tmp_path.as_uri(), restore_at_start=True), ClusterId(1))
     assert reason == (NOT_CHECKED if kind in ("fuse.rclone", "fuse") else "")
+
+
+@pytest.mark.parametrize("call", ["_write", "_read", "_described", "_top_folders"])
+def test_directory_repeats_a_call_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    directory, ended, name = Directory(tmp_path), threading.Event(), f"{GENERATION.folder}/log/file"
+    real, calls = getattr(directory, call), itertools.count()
+    monkeypatch.setattr(directory, call, lambda *arguments: real(*arguments) if next(calls) else ended.wait())
+    (tmp_path / "v1/old.bak").mkdir(parents=True)
+    (tmp_path / "v1/old.bak/file").touch()
+    directory.put(name, b"x")
+    assert (list(directory.list("")), directory.get(name)) == ([name], b"x")
+    ended.set()
+
+
+def test_listing_begins_again_beside_a_page_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, ended, listings = ObjectStore("memory:///"), threading.Event(), itertools.count()
+
+    def pages(*_arguments: object, **_options: object) -> Iterator[object]:
+        is_first = not next(listings)
+        for path in "ab":
+            yield [{"path": path, "size": 1, "last_modified": datetime.now(UTC)}]
+            ended.wait(None if is_first else 0)
+
+    monkeypatch.setattr("backup.bucket.PAGE_BYTES", 0)
+    monkeypatch.setattr(store, "_store", SimpleNamespace(list=pages))
+    assert list(store.list("v1")) == ["a", "b"]
+    ended.set()
