@@ -28,7 +28,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has used most of its quota."}
       - alert: ActdDiskFills
-        expr: actd_disk_free_bytes < 0.15 * actd_disk_size_bytes
+        expr: actd_disk_free_bytes - actd_disk_headroom_bytes < 0.15 * actd_disk_size_bytes
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has little room on its disk."}

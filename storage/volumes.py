@@ -36,6 +36,12 @@ def volume_bytes(path: Path) -> int:
     return UNLIMITED_BYTES
 
 
+def _device(path: Path) -> int | None:
+    with suppress(OSError):
+        return path.stat().st_dev
+    return None
+
+
 class Volumes:
     """The file systems of a data directory; its log and its store can be links to others."""
 
@@ -53,9 +59,17 @@ class Volumes:
                     found[device] = place, usage.free, min(self._reserve_bytes, usage.total // RESERVES_PER_VOLUME_MIN)
         return list(found.values())
 
-    def spare_bytes(self) -> int:
-        """Return how much can be written before the alarm is due; negative if it is."""
-        return min((free - ALARM_RESERVES * reserve for _, free, reserve in self._measure()), default=UNLIMITED_BYTES)
+    def spare_bytes(self, headroom_bytes: int = 0) -> int:
+        """Return how much can be written before the alarm is due; negative if it is.
+
+        `headroom_bytes` stay free on the volume of the store, besides its reserves.
+        """
+        store = _device(self._places[-1])
+        spares = [
+            free - ALARM_RESERVES * reserve - (headroom_bytes if _device(place) == store else 0)
+            for place, free, reserve in self._measure()
+        ]
+        return min(spares, default=UNLIMITED_BYTES)
 
     def store_free_bytes(self) -> int:
         with suppress(OSError):

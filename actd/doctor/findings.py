@@ -515,7 +515,7 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
             each.name
             for each in reading.answering
             if any(
-                disk.free_bytes < min(LOW_DISK_BYTES, (1 - FULL_SHARE) * disk.size_bytes) for disk in each.state.disks
+                disk.usable_bytes < min(LOW_DISK_BYTES, (1 - FULL_SHARE) * disk.size_bytes) for disk in each.state.disks
             )
         ]
         if full and not any(each.state.size_bytes > each.quota_bytes / 2 > 0 for each in reading.answering):
@@ -654,8 +654,10 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
         )
     for disk in member.state.disks:
         free, whole = disk.free_bytes, disk.size_bytes
-        if free < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
+        if disk.usable_bytes < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
             evidence = f"{disk.directory} has {size_text(free)} of {size_text(whole)} free."
+            if disk.headroom_bytes:
+                evidence += f" Puts leave {size_text(disk.headroom_bytes)}, which it takes to delete the keys."
             remedy = "A full disk stops its member, or all puts. Make room or enlarge the disk; on its machine:"
             steps = (f"df -h {disk.directory}", f"du -sh {disk.directory}/*  # damaged.N is old data of a repair")
             yield Finding("disk_full", "bad", f"The disk of {name} is nearly full", evidence, remedy, steps)

@@ -114,6 +114,7 @@ class AppliedReports:
             revision=Revision(store.revision),
             compacted=Revision(store.compacted),
             logical_bytes=store.size,
+            headroom_bytes=store.keys.headroom_bytes,
             alarms=tuple(store.alarms.raised),
             v2_expiry_ns=0 if store.follows else next_expiry(store.engine),
             copied_at=self.opened_at if store.is_copy else None,

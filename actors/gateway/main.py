@@ -74,7 +74,7 @@ def run_gateway(context: ProcessContext) -> int:
 
     def read_node(status: MemberStatus) -> None:
         status.has_auth = core.access.enabled
-        read_setup(context.config, context.node, context.data_dir, status)
+        read_setup(context.config, context.node, context.data_dir, core.quota.headroom_bytes, status)
         expiry.measure(status)
 
     view.read_setup = read_node

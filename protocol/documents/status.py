@@ -179,6 +179,11 @@ class Disk(Document):
     directory: str
     free_bytes: Annotated[float, Gauge("actd_disk_free_bytes")]
     size_bytes: Annotated[float, Gauge("actd_disk_size_bytes")]
+    headroom_bytes: Annotated[float, Gauge("actd_disk_headroom_bytes")] = 0
+
+    @property
+    def usable_bytes(self) -> float:
+        return self.free_bytes - self.headroom_bytes
 
 
 class ExposedPort(Document):

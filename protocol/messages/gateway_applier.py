@@ -84,6 +84,7 @@ class StoreProgressed(LocalMessage):
     """State of the store: sent after it opened, after an installation, once a second while entries are applied, and
     whenever it has grown by 1 MiB.
 
+    `headroom_bytes`: the free disk that the deletion of all keys takes.
     `alarms` are `(AlarmType, member)`; a change of them, or of `is_following`, is sent immediately.
     `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.
     `copied_at`: the store is a copy that is not verified yet, and was installed or opened at this index.
@@ -95,6 +96,7 @@ class StoreProgressed(LocalMessage):
     revision: Revision
     compacted: Revision
     logical_bytes: int
+    headroom_bytes: int = 0
     alarms: tuple[tuple[int, MemberId], ...] = ()
     v2_expiry_ns: int = 0
     copied_at: Index | None = None

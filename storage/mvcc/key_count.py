@@ -12,6 +12,7 @@ Example: with boundaries ``"", "m"`` and counts ``3, 2``, the count of ``[a, z)`
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
+from struct import Struct
 from typing import Final
 
 import msgpack
@@ -21,6 +22,7 @@ from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc.records import (
     COUNTS_END,
     COUNTS_KEY,
+    KEY_BYTES_KEY,
     KV,
     KV_END,
     LOG_END,
@@ -42,6 +44,15 @@ SECTION_BLOCKS_MAX: Final = 1024
 """Larger sections are split into halves of this size when they are saved."""
 COUNTS_SAVED_EVERY_REVISIONS: Final = 100_000
 """Key counts are saved at least this often, which limits the revisions to scan when the store opens."""
+_KEY_BYTES: Final = Struct(">qq")
+
+
+def headroom_for(keys: int, key_bytes: int) -> int:
+    """Return the free disk that it takes to delete so many keys and to compact them, if they do not compress.
+
+    Both write before they free: the rows have the key six times. Measured peaks were 0.4 to 0.6 of this.
+    """
+    return 6 * key_bytes + 128 * keys
 
 
 class _Section:
@@ -63,6 +74,12 @@ class KeyCount:
         self._counts: list[int] = [0]
         self._large_blocks: dict[bytes, None] = {}
         self.total = 0
+        self.key_bytes = 0
+
+    @property
+    def headroom_bytes(self) -> int:
+        """What the volume must keep free, because nobody can refuse the end of a lease."""
+        return headroom_for(self.total, self.key_bytes)
 
     def add(self, key: bytes) -> None:
         index = bisect_right(self._boundaries, key) - 1
@@ -83,6 +100,7 @@ class KeyCount:
         section.total += change
         section.is_saved = False
         self.total += change
+        self.key_bytes += change * len(key)
 
     def _blocks_of(self, section: int) -> tuple[int, int]:
         """Return the index of a section's first block, and the index after its last one."""
@@ -167,7 +185,9 @@ class KeyCount:
     def rebuild(self, reader: Reader) -> None:
         """Count all keys with a scan of a store that has no saved counts."""
         boundaries, counts = [b""], [0]
+        self.key_bytes = 0
         for key in reader.scan_keys(KV, KV_END):
+            self.key_bytes += len(key) - 1
             if counts[-1] == BLOCK_KEYS_SPLIT:
                 boundaries.append(key[1:])
                 counts.append(0)
@@ -196,6 +216,10 @@ class KeyCount:
                 self._save_section(index, revision, rows)
         return rows
 
+    def row_of_bytes(self, revision: int) -> dict[bytes, bytes | None]:
+        """Return the row that is written with `rows_to_save`."""
+        return {KEY_BYTES_KEY: _KEY_BYTES.pack(revision, self.key_bytes)}
+
     def _save_section(self, index: int, revision: int, rows: dict[bytes, bytes | None]) -> None:
         """Add the row of a section to `rows`. A large section is replaced by several."""
         first, end = self._blocks_of(index)
@@ -218,6 +242,7 @@ class KeyCount:
             self.rebuild(reader)
             return 0
         revision = self.load(reader.scan(COUNTS_KEY, COUNTS_END))
+        sized_at, self.key_bytes = _KEY_BYTES.unpack(reader.get(KEY_BYTES_KEY) or bytes(_KEY_BYTES.size))
         for _, record in reader.scan(log_key(revision + 1, 0), LOG_END):
             version = trailer(record)
             if version.kind != PUT:
@@ -225,6 +250,8 @@ class KeyCount:
             elif not version.previous_main:
                 self.add(record_key(record))
         self.split_large_blocks(reader)
+        if sized_at != revision:
+            self.key_bytes = _key_bytes(reader)
         return revision
 
     def load(self, rows: Iterable[tuple[bytes, bytes]]) -> int:
@@ -258,6 +285,7 @@ class KeyCount:
             walked = _walk(reader, self._boundaries[index], end)
             assert walked == count, f"block {index} has {walked} keys, not {count}"
         assert self.total == sum(self._counts), "the total is the sum"
+        assert self.key_bytes == _key_bytes(reader), "the bytes are those of the live keys"
         for index, section in enumerate(self._sections):
             first, after = self._blocks_of(index)
             assert self._boundaries[first] == self._section_starts[index], "a section starts at a boundary"
@@ -300,3 +328,7 @@ def _joined(boundaries: list[bytes], counts: list[int]) -> tuple[list[bytes], li
 
 def _walk(reader: Reader, start: bytes, end: bytes | None) -> int:
     return sum(1 for _ in reader.scan_keys(*kv_bounds(start, end)))
+
+
+def _key_bytes(reader: Reader) -> int:
+    return sum(len(key) - 1 for key in reader.scan_keys(KV, KV_END))

@@ -37,6 +37,7 @@ from storage.hash import hash_kv_response_slices, hash_response_slices
 from storage.leases import lease_record
 from storage.mvcc.apply import Result
 from storage.mvcc.changes import changes_slices
+from storage.mvcc.key_count import headroom_for
 from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
 from storage.mvcc.records import (
@@ -57,8 +58,6 @@ from storage.mvcc.txn import is_serializable
 from storage.mvcc.values import record_bytes
 from storage.v2.reads import v2_response_slices
 
-DELETED_ROWS_BYTES: Final = 64
-"""On the disk, the rows of a deletion take about so much besides the key."""
 _ANY_COMPACTION: Final = 1 << 62
 NO_COMPACTION: Final = -2
 """Below the compacted revision of a new store, which is -1."""
@@ -116,7 +115,7 @@ def copied_bytes_slices(
 ) -> Slices:
     """Add up the pairs of `copied_keys`, without their keys.
 
-    Refuse the command if one of `long_keys` would be new, or if its deletions would write more than `room_bytes`.
+    Refuse the command if one of `long_keys` would be new, or if its deletions need more headroom than `room_bytes`.
     """
     for key in long_keys:
         if engine.get(KV + key) is None:
@@ -130,7 +129,7 @@ def copied_bytes_slices(
             yield None
     for key, range_end in deleted_ranges:
         for row_key in engine.scan_keys(*kv_bounds(*request_bounds(key, range_end))):
-            room_bytes -= 3 * len(row_key) + DELETED_ROWS_BYTES  # of its four rows, two are neighbours and share it
+            room_bytes -= headroom_for(1, len(row_key) - 1)
             if room_bytes < 0:
                 raise ClientError(ErrorCode.NO_SPACE)
             if budget.is_spent_by(row_key):

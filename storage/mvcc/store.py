@@ -345,7 +345,7 @@ class MvccStore(CommandHandlers):
 
     def _rows_of_counts(self) -> dict[bytes, bytes | None]:
         self._counts_revision = self.revision
-        return self._writer.keys.rows_to_save(self.revision)
+        return self.keys.rows_to_save(self.revision) | self.keys.row_of_bytes(self.revision)
 
     def check_invariants(self) -> None:
         """Assert the invariants that hold between entries."""

@@ -299,6 +299,23 @@ def test_alarm_of_a_full_volume_ends_by_itself_after_a_compaction(tmp_path: Path
             client.put("again", "served")
 
 
+def test_puts_leave_the_room_for_the_end_of_their_lease_and_its_compaction(tmp_path: Path) -> None:
+    with (
+        closing(SmallDisk(tmp_path / "small", "128m")) as disk,
+        running(Cluster(tmp_path / "node", 1, storage=SMALL_FILES)) as cluster,
+    ):
+        launcher = cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
+        cluster.await_serving("n1")
+        with cluster.client() as client:
+            lease = client.lease_grant(3600).id
+            with suppress(NoSpace):
+                while True:
+                    client.txn().then(*[Put(os.urandom(2000), "", lease=lease) for _ in range(100)]).commit()
+            client.compact(client.lease_revoke(lease), physical=True)
+            client.defragment()
+        assert "actor_died" not in launcher.log
+
+
 def test_deletion_that_does_not_fit_into_the_volume_is_refused(tmp_path: Path) -> None:
     with (
         closing(SmallDisk(tmp_path / "small", "64m")) as disk,
@@ -307,8 +324,9 @@ def test_deletion_that_does_not_fit_into_the_volume_is_refused(tmp_path: Path) -
         cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
         cluster.await_serving("n1")
         with cluster.client() as client:
-            for number in range(60):
+            for number in range(20):
                 client.txn().then(*[Put(b"fill/%d/" % number + os.urandom(2000), "") for _ in range(100)]).commit()
+            (disk.path / "filler").write_bytes(bytes(disk.free_bytes() - (16 << 20)))
             with pytest.raises(NoSpace):
                 client.delete_prefix("fill/")
             with pytest.raises(NoSpace):

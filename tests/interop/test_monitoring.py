@@ -27,7 +27,7 @@ CASES = [
     ("NoLeader", "etcd_server_has_leader=1", "etcd_server_has_leader=0"),
     ("Alarm", "etcd_debugging_server_alarms=0", "etcd_debugging_server_alarms=1"),
     ("StoreFills", *(f"etcd_mvcc_db_total_size_in_bytes=9 etcd_server_quota_backend_bytes={n}" for n in (0, 10))),
-    ("DiskFills", *(f"actd_disk_size_bytes=10 actd_disk_free_bytes={n}" for n in (2, 1))),
+    ("DiskFills", *(f"actd_disk_size_bytes=10 actd_disk_free_bytes=2 actd_disk_headroom_bytes={n}" for n in (0, 1))),
     ("BackupBehind", "actd_backup_lag_seconds=90 actd_backup_interval_seconds=60", "actd_backup_lag_seconds=90"),
     ("LargeDeletion", *(f"actd_large_deletion_timestamp_seconds={n}" for n in (1, 6000))),
     ("BackupStopped", "actd_backup_info=1 actd_backup_lag_seconds=0", "actd_backup_info=1"),

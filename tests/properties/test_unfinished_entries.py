@@ -15,7 +15,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId
 from protocol.v2 import V2Action, V2Command
 from storage.leases import lease_record
-from storage.mvcc.records import COUNTS_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
+from storage.mvcc.records import COUNTS_KEY, KEY_BYTES_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
 from storage.mvcc.undo import undo_unfinished_entry
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -89,6 +89,7 @@ class Store:
         self.driver.finish_compaction()
         rows = self.rows()
         rows.pop(COUNTS_KEY, None)
+        rows.pop(KEY_BYTES_KEY, None)
         return rows, unpack_state(rows.pop(STATE_KEY))._replace(size=0)
 
 

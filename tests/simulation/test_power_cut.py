@@ -25,7 +25,7 @@ from protocol.messages.peer import OfferSnapshot
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, LeaseId, MemberId, Millis, StoreId, Term
-from storage.mvcc.records import COUNTS_KEY
+from storage.mvcc.records import COUNTS_KEY, KEY_BYTES_KEY
 from storage.mvcc.store import MvccStore
 from testing.simulator.runs.failures import PowerCut
 from testing.simulator.storage.faulty_disk import FaultyDisk
@@ -315,7 +315,7 @@ class BusyEngine(SimEngine):
 
     def rows(self) -> dict[bytes, bytes]:
         """Return all rows except the saved key counts, which depend on the time of a flush."""
-        return {key: value for key, value in self.scan(b"", b"\xff") if key != COUNTS_KEY}
+        return {key: value for key, value in self.scan(b"", b"\xff") if key not in (COUNTS_KEY, KEY_BYTES_KEY)}
 
 
 def long_entries() -> list[Entry]:

@@ -1,6 +1,6 @@
 """Commands that only the store can judge: a put with `ignore_value` stores a value that its request does not have, a
-key above `limits.max_key_bytes` is allowed if it exists already, and the deletion of a range writes rows for each key.
-If those did not fit into the volume, each member would fail at that entry at each start.
+key above `limits.max_key_bytes` is allowed if it exists already, and the deletion of a range may not fit into a
+volume whose headroom another program has taken.
 
 They wait before the log and go one at a time: a read of their keys, then the command. Reads in parallel would all see
 the store before the first command. Copies that fit into the quota even with the largest values do not wait.
@@ -21,7 +21,6 @@ from config.cluster import LimitsConfig
 from protocol.commands import ReadKind
 from storage.spool import whole
 
-DELETED_PER_STORED_BYTE_MAX: Final = 4
 ROOM_BYTES_MIN: Final = 1 << 20
 """A small deletion is never refused, because nothing else makes room."""
 _READ: Final = linearizable(ReadKind.COPIED_BYTES)
@@ -58,12 +57,11 @@ class Lookups:
         return [key for key in lookup.long_keys if len(key) > self._limits.max_key_bytes]
 
     def _room_bytes(self) -> int:
-        """The other half is for the files that RocksDB merges."""
-        return max(self._quota.free_bytes() // 2, ROOM_BYTES_MIN)
+        return max(self._quota.free_bytes(), ROOM_BYTES_MIN)
 
     def _can_skip(self, call: Call, lookup: Lookup) -> bool:
         copied_bytes_max = len(lookup.copied_keys) * self._limits.max_request_bytes
-        if lookup.deleted_ranges and DELETED_PER_STORED_BYTE_MAX * self._quota.used_bytes > self._room_bytes():
+        if lookup.deleted_ranges and self._quota.headroom_bytes > self._room_bytes():
             return False
         return not self._too_long(lookup) and self._quota.promise(call, copied_bytes_max)
 

@@ -36,7 +36,7 @@ class Quota:
         """`quota_bytes` is 0 if there is no quota."""
         self.is_raised = False
         """Whether the alarm NOSPACE is raised for this member."""
-        self.spare_bytes: Callable[[], int] = lambda: UNLIMITED_BYTES
+        self.spare_bytes: Callable[[int], int] = lambda _headroom_bytes: UNLIMITED_BYTES
         self.free_bytes: Callable[[], int] = lambda: UNLIMITED_BYTES
         """Both as in `Volumes`; set by the process."""
         self._member = member
@@ -50,6 +50,7 @@ class Quota:
 
         Not what was proposed: while nothing is applied no report comes, and refused puts would add up to an alarm.
         """
+        self.headroom_bytes = 0
         self._reported = Index(0)
         self._is_needed = self._is_always_needed = False
         """Whether the volume counts."""
@@ -82,7 +83,7 @@ class Quota:
         return self._quota_bytes - self.used_bytes > margin_bytes and (not is_full or self._spared_looks > SPARED_LOOKS)
 
     def _measure_volume(self) -> int:
-        spare_bytes = self.spare_bytes()
+        spare_bytes = self.spare_bytes(self.headroom_bytes)
         self._limit_bytes = min(
             self._quota_bytes, self.used_bytes + spare_bytes if self._is_needed else UNLIMITED_BYTES
         )
@@ -112,6 +113,7 @@ class Quota:
 
     def on_progressed(self, message: StoreProgressed, voters: list[MemberId]) -> None:
         self.used_bytes, self._reported = message.logical_bytes, message.applied
+        self.headroom_bytes = message.headroom_bytes
         self.is_raised = (rpc.NOSPACE, self._member) in message.alarms
         is_voter = self._member in voters
         self._is_needed = self._is_always_needed = is_voter and len(voters) < 3
@@ -136,7 +138,8 @@ class Quota:
             self._is_raising = True
             if self._limit_bytes < self._quota_bytes:
                 remedy = "compact and defragment, or make room; then disarm the alarm NOSPACE"
-                self._calls.scheduler.effects.append(Log("error", "volume_nearly_full", {"remedy": remedy}))
+                log = Log("error", "volume_nearly_full", {"headroom_bytes": self.headroom_bytes, "remedy": remedy})
+                self._calls.scheduler.effects.append(log)
             self._raise_alarm(rpc.NOSPACE, self._member, self._on_raised)
 
     def _on_raised(self, _code: int, _body: bytes) -> None:

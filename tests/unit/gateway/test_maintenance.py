@@ -117,7 +117,7 @@ def test_member_with_room_disarms_nospace_unless_another_member_has_it(
 ) -> None:
     gateway = make_core(quota_bytes=QUOTA, auto_disarm_nospace=is_on)
     lead(gateway, 1, ME)
-    gateway.quota.spare_bytes = lambda: spare_bytes
+    gateway.quota.spare_bytes = lambda _: spare_bytes
     stands(gateway, size, alarm)
     with patch.object(gateway, "propose") as propose:
         gateway.wake(Millis(1000))
@@ -141,7 +141,7 @@ def test_leader_with_room_disarms_nospace_of_a_member_that_is_down(silent: tuple
 
 def test_full_volume_counts_until_the_quorum_has_not_needed_it_for_a_while() -> None:
     quota = make_core().quota
-    quota.spare_bytes = lambda: 0
+    quota.spare_bytes = lambda _: 0
     for _ in range(2):
         quota.on_needed(VolumeNeeded())
         assert [quota.look_for_room() for _ in range(SPARED_LOOKS + 1)] == [False] * SPARED_LOOKS + [True]
@@ -150,7 +150,7 @@ def test_full_volume_counts_until_the_quorum_has_not_needed_it_for_a_while() -> 
 def test_full_volume_raises_the_alarm_without_a_request() -> None:
     gateway = make_core()
     lead(gateway, 1)
-    gateway.quota.spare_bytes = lambda: -1
+    gateway.quota.spare_bytes = lambda _: -1
     stands(gateway, 100)
     assert proposed(only_turn(gateway)) == [(CommandKind.AS_NODE, RAISE)]
 
@@ -159,9 +159,9 @@ def test_full_volume_raises_the_alarm_without_a_request() -> None:
 def test_put_raises_the_alarm_only_if_the_volume_is_still_too_full(spare_bytes: int, kind: CommandKind) -> None:
     gateway = make_core()
     lead(gateway, 1)
-    gateway.quota.spare_bytes = lambda: 1000
+    gateway.quota.spare_bytes = lambda _: 1000
     stands(gateway, 100)
-    gateway.quota.spare_bytes = lambda: spare_bytes
+    gateway.quota.spare_bytes = lambda _: spare_bytes
     ask(gateway, 1, "Put", put(value=bytes(2000)))
     assert proposed(only_turn(gateway))[0].kind == kind
 
@@ -170,7 +170,7 @@ def test_full_volume_of_one_of_three_voters_raises_the_alarm_only_if_raft_needs_
     gateway = make_core()
     lead(gateway, 1)
     gateway.members += (view(MemberId(99), "third"),)
-    gateway.quota.spare_bytes = lambda: -1
+    gateway.quota.spare_bytes = lambda _: -1
     stands(gateway, 100)
     assert [each.message for each in gateway.end_turn(Millis(0))] == [VolumeFilled()]
     tell(gateway, "raft", VolumeNeeded())

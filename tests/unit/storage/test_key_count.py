@@ -232,6 +232,7 @@ def test_open_updates_saved_counts_from_log(tmp_path: Path, saved: str) -> None:
         driver.restart(crash=True)
     assert (driver.store.engine.get(COUNTS_KEY) is None) == (saved == "never")
     assert driver.range(b"\x00", b"\x00", count_only=True).response.count == before == driver.store.keys.total
+    driver.store.keys.check(driver.store.engine)
     driver.store.engine.close()
 
 
@@ -243,3 +244,14 @@ def test_open_splits_a_block_that_has_grown_since_the_counts_were_saved() -> Non
     counts = KeyCount()
     counts.restore(engine)
     assert max(counts._counts) <= BLOCK_KEYS_MAX < counts.total
+
+
+def test_bytes_are_counted_anew_if_an_older_release_has_saved_the_counts() -> None:
+    engine = SimEngine(SimDisk(random.Random(0)), "store")
+    driver = StoreDriver(lambda: engine)
+    driver.store.save_counts()
+    driver.put(b"three")
+    engine.write(driver.store.keys.rows_to_save(driver.store.revision).items())
+    counts = KeyCount()
+    counts.restore(engine)
+    assert counts.key_bytes == 5

@@ -327,6 +327,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_backup_verified_timestamp_seconds": "Unix time of this leader's last successful verification.",
             "actd_backup_verification_failed": "1 if the last verification has found the backup damaged.",
             "actd_disk_free_bytes": "Free space of the file system, by directory of the node.",
+            "actd_disk_headroom_bytes": "Free space that puts cannot use, because deleting the keys takes it.",
             "actd_disk_size_bytes": "Size of the file system, by directory of the node.",
             "actd_exposed_port_info": "Ports that other machines reach. `security` is none, encrypted or mutual.",
         }.items()

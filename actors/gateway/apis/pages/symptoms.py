@@ -58,7 +58,9 @@ class RecentPast:
             status.recent_fsync_s = statistics.median(syncs_s)
 
 
-def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, status: MemberStatus) -> None:
+def read_setup(
+    config: ClusterConfig, node: NodeConfig, data_dir: Path, headroom_bytes: int, status: MemberStatus
+) -> None:
     """Set the fields about a node's settings and disks. This can wait for a disk."""
     status.election_timeout_s = config.raft.election_timeout_ms / 1000
     status.setup = "cluster_file"
@@ -72,7 +74,8 @@ def read_setup(config: ClusterConfig, node: NodeConfig, data_dir: Path, status: 
     for directory in dict.fromkeys(filter(None, (str(data_dir), node.wal_dir))):
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(directory)
-            status.disks += (Disk(directory=directory, free_bytes=usage.free, size_bytes=usage.used + usage.free),)
+            size, kept = usage.used + usage.free, headroom_bytes * (directory == str(data_dir))
+            status.disks += (Disk(directory=directory, free_bytes=usage.free, size_bytes=size, headroom_bytes=kept),)
     with contextlib.suppress(OSError, DiskFailed):
         if not (log := data_dir / WAL_DIR).is_dir() or not any(log.iterdir()) or not data_dir.samefile(os.curdir):
             status.deleted_directory = str(data_dir)
