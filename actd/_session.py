@@ -19,8 +19,10 @@ Invariants:
 
 import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
+from importlib import import_module
 from typing import Any, Final, Protocol
 
 from actd import protobuf
@@ -98,11 +100,19 @@ TIMEOUT_S_MAX: Final = 7 * 86400.0
 """The longest timeout that a server is told."""
 
 
+def _holder_of(certificate: str) -> str:
+    """Name the user of a certificate's file. Python reads one only with this function, which it does not promise."""
+    with suppress(AttributeError, OSError, KeyError):
+        subject = import_module("_ssl")._test_decode_cert(certificate)["subject"]
+        return f"user {dict(field for part in subject for field in part)['commonName']}"
+    return f"the user of {certificate}"
+
+
 class Login:
     """The credentials and the token of one client. Without a user it needs neither."""
 
     def __init__(self, user: str = "", password: str = "", *, certificate: str = "") -> None:
-        self.title = f"user {user}" if user else f"the user of {certificate}" if certificate else "this client"
+        self.title = f"user {user}" if user else _holder_of(certificate) if certificate else "this client"
         self.user = user
         self.token = ""
         self.is_logging_in = False

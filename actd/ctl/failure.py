@@ -4,6 +4,7 @@ import tempfile
 import traceback
 from enum import IntEnum
 
+from actd import NoSpace
 from actd.errors import ActdError, AuthenticationFailed, PermissionDenied, RequestRefused, Unsupported
 
 
@@ -39,6 +40,8 @@ def failure_of(error: Exception) -> Failure:
         return error
     if isinstance(error, AuthenticationFailed):
         return Failure(f"{error}: give a valid --user or --cert", Exit.DENIED)
+    if isinstance(error, NoSpace):
+        return Failure(f"{error}; `actdctl doctor` shows where to make room", Exit.REFUSED)
     if isinstance(error, ActdError):
         if error.outcome_unknown:
             return Failure(f"{error}; the change may still take effect", Exit.UNKNOWN)

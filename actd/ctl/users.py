@@ -43,6 +43,8 @@ def _range(key: str, end: str | None, *, is_prefix: bool, is_open: bool) -> tupl
     first = os.fsencode(key)
     if is_prefix + is_open + (end is not None) > 1 or (end is not None and os.fsencode(end) <= first):
         raise Failure("give only one of --prefix, --from-key, and an --end that is after KEY", Exit.USAGE)
+    if not first and not is_prefix:
+        raise Failure("KEY is empty; for all keys, give it with --prefix", Exit.USAGE)
     return prefix_range(first) if is_prefix else (first, FROM_KEY if is_open else os.fsencode(end or ""))
 
 
@@ -160,6 +162,14 @@ def revoke_permission(
     """Take a permission from a role."""
     with connection.client() as client:
         client.auth.role_revoke(name, *_range(key, end, is_prefix=prefix, is_open=from_key))
+
+
+@auth.command()
+@with_connection
+def status(connection: Connection) -> None:
+    """Show whether it is enabled."""
+    with connection.client() as client:
+        print_line("enabled" if client.auth.status().enabled else "disabled")
 
 
 @auth.command()

@@ -624,7 +624,8 @@ class PeerTls:
                 self._logged_at.clear()
             self._logged_at[direction + other] = now
         event = "peer_tls_refused" if direction == "in" else "peer_tls_failed"
-        self._log.warning(event, peer=other, reason=reason, detail=detail)
+        log = self._log.info if reason == "gone" else self._log.warning  # if that lasts, raft logs `member_down`
+        log(event, peer=other, reason=reason, detail=detail)
 
 
 def _tell_refusal(secured: TlsSocket, connection: socket.socket) -> None:

@@ -307,7 +307,7 @@ def test_puts_leave_the_room_for_the_end_of_their_lease_and_its_compaction(tmp_p
         launcher = cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)
         cluster.await_serving("n1")
         with cluster.client() as client:
-            lease = client.lease_grant(3600).id
+            lease = client.lease_grant(3600).lease
             with suppress(NoSpace):
                 while True:
                     client.txn().then(*[Put(os.urandom(2000), "", lease=lease) for _ in range(100)]).commit()
