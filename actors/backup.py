@@ -290,22 +290,25 @@ class BackupActor:
         """Show that this member reaches the leader's files, and no older copy of them; and that it can write there."""
         pause_ms, late_at = self._pace.log_ms, self._now + self._config.interval_ms + self._pace.upload_ms
         while self._stop_at is None:
-            if (yield from self._attempt("check", _call(partial(self._see, is_late=self._now >= late_at)))):
+            if (yield from self._attempt("check", self._see(is_late=self._now >= late_at))):
                 return
             yield max(pause_ms, 0 if self._failures else min(self._config.interval_ms, late_at - self._now))
             pause_ms = min(2 * pause_ms, self._pace.tidy_ms)
 
-    def _see(self, *, is_late: bool) -> bool:
-        history = self._history(self._list())
+    def _see(self, *, is_late: bool) -> Task[bool]:
+        history = self._history((yield self._list))
         if not history.files:
             raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
-        is_current = history.end.revision >= self._revision_to_see
+        is_current = history.end.revision >= self._revision_to_see and history.end.term >= self._term
         if is_late and not is_current:
+            read = yield from self._read(NOWHERE)
+            if read.has_leader and read.generation == self._generation.began_ms:  # else nobody could have written them
+                yield partial(self._archive.write_note, self._generation, "late", history.end.index + 1)
             raise ArchiveError(
-                f"the files at this member's URL lack revision {self._revision_to_see}. Unless the leader is late too, "
-                "it writes to another place"
+                f"the files at this member's URL lack revision {self._revision_to_see} or term {self._term}. Unless "
+                "the leader is late too, it writes to another place"
             )
-        self._archive.write_note(self._generation, "seen", self._member)
+        yield partial(self._archive.write_note, self._generation, "seen", self._member)
         return is_current
 
     # --- the log ---------------------------------------------------------------------------------
@@ -335,7 +338,7 @@ class BackupActor:
             if read.is_cut:
                 self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
-                note = partial(self._archive.write_note, self._generation, "cut", last.index)
+                note = partial(self._archive.write_note, self._generation, "cut", last.index, may_be_old=True)
                 while not (yield from self._attempt("log", _call(note))):
                     yield self._pace.log_ms
             self._has_matched = True
@@ -487,7 +490,7 @@ class BackupActor:
             if not history.files:
                 self._on_vanished()
             # The next leader may have the old recipients again, and must not trust a log that is for these.
-            ask = partial(self._archive.write_note, self._generation, "wanted", self._unix_ms)
+            ask = partial(self._archive.write_note, self._generation, "wanted", self._unix_ms, may_be_old=True)
             is_rekeyed = bool(history.copies) and history.recipients != self._archive.recipients
             while is_rekeyed and not (yield from self._attempt("log", _call(ask))):
                 yield self._pace.log_ms
@@ -523,7 +526,7 @@ class BackupActor:
         """Bring the notes of a generation up to date."""
         about = self._about
         if self._member not in [note.number for note in history.notes("seen")]:
-            self._archive.write_note(history.generation, "seen", self._member)
+            self._archive.write_note(history.generation, "seen", self._member, may_be_old=True)
         if history.about != about and not history.unread_about:
             self._archive.write_about(history, about)
         self._noted_voters = about.voters, about.peer_urls
@@ -636,11 +639,11 @@ class BackupActor:
 
     def _look(self) -> Task[Catalog]:
         """List the archive, and believe it rather than what was written: somebody may have deleted files."""
-        written, began = self._end.index, self._now
+        written, restorable, began = self._end.index, self._restorable.index, self._now
         catalog: Catalog = yield self._list
         self._quiet_since, self._listed_at, self._listing_ms = self._now, self._now, self._now - began
         history = self._history(catalog)
-        if self._spans and max((span.last.index for span in history.spans), default=0) < self._spans[-1].last.index:
+        if max((span.last.index for span in history.spans), default=0) < restorable:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
         if (yield from self._look_for_clone(history.ends)):

@@ -35,6 +35,8 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd as zstd
 
+NoteKind = Literal["seen", "wanted", "damaged", "cut", "late"]
+
 PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10
 """The end of a table file of RocksDB has its properties, with the random id of the session that has written it."""
@@ -227,9 +229,9 @@ class Archive:
         for number in range(last + 1, last + 1 + ABOUT_COPIES):
             self._put(f"{history.generation.folder}/about/{number}", about.model_dump_json().encode(), names.MANIFEST)
 
-    def write_note(self, generation: Generation, kind: Literal["seen", "wanted", "damaged", "cut"], number: int) -> str:
-        """Write a note without content, and return its name."""
-        return self._put(f"{generation.folder}/{kind}/{number}", NOTE, names.MANIFEST)
+    def write_note(self, generation: Generation, kind: NoteKind, number: int, *, may_be_old: bool = False) -> str:
+        """Write a note without content, and return its name. Its news is its time, unless it `may_be_old`."""
+        return self._put(f"{generation.folder}/{kind}/{number}", NOTE, names.MANIFEST, may_be_old=may_be_old)
 
     def move_note(self, generation: Generation, old: int, new: int) -> None:
         """Write a note `seen` with the number `new`, and delete the one with `old`, if there is one."""
@@ -371,13 +373,13 @@ class Archive:
             return self._put(stem, pyrage.encrypt(data, self._recipients), names.ENCRYPTED)
         return self._put(stem, data, names.PLAIN)
 
-    def _put(self, stem: str, data: bytes, suffix: str) -> str:
+    def _put(self, stem: str, data: bytes, suffix: str, *, may_be_old: bool = True) -> str:
         name = names.sealed(stem, data, suffix)
         try:
             self._bucket.put(name, data)
         except BucketFailed:
-            # An earlier attempt can have arrived, and some buckets refuse to overwrite. A note's news is its time.
-            if suffix == names.MANIFEST or self._fetch(name) != data:
+            # An earlier attempt can have arrived, and some buckets refuse to overwrite.
+            if not may_be_old or self._fetch(name) != data:
                 raise
         self.damaged.pop(name, None)
         self._intact.add(name)
@@ -461,7 +463,8 @@ class Archive:
         try:
             for piece in self.decode(log.name, data, FILE_BYTES_MAX, is_encrypted=part.name.endswith(names.ENCRYPTED)):
                 rows.feed(piece)
-            for index in range(part.first, part.first + count) if rows.read_array_header() == count else ():
+            is_counted = rows.read_array_header() == count <= names.FILE_ENTRIES_MAX
+            for index in range(part.first, part.first + count) if is_counted else ():
                 if rows.read_array_header() != len(Entry._fields):
                     break
                 entry = Entry(rows.unpack(), rows.unpack(), rows.unpack(), rows.unpack())

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
-from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, parse
+from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, NEXT_FORMAT_DIR, PROBE, parse
 from config.backup import url_problem
 from protocol.errors import ConfigError, DiskFailed, NodeError
 from protocol.files import publish
@@ -41,6 +41,7 @@ PAGE_BYTES: Final = 500_000
 PATH_BYTES: Final = 2000
 """In a directory each file takes a round trip, which counts as so many bytes."""
 REASON_CHARACTERS_MAX: Final = 400
+ODD_NAME: Final = "; no listing works until that object is deleted"
 _QUOTED_FILE: Final = re.compile(r"(?<=invalid type: string)(?!.*\$GOOGLE_SERVICE_ACCOUNT_KEY).*|(?<=file from )\{.*")
 """Credentials that were encoded twice, or given as a path, are quoted whole. Those from that variable are masked."""
 _SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")
@@ -136,11 +137,11 @@ def _failing(place: object, *, passes: type[Exception] | tuple[type[Exception], 
     except passes:
         raise
     except Exception as error:  # noqa: BLE001 - obstore's have no common base, and a dump after their first paragraph
-        reason = _masked(" ".join(str(error).partition("\n\n")[0].split()))
+        reason = _masked(" ".join(str(error).partition("\n\n")[0].replace('\r"', '\\r"').split()))
         reason = _QUOTED_FILE.sub("", _SECRETS.sub("", reason))[:REASON_CHARACTERS_MAX]
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
-        if "empty path segment" in reason:
-            reason += "; no listing works until that object is deleted"
+        if "empty path segment" in reason or "illegal character" in reason:
+            reason += ODD_NAME
         raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from None
 
 
@@ -200,14 +201,29 @@ class ObjectStore:
             self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
 
     def list(self, prefix: str) -> dict[str, Stored]:
-        files = self._list(prefix)
+        try:
+            files = self._list(prefix)
+        except BucketFailed as error:
+            if prefix or not str(error).endswith(ODD_NAME):
+                raise
+            files = self._list(FORMAT_DIR) | self._list(NEXT_FORMAT_DIR)  # what lies beside them does not matter
         if not files and self._probes and prefix in ("", FORMAT_DIR):
-            self.put(f"{FORMAT_DIR}/probe", b"")
+            self.put(PROBE, b"")
             if not (files := self._list(prefix)):
                 raise BucketFailed(f"{self._url}: does not list what was written to it, so it may be a web page")
         return files
 
     def _list(self, prefix: str) -> dict[str, Stored]:
+        """A web page in place of a later page looks like the end, so a long listing must show its last files again."""
+        files, known = self._list_after(prefix, None), 0
+        while len(files) - known > PAGE_FILES // 2:
+            known = len(files)
+            if not (last := self._list_after(prefix, sorted(files)[-PAGE_FILES // 10])):
+                raise BucketFailed(f"{self._url}: does not list its last files again, so it may be a web page")
+            files |= last
+        return files
+
+    def _list_after(self, prefix: str, name: str | None) -> dict[str, Stored]:
         """No page can be asked for twice, so beside a late one the listing begins again, up to `RETRIES_MAX` times."""
         files: dict[str, Stored] = {}
         begun: list[Iterator[Any]] = []
@@ -216,7 +232,7 @@ class ObjectStore:
             if idle:
                 pages = idle.pop()
             else:
-                begun.append(pages := iter(self._store.list(prefix or None, chunk_size=PAGE_FILES)))
+                begun.append(pages := iter(self._store.list(prefix or None, offset=name, chunk_size=PAGE_FILES)))
             return pages, next(pages, None)
 
         with _failing(self._url):

@@ -398,6 +398,8 @@ class History:
         """Raise `ArchiveError` if a member may have written later moments to another place."""
         if self.unread_about:
             raise self.refusal(self.end, f"{self.unread_about}, so it is unknown who else has written")
+        if any(note.number > self.end.index for note in self.notes("late")):
+            raise self.refusal(self.end, "a member has had later entries, which its leader may have written elsewhere")
         seen = {note.number for note in self.notes("seen")}
         unseen = [f"{voter:x}" for voter in (self.about.voters if self.about else ()) if voter not in seen]
         if unseen:

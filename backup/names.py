@@ -12,6 +12,9 @@ import google_crc32c
 from storage.mvcc.records import StoreState
 
 FORMAT_DIR: Final = "v1"
+NEXT_FORMAT_DIR: Final = "v2"
+PROBE: Final = f"{FORMAT_DIR}/probe"
+FOUNDING: Final = f"{FORMAT_DIR}/founding-"
 PLAIN: Final = ".zst"
 ENCRYPTED: Final = ".zst.age"
 MANIFEST: Final = ".json"
@@ -20,6 +23,8 @@ MERGED: Final = (".1.zip", ".2.zip")
 
 FILE_BYTES_MAX: Final = 128 << 20
 """Limit of any file, also unpacked. A log file ends at the first point after 4 MiB, and an entry has 33 MiB at most."""
+FILE_ENTRIES_MAX: Final = 500_000
+"""Limit of a log file. In memory, an entry takes twenty times the bytes of the smallest one."""
 
 BEGIN_MAX: Final = 10**17
 """A restore begins below this revision and term, so that the 18 digits of a name do for all later ones."""
@@ -29,12 +34,12 @@ _TIME: Final = "([0-9]{1,14})"
 _POINT: Final = rf"{_NUMBER}-t{_NUMBER}-r{_NUMBER}-{_TIME}(?:d{_NUMBER})?"
 _NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}})/(.*)-{_NUMBER}-[0-9a-f]{{8}}(\..*)")
 FOLDER: Final = re.compile(
-    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|cut))?)?"
+    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|cut|late))?)?"
 )
 _LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
 _COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
 _PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")
-_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|cut)/([0-9]{1,20})")
+_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|cut|late)/([0-9]{1,20})")
 
 
 class Point(NamedTuple):
@@ -105,7 +110,8 @@ class Note(NamedTuple):
 
     Of the kind `about` the highest number counts. `seen` has the id of a member that has found the generation at its
     URL, `wanted` asks for a full copy, and `damaged` does so after a verification has failed.
-    `cut` has the index after a gap in the log: an end before that is not the cluster's.
+    `cut` has the index after a gap in the log: an end before that is not the cluster's. `late` has an entry for
+    which a follower has waited in vain, so the leader may write to another place.
     """
 
     name: str

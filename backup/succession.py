@@ -14,9 +14,9 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from backup.archive import Archive
-from backup.bucket import BucketFailed
+from backup.bucket import Bucket, BucketFailed
 from backup.catalog import ArchiveError, Catalog, History, Target
-from backup.names import Generation
+from backup.names import FORMAT_DIR, FOUNDING, Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, may_be_same
 from protocol.types import Index
 
@@ -24,6 +24,8 @@ BEAT_MS: Final = 5000
 BEAT_NAMES: Final = 16
 """Beats are the notes up to this number, which no member has. On a mount they take the names in turn."""
 SILENT_BEATS: Final = 3
+FOUNDING_MS: Final = 30_000
+"""A founder has uploaded data within this time after its claim."""
 
 
 def _latest(archive: Archive, cluster: int, asked: Collection[str]) -> tuple[History, dict[str, int]]:
@@ -93,6 +95,14 @@ def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: C
     claim = Claim(archive, history, number)
     claim.renew()  # a beat overwrites too, so a bucket that refuses this has shown no silence
     return claim if _latest(archive, cluster, asked)[1] | {claim.note: 0} == before | {claim.note: 0} else None
+
+
+def claim_founding(bucket: Bucket) -> bool:
+    """Note that this node founds a cluster at an empty URL; return False if another has just done the same."""
+    own = f"{FOUNDING}{random.SystemRandom().getrandbits(62)}"
+    bucket.put(own, b"")
+    claims = {name: each.unix_ms for name, each in bucket.list(FORMAT_DIR).items() if name.startswith(FOUNDING)}
+    return own in claims and sum(abs(claims[own] - unix_ms) < FOUNDING_MS for unix_ms in claims.values()) == 1
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
 from backup.archive import clusters_of
 from backup.bucket import BucketFailed, open_bucket
+from backup.names import FORMAT_DIR, PROBE
 from commands.backup import END, Chosen, Identities, Source, To
 from commands.command import Command
 from commands.node import resolve
@@ -104,9 +105,11 @@ def history_flags(history: str) -> dict[str, str]:
 def check_unused(backup_url: str, remedy: str = "--restore that URL, or give another one") -> None:
     """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
     try:
-        clusters = clusters_of(open_bucket(backup_url, probes=True, must_exist=True))
+        bucket = open_bucket(backup_url, probes=True, must_exist=True)
+        if not (clusters := clusters_of(bucket)) and PROBE not in bucket.list(FORMAT_DIR):
+            bucket.put(PROBE, b"")
     except BucketFailed as error:
-        raise ConfigError(f"--backup-url cannot be listed, so it may have a cluster: {error}") from error
+        raise ConfigError(f"--backup-url cannot be listed or written: {error}") from error
     if clusters:
         raise ConfigError(f"{backup_url} has the backup of a cluster; {remedy}")
 

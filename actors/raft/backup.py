@@ -11,6 +11,7 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
+from backup.names import FILE_ENTRIES_MAX
 from protocol.documents.status import BackupProgress
 from protocol.entries import highest_time, time_of
 from protocol.messages.lifecycle import StopActor
@@ -85,8 +86,8 @@ class BackupFeed:
         """Indexes that the backup lacks, each with the time since which it does."""
         self._is_check = False
         """The running actor only checks."""
-        self._checked = 0
-        """The generation of the last check."""
+        self._checked = self._checked_term = 0
+        """The generation and the term of the last check. Each leader can write to another place."""
         self._check_at = Millis(0)
         self._behind: dict[MemberId, tuple[Millis, Millis]] = {}
         """The first and the last time of the present or last stretch in which a voter's applier was behind."""
@@ -128,9 +129,10 @@ class BackupFeed:
                 self._actor.emit(Send(BACKUP, StopActor()))
             return
         if term is None:
-            if generation and (generation != self._checked or now >= self._check_at):
-                self._checked = generation
-                self._spawn(now, {"check": generation, "revision": self.points[-1][2]})
+            point = self.points[-1]
+            if generation and (generation != self._checked or point[1] != self._checked_term or now >= self._check_at):
+                self._checked, self._checked_term = generation, point[1]
+                self._spawn(now, {"check": generation, "term": point[1], "revision": point[2]})
         elif term == self.points[-1][1] and now >= self._spawn_at:
             self._spawn(now, {})
 
@@ -222,7 +224,7 @@ class BackupFeed:
             found = {"is_cut": True, "end": self.points[-1]}
         elif _contradicts(log, message.after):
             found = {"is_foreign": True}
-        elif end and log.bytes_between(after, Index(end[0])) > POINT_DISTANCE_BYTES_MAX:
+        elif end and _is_too_much(log, after, Index(end[0])):
             found = {"is_cut": True, "end": self.points[-1]}
         elif end:
             entries = log.slice(Index(after + 1), end[0] - after, READ_BYTES_MAX)
@@ -242,6 +244,7 @@ class BackupFeed:
             is_sure=is_sure,
             skipped=self.skipped,
             is_finishing=self.is_finishing,
+            has_leader=core.leader != NO_MEMBER,
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
 
@@ -266,6 +269,11 @@ class BackupFeed:
                 awaited.popleft()
             lag_s = (core.now - awaited[0][1]) // 1000 if awaited else 0
         self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | {"lag_s": lag_s})
+
+
+def _is_too_much(log: RaftLog, after: Index, last: Index) -> bool:
+    """Whether one file cannot have these entries, beside those that the actor holds back."""
+    return log.bytes_between(after, last) > POINT_DISTANCE_BYTES_MAX or last - after > FILE_ENTRIES_MAX // 2
 
 
 def _may_have_files(configuration: Configuration) -> bool:

@@ -1,5 +1,6 @@
 """What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
+import random
 import time
 import uuid
 from collections.abc import Callable
@@ -31,21 +32,29 @@ NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 KEEP_DATA: Final = "if this data is surely the latest, start the node once without restore_at_start"
 
 
-def reason_not_to_found(config: BackupConfig, cluster: ClusterId, *, can_be_repeated: bool = False) -> str:
+def reason_not_to_found(
+    config: BackupConfig, cluster: ClusterId, *, can_be_repeated: bool = False, is_alone: bool = False
+) -> str:
     """Return why the node must not found `cluster`; "" if the backup has no cluster at all. Call it in a child process.
 
     A bucket that does not answer stops no cluster, not even a new one. But with `restore_at_start` an empty directory
     is normal and says nothing, so the answer is `NOT_CHECKED`. So it is after a short wait if the call
-    `can_be_repeated`: running members may repair the node sooner than a long listing ends.
+    `can_be_repeated`: running members may repair the node sooner than a long listing ends. A founder that `is_alone`
+    can have a second replica, of which only the bucket knows.
 
     Raises:
         StartRefused: it is to restore at its start, and the backup has only other clusters.
     """
     from backup.archive import clusters_of  # only here, because the buckets start threads
+    from backup.succession import FOUNDING_MS, claim_founding
 
     limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None if config.restore_at_start else READ_TIMEOUT_S
     try:
         clusters = _read(config, clusters_of, limit_s)  # a new token changes the id
+        if not clusters and is_alone and config.restore_at_start and not claim_founding(_open(config)):
+            structlog.get_logger().warning("restore_waits", reason="another node is founding a cluster at this URL")
+            time.sleep(random.SystemRandom().uniform(1.1, 1.5) * FOUNDING_MS / 1000)  # each may have seen the other
+            return NOT_CHECKED
     except (NodeError, OSError) as error:
         if can_be_repeated and isinstance(error, TimeoutError):
             return NOT_CHECKED

@@ -54,6 +54,7 @@ class LogRead(LocalMessage):
     is_sure: bool = True
     skipped: int = 0
     is_finishing: bool = False
+    has_leader: bool = True
 
 
 class BeginGeneration(LocalMessage):

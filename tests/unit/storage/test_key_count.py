@@ -179,6 +179,7 @@ def test_counts_in_sections_are_right_after_changes_saves_and_loads(engine: Rock
         rows_max = max(rows_max, len(rows))
         if revision % 2:
             counts = KeyCount(section_blocks_max=4)
+            counts.key_bytes = sum(map(len, live))
             assert counts.load(rows) == revision
         counts.check(engine)
         if revision % 8 == 0:
