@@ -531,6 +531,7 @@ def test_a_fresh_copy_shares_only_the_pieces_of_its_own_failed_attempt() -> None
             raise BucketFailed("refused")
         put(name, data)
 
+    world.seconds(1)  # or the manifest is there already
     world.bucket.put = refuse_manifests
     with pytest.raises(BucketFailed):
         world.copy(is_fresh=True)

@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
 
@@ -428,3 +429,14 @@ def test_stop_makes_a_copy_if_the_last_listing_shows_a_loss() -> None:
     effects = leader.run(9000, StopActor())
     assert any(isinstance(each, Send) and isinstance(each.message, BuildSnapshot) for each in effects)
     assert "backup_left_behind" in [each.event for each in effects if isinstance(each, Log)], "no checkpoint has come"
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_end_is_refused_while_a_follower_misses_the_files_of_its_leader(has_leader: bool) -> None:
+    follower = Leader(GENERATION.began_ms, check=GENERATION.began_ms, term=99)
+    follower.read = follower.read.model_copy(update={"has_leader": has_leader})
+    follower.run(20_000)
+    with pytest.raises(ArchiveError, match="written elsewhere") if has_leader else nullcontext():
+        Archive(follower.bucket).catalog().choose(Target()).check_seen()
+    follower.store.seconds(1)
+    Archive(follower.bucket).catalog().choose(Target()).check_seen()

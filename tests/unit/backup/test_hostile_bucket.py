@@ -29,6 +29,7 @@ from backup import bucket, names
 from backup.archive import JSON_BYTES_MAX, Archive, clusters_of, zstd
 from backup.bucket import Directory, ObjectStore
 from backup.catalog import ArchiveError, Target, point_text
+from backup.succession import claim_founding
 from config.backup import BackupConfig
 from protocol.types import ClusterId
 from testing.simulator.storage.recorder import GENERATION
@@ -296,3 +297,22 @@ def test_listing_begins_again_beside_a_page_that_hangs(monkeypatch: pytest.Monke
     monkeypatch.setattr(store, "_store", SimpleNamespace(list=pages))
     assert list(store.list("v1")) == ["a", "b"]
     ended.set()
+
+
+def test_listing_that_ends_after_its_first_page_is_continued(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, paths = ObjectStore("memory:///"), [f"v1/{number:04}" for number in range(2500)]
+
+    def first_page(_prefix: str, offset: str | None, chunk_size: int) -> Iterator[object]:
+        later = [path for path in paths if path > (offset or "")][:chunk_size]
+        yield [{"path": path, "size": 1, "last_modified": datetime.now(UTC)} for path in later]
+
+    monkeypatch.setattr(store, "_store", SimpleNamespace(list=first_page))
+    assert list(store.list("v1")) == paths
+
+
+def test_only_one_founder_has_a_claim_until_that_is_old(tmp_path: Path) -> None:
+    place = bucket.Directory(tmp_path)
+    assert [claim_founding(place), claim_founding(place)] == [True, False]
+    for name in place.list(names.FORMAT_DIR):
+        os.utime(tmp_path / name, (0, 0))
+    assert claim_founding(place)
