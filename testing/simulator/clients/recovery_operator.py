@@ -62,10 +62,12 @@ def recover(world: TimelineWorld, site: Site) -> Script:
     if isinstance(plan, Restart):
         reached = tuple((member, state.peer_urls) for member, state in states.items())
         _tell(site, UseAddresses(peer_urls=reached, is_restart=True))
-        _tell(site, RecoverCluster(number=number, survivor=plan.survivor, last=plan.last))
-        if len(states) > 1:  # the survivor scrubs its store first
+        order, timeline = RecoverCluster(number=number, survivor=plan.survivor, last=plan.last), site.timeline
+        _tell(site, order)
+        if len(states) > 1:  # the survivor scrubs its store first, which takes long on a slow disk
             yield 0.3
-            _tell(site, RecoverCluster(number=number, survivor=plan.survivor, last=plan.last))
+            _tell(site, order)
+            world.at(world.now_us + world.timeout_us, lambda: _tell(site, order) if site.timeline == timeline else None)
 
 
 def choose(world: TimelineWorld, winner: Site) -> None:
