@@ -20,11 +20,12 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive, KeyMissing
-from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
+from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, Target, start_of
+from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay, finish, store_hash_slices
-from backup.succession import BEAT_MS, BEAT_NAMES
+from backup.succession import BEAT_MS, BEAT_NAMES, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
@@ -138,6 +139,8 @@ class BackupActor:
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._successor = False, 0
+        self._hold = self._checked = 0
+        """raft's present hold, and the last one after which no successor was found."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         is_encrypted = bool(archive.recipients)
@@ -288,22 +291,24 @@ class BackupActor:
 
     def _check(self) -> Task[None]:
         """Show that this member reaches the leader's files, and no older copy of them; and that it can write there."""
-        pause_ms, late_at = self._pace.log_ms, self._now + self._config.interval_ms + self._pace.upload_ms
-        while self._stop_at is None:
-            if (yield from self._attempt("check", self._see(is_late=self._now >= late_at))):
-                return
-            yield max(pause_ms, 0 if self._failures else min(self._config.interval_ms, late_at - self._now))
+        pause_ms, began = self._pace.log_ms, self._now
+        while self._stop_at is None and not (yield from self._attempt("check", self._see(self._now - began))):
+            yield pause_ms
             pause_ms = min(2 * pause_ms, self._pace.tidy_ms)
 
-    def _see(self, *, is_late: bool) -> Task[bool]:
+    def _see(self, waited_ms: int) -> Task[bool]:
         history = self._history((yield self._list))
         if not history.files:
             raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
         is_current = history.end.revision >= self._revision_to_see and history.end.term >= self._term
-        if is_late and not is_current:
+        is_late = not is_current and waited_ms >= self._config.interval_ms + self._pace.upload_ms
+        if is_late or (waited_ms and history.end.term < self._term):  # a leader uploads its first entry at once
             read = yield from self._read(NOWHERE)
             if read.has_leader and read.generation == self._generation.began_ms:  # else nobody could have written them
-                yield partial(self._archive.write_note, self._generation, "late", history.end.index + 1)
+                yield partial(
+                    self._archive.write_note, self._generation, "late", history.end.index + 1, may_be_old=True
+                )
+        if is_late:
             raise ArchiveError(
                 f"the files at this member's URL lack revision {self._revision_to_see} or term {self._term}. Unless "
                 "the leader is late too, it writes to another place"
@@ -330,8 +335,11 @@ class BackupActor:
         while True:
             began, is_last = self._now, self._stop_at is not None  # a read from before the stop can lack entries
             read, more = yield from self._read_to_point(last)
-            last = Point(*read.end or last)
-            if read.is_foreign or read.generation != self._generation.began_ms or last.term > self._term > 0:
+            while self._is_held and not self._successor:
+                yield SOON_MS
+                yield from self._read(last)
+            last, is_replaced = Point(*read.end or last), read.is_foreign or self._is_held
+            if is_replaced or read.generation != self._generation.began_ms or last.term > self._term > 0:
                 self._is_relieved = True
                 return  # the next actor chooses anew
             self._last = max(self._last, last)
@@ -360,7 +368,7 @@ class BackupActor:
                 entries, self._end, has_writes, self._quiet_since = [], last, False, self._now
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
-            if is_last and last.index >= read.commit and (self._is_whole or self._is_relieved):
+            if is_last and last.index >= read.commit and (self._is_sound(read) or self._is_relieved):
                 yield from self._take_leave(read)
                 if self._is_relieved:
                     return
@@ -392,12 +400,28 @@ class BackupActor:
 
     def _beat(self) -> Task[None]:
         beat = partial(self._archive.write_note, self._generation, "seen", 0)
+        leased_at = -PAUSE_MS - 1
         for number in cycle(range(1, BEAT_NAMES + 1)):
-            yield from self._attempt("beat", _call(beat))
+            began, hold = self._now, self._hold
+            has_beaten = yield from self._attempt("beat", _call(beat))
             if self._config.url.startswith("file:"):  # a mount can cache the times of files, so a name changes too
                 with suppress(NodeError):
                     yield partial(self._archive.move_note, self._generation, number - 1 or BEAT_NAMES, number)
-            yield BEAT_MS
+            leased_at = -PAUSE_MS - 1 if hold > self._checked else leased_at
+            with suppress(NodeError):
+                if self._now - leased_at > PAUSE_MS and self._about.voters == (self._member,):
+                    catalog = yield partial(self._archive.twin().catalog, self._generation.cluster)
+                    self._successor = replacement_of(catalog, self._history(catalog))
+                if self._successor:  # what it has acknowledged since is uploaded, and makes a branch
+                    self._on_stop(StopActor())
+                    return
+                leased_at, self._checked = began if has_beaten else leased_at, max(self._checked, hold)
+            yield self._pace.log_ms if self._is_held else max(0, began + BEAT_MS - self._now)
+
+    @property
+    def _is_held(self) -> bool:
+        """Then a file could make a branch beside a successor."""
+        return self._hold > self._checked
 
     def _list(self) -> Catalog:
         catalog, self._has_listed = self._archive.catalog(self._generation.cluster), True
@@ -445,7 +469,9 @@ class BackupActor:
             has_jumped = self._clock_offset_ms and read.unix_ms > self._unix_ms + PAUSE_MS
             self._paused_at = self._now if has_jumped else self._paused_at
             self._clock_offset_ms = read.unix_ms - self._now
-        self._is_time_sure, self._skipped = read.is_sure, read.skipped
+        if read.hold > self._hold and "beat" in self._wake_at:
+            self._wake_at["beat"] = self._now
+        self._is_time_sure, self._skipped, self._hold = read.is_sure, read.skipped, read.hold
         if self._is_old_version:
             self._known_index = max(self._known_index, read.commit)
         self._is_old_version = not read.voters
@@ -553,6 +579,8 @@ class BackupActor:
         verify_at = self._now + min(every_ms or 0, pace.first_verification_ms)
         retry_ms = pace.log_ms
         while True:
+            while self._is_held:
+                yield SOON_MS
             if not (yield from self._tend()):
                 began, failures = self._now, set(self._failures)
                 while self._now - began < retry_ms and self._failures >= failures:  # or the bucket is back
@@ -581,34 +609,37 @@ class BackupActor:
         while True:
             yield BEAT_MS
             due = min(self._look_at, self._listed_at + self._pace.tidy_ms)
-            if (self._now >= due + BEAT_MS or self._was_paused) and self._stop_at is None:
+            if self._now >= due + BEAT_MS and self._stop_at is None:
                 self._quiet_since = self._listed_at = self._now
                 with suppress(NodeError):
                     if (yield from self._note_drills()) is None:
                         self._on_overtaken()
 
+    def _is_sound(self, read: LogRead) -> bool:
+        """Whether no copy is owed before a stop. A node without a lasting disk has the only good data."""
+        return self._is_whole and not (self._is_doubted and read.is_finishing and self._config.restore_at_start)
+
     def _take_leave(self, read: LogRead) -> Task[None]:
-        """List once more, because no leader may follow. If files are gone, the upkeep must still make a copy."""
-        was_relieved, self._is_relieved = self._is_relieved, True
+        """List once more, and ask what a restore would, because no leader may follow. The upkeep repairs what fails."""
+        is_last = read.is_finishing and not self._is_relieved
+        self._is_relieved = not (is_last and self._config.restore_at_start)
         with suppress(NodeError):
             own = yield from self._note_drills()
             self._has_met_clone |= own is None and read.is_finishing and read.voters == (self._member,)
-            if own is not None and read.is_finishing and not was_relieved:
+            if own is not None and is_last:
                 self._spans, self._resumed = own.spans, self._end.index
-                self._is_relieved = self._is_whole
+                self._is_doubted |= any(note.number not in self._about.served for note in own.notes("damaged"))
+                if own.about is None or self._member not in [note.number for note in own.notes("seen")]:
+                    yield partial(self._introduce, own)
+            self._is_relieved = own is None or not is_last or self._is_sound(read)
 
     def _note_drills(self) -> Task[History | None]:
         """Note the descendants as branches. Return this generation, or None if somebody else writes it."""
-        archive, was_paused = self._archive.twin(), self._was_paused
+        archive = self._archive.twin()
         catalog: Catalog = yield partial(archive.catalog, self._generation.cluster)
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return None
-        if was_paused and self._config.restore_at_start and self._about.voters == (self._member,):
-            later = [each for each in catalog.histories.values() if each.timelines_after(history)]
-            self._successor = next(
-                (each.generation.began_ms for each in later if each.about and each.about.is_successor), 0
-            )
         others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
         lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}
@@ -627,7 +658,7 @@ class BackupActor:
     @property
     def _was_paused(self) -> bool:
         """Then it can find the recovery that has replaced it, before it learns that it no longer leads."""
-        return self._now < self._paused_at + PAUSE_MS
+        return self._now < self._paused_at + PAUSE_MS or self._is_held or bool(self._successor)
 
     def _is_behind(self, history: History) -> bool:
         return history.end.index > self._last.index or history.end.term > self._last.term > 0
@@ -673,49 +704,14 @@ class BackupActor:
         self._rivals += len({*catalog.lost_after(history), *catalog.unread_beside(history)})
         self._rivals += len(catalog.strangers) * self._config.restore_at_start
         self._about = with_keep(self._about, history, self._config.keep_ms)
-        self._note_losses(catalog, written)
-        return catalog
-
-    def _note_losses(self, catalog: Catalog, written: int) -> None:
-        """Raise the alarm for moments within `keep` that this generation, or an earlier one, has had and lacks now."""
-        own, history = self._about, self._history(catalog)
-        noted = own if self._has_compared else history.about or own
-
-        def is_aged(point: Point, keep_ms: int) -> bool:
-            return not self._is_time_sure or self._unix_ms - point.unix_ms >= keep_ms
-
-        def has_lost(each: History, about: About, keep_ms: int) -> bool:
-            return each.has_lost_moments(
-                about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1])
-            )
-
-        earlier = {each: each.about for each in catalog.ancestors(history) if each.about}
-        kept_ms = {each: max(about.keep_ms, own.keep_ms) for each, about in earlier.items()}
-        lossy = tuple(
-            each.generation.began_ms
-            for each, about in earlier.items()
-            if each.generation.began_ms in noted.reported
-            or (not is_aged(each.end, kept_ms[each]) and has_lost(each, about, kept_ms[each]))
+        noted = self._about if self._has_compared else history.about or self._about
+        is_lossy, self._about = find_losses(
+            catalog, history, self._about, noted, written, self._unix_ms, is_time_sure=self._is_time_sure
         )
-        ends = tuple(
-            (each.generation.began_ms, span.last.index, each.ended_ms(span.last, self._unix_ms) + kept_ms[each])
-            for each in earlier
-            for span in each.spans[-1:]
-        )[-STARTS_MAX:]
-        reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
-        is_cut = any(reach.get(began_ms, 0) < index and self._unix_ms < until for began_ms, index, until in noted.ends)
-        # Before it was first seen, one with a shorter `keep` can have thinned itself out.
-        thinned = {each.generation.began_ms for each, its in earlier.items() if not has_lost(each, its, its.keep_ms)}
-        excused = {*noted.reported, *(thinned - {began_ms for began_ms, _, _ in noted.ends})}
-        if is_cut or has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or set(lossy) - excused:
+        if is_lossy:
             self._on_vanished()
-        # A copy can be ahead of the log files.
-        starts = tuple(span.first.index for span in history.spans if span.first.index <= written)[-STARTS_MAX:]
-        copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
-        self._about = self._about.model_copy(
-            update={"starts": starts, "copied": copied, "reported": lossy, "ends": ends, "served": noted.served}
-        )
         self._has_compared |= not history.unread_about
+        return catalog
 
     def _tend(self) -> Task[bool]:
         """Make a copy if one is due, then merge and thin out; return whether the backup is whole."""
@@ -740,7 +736,8 @@ class BackupActor:
         if self._pace.has_hash_checks and history.copies:  # its maker may have been outvoted since
             is_sound &= history.manifests[history.copies[-1]].only_witness in (0, self._member)
         is_sound &= history.knows_skip(self._skipped) or self._copied > 0  # raft can have that of a replaced store
-        if "log" in self._failures or self._is_relieved or (self._stop_at is not None and self._is_whole):
+        is_leaving = self._stop_at is not None and self._is_whole and not self._is_doubted
+        if "log" in self._failures or self._is_relieved or is_leaving:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]
         wanted = [note for note in requests if note.number not in self._about.served]
@@ -947,7 +944,11 @@ class BackupActor:
         )
         restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
         return BackupReported(
-            restorable=restorable, progress=dict(progress), has_met_clone=self._has_met_clone, successor=self._successor
+            restorable=restorable,
+            progress=dict(progress),
+            has_met_clone=self._has_met_clone,
+            successor=self._successor,
+            checked=self._checked,
         )
 
 

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from actors.links.peers import PeerLinks
+from actors.raft.fence import Fence
 from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
 from storage.volumes import Volumes
 
@@ -20,6 +21,8 @@ def run_raft(context: ProcessContext) -> int:
     rng = random.Random(os.urandom(16))
     actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
     actor.probes.start(context.unix_ms)
+    if context.config.backup is not None and context.config.backup.restore_at_start:
+        actor.fence = actor.backup.fence = Fence(actor, context.unix_ms)
     return run_actor_loop(
         context,
         actor,

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from copy import copy
 from io import BytesIO
-from itertools import filterfalse
+from itertools import accumulate, filterfalse
 from pathlib import Path
 from typing import Any, Final, Literal
 from zipfile import ZIP_STORED, ZipFile, ZipInfo
@@ -209,8 +209,7 @@ class Archive:
 
     def _are_intact(self, wanted: Sequence[str], stored: Mapping[str, Stored]) -> bool:
         def read(name: str) -> None:
-            with suppress(FileDamaged):
-                self.get(name)
+            self.has_intact([name])
 
         self._each(read, {name: stored[name].size for name in wanted if name not in self._intact})
         return not any(name in self.damaged for name in wanted)
@@ -403,10 +402,13 @@ class Archive:
         return data
 
     def has_intact(self, wanted: Sequence[str]) -> bool:
-        """Return whether one of these files matches its name."""
-        for name in wanted:
+        """Return whether one of these files is valid, as far as the keys allow: anybody can seal a name."""
+        for _, file in filter(None, map(names.parse, wanted)):
             with suppress(FileDamaged):
-                self.get(name)
+                if isinstance(file, LogFile):
+                    self._checked_parts(file)
+                elif not self.get(file.name):
+                    raise self.damage(file.name, "has no valid content")
                 return True
         return False
 
@@ -454,7 +456,7 @@ class Archive:
         is_chain = all(part.first <= end + 1 and not part.level for (part, _), end in zip(parts, ends, strict=False))
         if not parts or not is_chain or parts[-1][0].last != log.last:
             raise self.damage(log.name, "is no zip archive of its log files")
-        return parts
+        return [each for each, end in zip(parts, accumulate(ends, max), strict=False) if each[0].last.index > end]
 
     def entries(self, log: LogFile, part: LogFile, data: bytes) -> list[Entry]:
         """Return the entries of one of the `parts` of `log`. Raises as `decode`."""
@@ -474,7 +476,7 @@ class Archive:
             check_checksums(entries, Corruption)
         except (ValueError, Corruption, msgpack.UnpackException):
             entries = []
-        if len(entries) != count:
+        if len(entries) != count or rows.read_bytes(1):
             raise self.damage(log.name, "does not have the entries that its name says")
         return entries
 

@@ -42,6 +42,8 @@ PATH_BYTES: Final = 2000
 """In a directory each file takes a round trip, which counts as so many bytes."""
 REASON_CHARACTERS_MAX: Final = 400
 ODD_NAME: Final = "; no listing works until that object is deleted"
+_ONE_FILE: Final = re.compile("body error|500 Internal")
+"""How servers answer for a file that is damaged on their disk. The archive tries whether they deliver others."""
 _QUOTED_FILE: Final = re.compile(r"(?<=invalid type: string)(?!.*\$GOOGLE_SERVICE_ACCOUNT_KEY).*|(?<=file from )\{.*")
 """Credentials that were encoded twice, or given as a path, are quoted whole. Those from that variable are masked."""
 _SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")
@@ -246,9 +248,17 @@ class ObjectStore:
             return files
 
     def get(self, name: str) -> bytes:
+        try:
+            return self._get(name)
+        except BucketFailed as error:
+            if _ONE_FILE.search(str(error)):
+                raise FileNotFoundError(name) from None
+            raise
+
+    def _get(self, name: str) -> bytes:
         from obstore.exceptions import PermissionDeniedError
 
-        with _failing(self._url, passes=FileNotFoundError):
+        with _failing(f"{self._url}/{name}", passes=FileNotFoundError):
             try:
                 answers = [within_deadline(partial(self._store.get, name), 0)]
             except PermissionDeniedError:

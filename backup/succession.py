@@ -102,7 +102,11 @@ def claim_founding(bucket: Bucket) -> bool:
     own = f"{FOUNDING}{random.SystemRandom().getrandbits(62)}"
     bucket.put(own, b"")
     claims = {name: each.unix_ms for name, each in bucket.list(FORMAT_DIR).items() if name.startswith(FOUNDING)}
-    return own in claims and sum(abs(claims[own] - unix_ms) < FOUNDING_MS for unix_ms in claims.values()) == 1
+    if own in claims and sum(abs(claims[own] - unix_ms) < FOUNDING_MS for unix_ms in claims.values()) == 1:
+        return True
+    with suppress(BucketFailed):  # or its own next start would wait for it
+        bucket.delete(own)
+    return False
 
 
 @contextmanager
@@ -179,6 +183,21 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
         with suppress(BucketFailed):
             archive.write_note(history.generation, "seen", directory.member)
     return _successor(archive.catalog(is_for_node=True), directory)
+
+
+def replacement_of(catalog: Catalog, own: History) -> int:
+    """Return the generation of a node that has started by itself in place of a running one; 0 if there is none.
+
+    One without data has not won yet, and gives up when it finds the predecessor's next beat.
+    """
+    lineage = own.about.lineage if own.about else ()
+    is_founder = not own.points and [each.origin for each in lineage] == [Origin.FOUNDING]
+    for other in catalog.with_data():
+        if about := other.about:
+            is_second_founder = is_founder and about.beats and set(lineage).isdisjoint(about.lineage)
+            if is_second_founder or (about.is_successor and other.timelines_after(own)):
+                return other.generation.began_ms
+    return 0
 
 
 def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:

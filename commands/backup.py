@@ -66,7 +66,8 @@ class Source:
         self._archive = open_archive(url, identities or ())
         if reason := stale_listing(url):
             typer.echo(f"warning: {reason}; mount it anew, or give the URL of the bucket itself", err=True)
-        catalog = self._archive.catalog(cluster)
+        # Twice, because a web page in place of a listing's later page looks like its end.
+        catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=lambda each: len(each.with_data()))
         self._history = catalog.choose(self._target, generation)
         if generation is None and self._target.unix_ms is None and not self._target.is_end:
             catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")

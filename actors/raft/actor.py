@@ -21,6 +21,7 @@ from typing import Final
 from actors.raft import metrics
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
+from actors.raft.fence import Fence
 from actors.raft.gate import PeerGate
 from actors.raft.lost_data import Divergence
 from actors.raft.lost_disks import LostDisks
@@ -194,6 +195,7 @@ class RaftActor(ActorEffects):
         self.store_repair = StoreRepair(self, self.repairs)
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
         self.backup = BackupFeed(self)
+        self.fence: Fence | None = None
         self.health = NodeHealth(self, self.store_repair)
         self.divergence = Divergence(self)
         self.recovery = Recovery(self, self.addresses, self.timelines, self.repairs, self.store_repair, self.backup)
@@ -285,8 +287,9 @@ class RaftActor(ActorEffects):
                 if self.core is not None and not self.backup.is_finishing:
                     self.gate.receive(message, source, self.core, now)
             elif self.core is not None:
-                self._handlers.of(message)(message, self.core, now)
-            else:
+                if self.fence is None or not (self.fence.is_closed(self.core, now) and self._refuse_batch(message)):
+                    self._handlers.of(message)(message, self.core, now)
+            elif not self._refuse_batch(message):
                 self._on_local_while_starting(message, now)
         except (Corruption, UnsupportedVersion) as error:
             self.halt(Halt(str(error), failed=True, fatal=True))
@@ -365,6 +368,18 @@ class RaftActor(ActorEffects):
 
     # --- start -------------------------------------------------------------------------------------
 
+    def _refuse_batch(self, message: Message) -> bool:
+        """Return whether it has requests of clients, which the gateway then repeats."""
+        if isinstance(message, gateway_raft.ProposeBatch):
+            self._refuse(gateway_raft.ProposalRefused, message.batch_number, ErrorCode.NO_LEADER)
+        elif isinstance(message, gateway_raft.RequestReads):
+            self._refuse(gateway_raft.ReadsRefused, message.batch_number, ErrorCode.NO_LEADER)
+        elif isinstance(message, gateway_raft.SendLeaseRequests):
+            self._refuse(gateway_raft.LeaseRequestsRefused, message.batch_number, ErrorCode.NO_LEADER)
+        else:
+            return False
+        return True
+
     def _on_local_while_starting(self, message: Message, now: Millis) -> None:
         if isinstance(message, raft_wal.LogRecovered):
             self._replay.on_recovered(message)
@@ -379,12 +394,6 @@ class RaftActor(ActorEffects):
                 self.emit(Send("wal", raft_wal.RecoverLog()))
         elif isinstance(message, raft_applier.StoreOpened):
             self._open(message, now)
-        elif isinstance(message, gateway_raft.ProposeBatch):
-            self._refuse(gateway_raft.ProposalRefused, message.batch_number, ErrorCode.NO_LEADER)
-        elif isinstance(message, gateway_raft.RequestReads):
-            self._refuse(gateway_raft.ReadsRefused, message.batch_number, ErrorCode.NO_LEADER)
-        elif isinstance(message, gateway_raft.SendLeaseRequests):
-            self._refuse(gateway_raft.LeaseRequestsRefused, message.batch_number, ErrorCode.NO_LEADER)
         elif isinstance(message, gateway_raft.TransferLeadership):
             self._transfer_batch_number = message.batch_number
             self._end_transfer(ErrorCode.NOT_LEADER)
@@ -647,7 +656,7 @@ class RaftActor(ActorEffects):
             version=configuration.version,
             is_sudden=core.leader == NO_MEMBER and core.elections.has_heard_leader(),
             is_joining=configuration.is_joining(core.member),
-            alone_from=core.log.last.index if core.changes.stays_alone() else None,
+            alone_from=core.log.last.index if core.changes.stays_alone() and self.fence is None else None,
             lacks_store=core.lacks_store,
         )
         self.emit(Send("gateway", changed))

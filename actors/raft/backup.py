@@ -9,6 +9,7 @@ from collections import deque
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from actors.raft.fence import Fence
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from backup.names import FILE_ENTRIES_MAX
@@ -62,6 +63,7 @@ class BackupFeed:
         """An applied index, and the highest time of the store up to there."""
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
+        self.fence: Fence | None = None
         self.is_finishing = False
         """The node is to stop, and waits only for the last upload."""
         self._is_owed = False
@@ -179,6 +181,9 @@ class BackupFeed:
     def on_ended(self, failure: str, now: Millis) -> None:
         """Delete what the actor has left, and plan its next start."""
         name, self._name = self._name, ""
+        if self.fence is not None and self.fence.successor:  # as at a start, which then names the remedies
+            reason = f"while this node was silent, another has taken its place, with generation {self.fence.successor}"
+            self._actor.halt(Halt(f"{reason}; see `actd backup list`", failed=True, fatal=True))
         if self._is_check:
             self._check_at = Millis(now + (RESTART_MS_MAX if failure else CHECK_MS))
             return
@@ -187,7 +192,7 @@ class BackupFeed:
         self._inherited = 0 if self._report.has_met_clone else self.points[-1][0]
         # The next one parts from the clone, or a restore would take that for this cluster's end.
         self._is_owed |= self.is_finishing and self._report.has_met_clone and not self._is_last
-        is_repeated = failure and now - self._spawned_at < RESTART_MS_MAX
+        is_repeated = failure and now - self._spawned_at < RESTART_MS_MAX and self.fence is None  # or its beats end
         self._pause_ms = min(max(2 * self._pause_ms, RESTART_MS), RESTART_MS_MAX) if is_repeated else 0
         self._spawn_at = Millis(now + max(self._pause_ms, RESTART_MS))
         if failure:
@@ -244,6 +249,7 @@ class BackupFeed:
             is_sure=is_sure,
             skipped=self.skipped,
             is_finishing=self.is_finishing,
+            hold=self.fence.hold(core, now) if self.fence else 0,
             has_leader=core.leader != NO_MEMBER,
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
@@ -253,9 +259,8 @@ class BackupFeed:
         self._actor.emit(Send(BACKUP, message) if is_awaited else Send("applier", DropSnapshot(name=message.name)))
 
     def _on_report(self, message: BackupReported, _core: Raft, _now: Millis) -> None:
-        if message.successor:  # as at a start, which then names the remedies
-            reason = f"while this node was paused, another has taken its place, with generation {message.successor}"
-            self._actor.halt(Halt(f"{reason}; see `actd backup list`", failed=True, fatal=True))
+        if self.fence is not None:
+            self.fence.checked, self.fence.successor = max(self.fence.checked, message.checked), message.successor
         if self._is_check == (self._term is None):  # otherwise it is of the role that has ended
             self._report = message
 

@@ -37,7 +37,7 @@ class LogRead(LocalMessage):
     `is_cut`: the log does not have them any more, and `end` is the newest point. `is_foreign`: the log contradicts the
     point. `generation`, `lineage`, `voters` and their `peer_urls` are those of the committed configuration, and
     `unix_ms` is the members' time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that
-    the store has skipped. `is_finishing`: the node stops.
+    the store has skipped. `is_finishing`: the node stops. `hold`: as `Fence.hold`.
     """
 
     entries: tuple[Entry, ...] = ()
@@ -55,6 +55,7 @@ class LogRead(LocalMessage):
     skipped: int = 0
     is_finishing: bool = False
     has_leader: bool = True
+    hold: int = 0
 
 
 class BeginGeneration(LocalMessage):
@@ -79,7 +80,9 @@ class BackupReported(LocalMessage):
     has_met_clone: bool = False
     """Another process has written files of this leader's term, so the next actor must not take them for its own."""
     successor: int = 0
-    """The generation of a node that has restored at its start, while this only voter was paused."""
+    """The generation of a node that has restored at its start, while this only voter was silent."""
+    checked: int = 0
+    """The last `LogRead.hold` after which none was found."""
 
 
 class BackupJobEnded(LocalMessage):

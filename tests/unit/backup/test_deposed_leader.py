@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
+from unittest.mock import patch
 
 import pyrage
 import pytest
@@ -13,6 +14,7 @@ from actors.backup import SOON_MS, BackupActor, Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
+from backup.bucket import BucketFailed
 from backup.catalog import ArchiveError, Target
 from backup.names import Point
 from backup.succession import BEAT_MS
@@ -411,6 +413,32 @@ def test_only_a_paused_voter_stops_and_only_for_its_successor(pause_ms: int, *, 
     leader._now = Millis(leader._now + pause_ms)
     leader.run(500)
     assert bool(leader._actor._report().successor) == (is_successor and pause_ms > 0)
+
+
+@pytest.mark.parametrize("is_successor", [True, False])
+def test_hold_ends_only_with_a_listing_that_has_no_successor(*, is_successor: bool) -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage, "voters": (1,)})
+    leader.run(7000)
+    leader.store.branch(Origin.RESTORE, 1000, is_successor=is_successor)
+    leader.read = leader.read.model_copy(update={"hold": 2})
+    with patch.object(leader.bucket, "list", side_effect=BucketFailed("503")):
+        leader.run(20_000)
+    assert not leader._actor._report().checked
+    assert isinstance(leader.run(2000)[-1], Halt) == is_successor
+    assert leader._actor._report().checked == (0 if is_successor else 2)
+
+
+@pytest.mark.parametrize("fault", ["", "damaged", "no listing"])
+def test_node_without_a_disk_stops_quietly_only_if_its_backup_restores(fault: str) -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    leader.read = leader.read.model_copy(update={"is_finishing": True})
+    leader.run(2000)
+    if fault == "damaged":  # the script makes no checkpoint
+        leader.store.archive.write_note(GENERATION, "damaged", 1)
+    with patch.object(leader.bucket, "list", side_effect=BucketFailed("503")) if "list" in fault else nullcontext():
+        effects = leader.run(10_000, StopActor())
+    assert any(isinstance(each, Log) and each.event == "backup_left_behind" for each in effects) == bool(fault)
 
 
 def test_verification_reads_the_manifest_again() -> None:

@@ -1,0 +1,45 @@
+"""Finds the moments within `keep` that a generation, or an earlier one, has had and lacks now. No IO."""
+
+from backup.catalog import STARTS_MAX, About, Catalog, History
+from backup.names import Point
+
+
+def find_losses(
+    catalog: Catalog, history: History, own: About, noted: About, written: int, now_ms: int, *, is_time_sure: bool
+) -> tuple[bool, About]:
+    """Return whether there are new ones since `noted`, and `own` with what the next call compares.
+
+    `written` is the last entry that was uploaded before the listing.
+    """
+
+    def is_aged(point: Point, keep_ms: int) -> bool:
+        return not is_time_sure or now_ms - point.unix_ms >= keep_ms
+
+    def has_lost(each: History, about: About, keep_ms: int) -> bool:
+        return each.has_lost_moments(about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1]))
+
+    earlier = {each: each.about for each in catalog.ancestors(history) if each.about}
+    kept_ms = {each: max(about.keep_ms, own.keep_ms) for each, about in earlier.items()}
+    lossy = tuple(
+        each.generation.began_ms
+        for each, about in earlier.items()
+        if each.generation.began_ms in noted.reported
+        or (not is_aged(each.end, kept_ms[each]) and has_lost(each, about, kept_ms[each]))
+    )
+    ends = tuple(
+        (each.generation.began_ms, span.last.index, each.ended_ms(span.last, now_ms) + kept_ms[each])
+        for each in earlier
+        for span in each.spans[-1:]
+    )[-STARTS_MAX:]
+    reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
+    is_cut = any(reach.get(began_ms, 0) < index and now_ms < until for began_ms, index, until in noted.ends)
+    # Before it was first seen, one with a shorter `keep` can have thinned itself out.
+    thinned = {each.generation.began_ms for each, its in earlier.items() if not has_lost(each, its, its.keep_ms)}
+    excused = {*noted.reported, *(thinned - {began_ms for began_ms, _, _ in noted.ends})}
+    is_lossy = is_cut or has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or not excused.issuperset(lossy)
+    # A copy can be ahead of the log files.
+    starts = tuple(span.first.index for span in history.spans if span.first.index <= written)[-STARTS_MAX:]
+    copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
+    return is_lossy, own.model_copy(
+        update={"starts": starts, "copied": copied, "reported": lossy, "ends": ends, "served": noted.served}
+    )
