@@ -143,7 +143,8 @@ def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: 
         if has_failed and shared != {flag: noted[flag] for flag in (*BACKUP_FLAGS, HISTORY_FLAG) if flag in noted}:
             node.config.unlink()  # such as a restore without its key
         elif others := dict(shared.items() - noted.items() - history_flags(HISTORY).items()):
-            raise ConfigError(f"{node.config}: exists; set {' and '.join(sorted(others))} there, on every member")
+            lines = " and ".join(f"`{flag}: {value}`" for flag, value in sorted(others.items()))
+            raise ConfigError(f"{node.config}: exists; set {lines} there, on every member")
     if not node.config.exists():
         if node.data.exists() and not (founding.exists() and lacks_data):
             raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")

@@ -58,6 +58,8 @@ def main(
         raise ConfigError(f"{name!r}: give a name other than root, of at most 64 letters, digits and . _ @ -")
     if not all(prefix or ()):
         raise ConfigError("--prefix is empty, which would allow all keys; give one such as /app/")
+    if read_only and not prefix:
+        raise ConfigError("--read-only needs each --prefix that it is for; `actdctl role list` shows them")
     node, role = console.open_directory(node_dir), f"user:{name}"
     node.authorities()  # before the cluster is changed
     node.check_renewable()

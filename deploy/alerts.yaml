@@ -12,6 +12,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "Half of {{ $labels.job }} or more does not answer."}
+      - alert: ActdMemberRestarts
+        expr: changes(process_start_time_seconds{job=~".*(actd|etcd).*"}[15m]) > 2
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} starts again and again."}
       - alert: ActdNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m

@@ -25,6 +25,7 @@ from protocol.durations import duration_s
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
+ENABLED_UNIT: Final = Path("/etc/systemd/system/multi-user.target.wants/actd.service")
 DURATION_S_MAX: Final = 365 * 86400
 
 
@@ -116,6 +117,8 @@ def _connection(
         scheme = "https" if cacert or cert else "http"
     elif endpoints := os.environ.get(ENDPOINTS_VARIABLE, ""):
         scheme = "https" if cacert or cert else "tcp"  # as for `Client`
+    elif "ACTD_DIR" in os.environ or (not is_given and _has_node(root.parents[1])):  # another store can be on loopback
+        raise typer.BadParameter(f"{root}: is not usable; run this as the node's owner, or give --endpoints")
     else:
         endpoints, scheme = DEFAULT_ENDPOINT, "https" if cacert or cert else "http"
     given = [each.strip() for each in endpoints.split(",") if each.strip()]
@@ -132,6 +135,11 @@ def _connection(
     return Connection(
         urls, timeout_s, cacert, cert, cert_key, *_credentials(login or "", login_password), curve, discover
     )
+
+
+def _has_node(directory: Path) -> bool:
+    """Whether this machine has a node of `actd init`, also one that only root may look at."""
+    return any(os.access(each, os.F_OK) for each in (directory / "actd.yaml", ENABLED_UNIT))
 
 
 def _local_endpoints(directory: Path, known: list[str]) -> str:

@@ -185,7 +185,8 @@ def doctor(
         for gap in gaps:
             print_line(f"Not checked: {gap}.")
         for remark in remarks:
-            if remark.kind == "read_only" or all(each.severity != "bad" for each in findings):  # the rest can wait
+            is_urgent = remark.kind in ("read_only", "large_deletion")
+            if is_urgent or all(each.severity != "bad" for each in findings):
                 print_line()
                 print_finding(remark)
     if bundle is not None:

@@ -1,5 +1,6 @@
 """The commands for single keys and prefixes: `get`, `put`, `del`, `ls` and `watch`."""
 
+import math
 import os
 import sys
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ import typer
 
 from actd import Client, KeyValue
 from actd.calls import prefix_end, prefix_range
-from actd.ctl.connection import Connection, with_connection
+from actd.ctl.connection import Connection, duration_option, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.output import Json, Yes, confirm, escaped, json_field, note, print_json, print_line
 from actd.moments import Moment, parse_moment
@@ -86,7 +87,7 @@ def put(
     connection: Connection,
     key: Key,
     value: Annotated[str | None, typer.Argument(help="without it, the value is read from standard input")] = None,
-    ttl: Annotated[int, typer.Option(**_NUMBER, help="delete the key after so many seconds")] = 0,
+    ttl: Annotated[float, duration_option(help="delete the key after this time", show_default=False)] = 0,
     as_json: Json = False,
 ) -> None:
     """Store a key and its value."""
@@ -94,7 +95,7 @@ def put(
         note("type the value, and end it with Ctrl-D")
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
     with connection.client() as client:
-        done = client.put(os.fsencode(key), data, ttl_s=ttl or None)
+        done = client.put(os.fsencode(key), data, ttl_s=math.ceil(ttl) or None)
     print_json({"revision": done.revision}) if as_json else print_line(f"stored at revision {done.revision}")
 
 

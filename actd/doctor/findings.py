@@ -16,7 +16,7 @@ from actd.doctor import advice
 from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
 from actd.doctor.reading import SILENT_S, MemberReading, Reading
 from actd.units import duration_text, size_text
-from protocol.documents.status import DisputedHash, OtherTimeline
+from protocol.documents.status import Deletion, DisputedHash, OtherTimeline
 from protocol.documents.usage import OTHERS, Load, key_text
 from protocol.urls import parse_url
 
@@ -85,6 +85,22 @@ class Finding(NamedTuple):
     commands: tuple[str, ...] = ()
 
 
+def _last_deletion(reading: Reading) -> Deletion | None:
+    """Return the last large deletion of a day."""
+    found = [each.state.deletion for each in reading.answering if each.state.deletion]
+    recent = [each for each in found if reading.time - each.time < DAY_S]
+    return max(recent, key=lambda each: each.revision, default=None)
+
+
+def _sparing(finding: Finding, deletion: Deletion) -> Finding:
+    """Return it without a compaction, which could take the only copy of deleted keys."""
+    if _COMPACT not in finding.commands:
+        return finding
+    warning = f" Compact only if the large deletion of revision {deletion.revision}, and any before it, was meant."
+    steps = tuple(each for each in finding.commands if each != _COMPACT)
+    return finding._replace(evidence=finding.evidence + warning, commands=steps)
+
+
 def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | None]) -> list[Finding]:
     """Return the problems of `now`: two histories first, since they can explain the rest, then the worst.
 
@@ -111,6 +127,8 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         found += _called(member, now.time)
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
+    if (deletion := _last_deletion(now)) and deletion.revision > now.newest.compacted:
+        found = [_sparing(each, deletion) for each in found]
     if any(finding.kind in _CAUSES for finding in found):
         found = [each._replace(remedy=_IF_SPLIT + each.remedy) if each.kind in _SPLIT_KINDS else each for each in found]
     return sorted(found, key=lambda finding: (finding.kind not in _CAUSES, finding.severity != "bad"))
@@ -123,8 +141,7 @@ def notes(reading: Reading) -> Iterator[Finding]:
         evidence = "It follows etcd or a backup, and refuses writes until `actd migrate switch` or `standby promote`."
         remedy = "To see how far it is, run one of these on a member:"
         yield Finding("read_only", "note", READ_ONLY, evidence, remedy, _SOURCE_COMMANDS)
-    deletions = [each.state.deletion for each in reading.answering if each.state.deletion]
-    if (last := max(deletions, key=lambda each: each.revision, default=None)) and reading.time - last.time < DAY_S:
+    if last := _last_deletion(reading):
         evidence = f"Revision {last.revision} has deleted {last.keys:,} keys at {time_text(last.time)}."
         remedy = "The log has earlier ones as large_deletion. If it was a mistake that nobody has undone yet:"
         undo = f"actdctl undo --revision {last.revision}"
@@ -525,6 +542,9 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
             "`compact` ends `undo` for all that its --to does not keep:"
         )
         steps: tuple[str, ...] = ("actdctl du", _COMPACT, _DEFRAG, "actdctl alarm disarm")
+        if short := [each for each in reading.answering if any(disk.usable_bytes < 0 for disk in each.state.disks)]:
+            remedy = f"Make room on the disk of {_names(short)}, which a deletion or a compaction could fill. Then:"
+            steps = steps[-1:]
         if len(reading.answering) < len(reading.members):
             remedy = f"If the alarm is that of a member that is down, only disarm it, and restart no other. {remedy}"
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
@@ -720,7 +740,7 @@ def _rotation(reading: Reading) -> Iterator[Finding]:
     if damaged := [each for each in reading.answering if each.state.has_damaged_cas]:
         evidence = "No certificate is renewed there, and no rotation or join works."
         remedy = "Copy pki/authorities.json from another member. An only member makes new ones:"
-        title, steps = f"The authorities of {_names(damaged)} are damaged", ("actd rotate --grace 0s",)
+        title, steps = f"The CA keys of {_names(damaged)} are damaged", ("actd rotate --grace 0s",)
         yield Finding("authorities", "bad", title, evidence, remedy, steps)
 
 
@@ -729,7 +749,7 @@ def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
         end, renews, is_overdue = file.expiry_time, file.renews, member.state.is_renewal_overdue
         if end > now and not (is_overdue if renews else end - now < CERTIFICATE_DAYS * DAY_S):
             continue
-        when = f"ends in {duration_text(end - now)}" if end > now else "has ended"
+        when = f"expires in {duration_text(end - now)}" if end > now else "has expired"
         evidence = f"{file.file} {when}: {datetime.fromtimestamp(end, UTC):%Y-%m-%d %H:%M} UTC."
         steps: tuple[str, ...]
         if renews:

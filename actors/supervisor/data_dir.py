@@ -61,7 +61,7 @@ MEMBER_PATH: Final = "member"
 NESTED_DIR: Final = "actd"
 """The node's directory inside a data directory of etcd whose log is where a node has its own."""
 MEMBER_NOTE: Final = """This is a data directory of actd, not of etcd. The data is in the files beside this one.
-To save it: `etcdctl snapshot save FILE`, or `actd snapshot DATA_DIR FILE` while the member is stopped.
+To save it: `actdctl snapshot FILE`, or `actd snapshot DATA_DIR FILE` while the member is stopped.
 To reset the member: stop it, and remove all files of this directory.
 This file makes tools for etcd's directories stop before they do harm. Keep it.
 """

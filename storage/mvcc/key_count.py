@@ -44,7 +44,7 @@ SECTION_BLOCKS_MAX: Final = 1024
 """Larger sections are split into halves of this size when they are saved."""
 COUNTS_SAVED_EVERY_REVISIONS: Final = 100_000
 """Key counts are saved at least this often, which limits the revisions to scan when the store opens."""
-_KEY_BYTES: Final = Struct(">qq")
+_KEY_BYTES: Final = Struct(">qqq")
 
 
 def headroom_for(keys: int, key_bytes: int) -> int:
@@ -75,11 +75,14 @@ class KeyCount:
         self._large_blocks: dict[bytes, None] = {}
         self.total = 0
         self.key_bytes = 0
+        self.deleted_bytes = 0
+        """The headroom that the deleted keys had, until their compaction. That takes half of it."""
+        self._saved = (0, 0, 0)
 
     @property
     def headroom_bytes(self) -> int:
         """What the volume must keep free, because nobody can refuse the end of a lease."""
-        return headroom_for(self.total, self.key_bytes)
+        return headroom_for(self.total, self.key_bytes) + self.deleted_bytes // 2
 
     def add(self, key: bytes) -> None:
         index = bisect_right(self._boundaries, key) - 1
@@ -94,6 +97,7 @@ class KeyCount:
         assert self._counts[index] > 0, "a block lost more keys than it had"
         self._counts[index] -= 1
         self._change_totals(key, -1)
+        self.deleted_bytes += headroom_for(1, len(key))
 
     def _change_totals(self, key: bytes, change: int) -> None:
         section = self._sections[bisect_right(self._section_starts, key) - 1]
@@ -218,7 +222,19 @@ class KeyCount:
 
     def row_of_bytes(self, revision: int) -> dict[bytes, bytes | None]:
         """Return the row that is written with `rows_to_save`."""
-        return {KEY_BYTES_KEY: _KEY_BYTES.pack(revision, self.key_bytes)}
+        self._saved = (revision, self.key_bytes, self.deleted_bytes)
+        return {KEY_BYTES_KEY: _KEY_BYTES.pack(*self._saved)}
+
+    def count_compacted(self, deleted_bytes: int) -> dict[bytes, bytes | None]:
+        """Take off keys that were deleted before the last save, and return that row anew.
+
+        Those that release 0.3 or a restore has left were never counted.
+        """
+        revision, key_bytes, saved_bytes = self._saved
+        known_bytes = min(deleted_bytes, saved_bytes)
+        self.deleted_bytes -= known_bytes
+        self._saved = (revision, key_bytes, saved_bytes - known_bytes)
+        return {KEY_BYTES_KEY: _KEY_BYTES.pack(*self._saved)} if known_bytes else {}
 
     def _save_section(self, index: int, revision: int, rows: dict[bytes, bytes | None]) -> None:
         """Add the row of a section to `rows`. A large section is replaced by several."""
@@ -242,7 +258,10 @@ class KeyCount:
             self.rebuild(reader)
             return 0
         revision = self.load(reader.scan(COUNTS_KEY, COUNTS_END))
-        sized_at, self.key_bytes = _KEY_BYTES.unpack(reader.get(KEY_BYTES_KEY) or bytes(_KEY_BYTES.size))
+        row = reader.get(KEY_BYTES_KEY)
+        if row is not None and _KEY_BYTES.unpack(row)[0] == revision:
+            self._saved = _KEY_BYTES.unpack(row)
+        sized_at, self.key_bytes, self.deleted_bytes = self._saved
         for _, record in reader.scan(log_key(revision + 1, 0), LOG_END):
             version = trailer(record)
             if version.kind != PUT:

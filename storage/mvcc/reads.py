@@ -58,6 +58,8 @@ from storage.mvcc.txn import is_serializable
 from storage.mvcc.values import record_bytes
 from storage.v2.reads import v2_response_slices
 
+ROOM_BYTES_MIN: Final = 1 << 20
+"""A small deletion is never refused, because nothing else makes room."""
 _ANY_COMPACTION: Final = 1 << 62
 NO_COMPACTION: Final = -2
 """Below the compacted revision of a new store, which is -1."""
@@ -318,7 +320,9 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
     if kind == ReadKind.SIZES:
         return sizes_slices(store, SizesRequest(*msgpack.unpackb(body))), _ANY_COMPACTION
     if kind == ReadKind.COPIED_BYTES:
-        return copied_bytes_slices(store.engine, *msgpack.unpackb(body)), _ANY_COMPACTION
+        copied_keys, long_keys, deleted_ranges, free_bytes = msgpack.unpackb(body)
+        room_bytes = max(free_bytes // 2 - store.keys.deleted_bytes, ROOM_BYTES_MIN)  # the rest is for merges
+        return copied_bytes_slices(store.engine, copied_keys, long_keys, deleted_ranges, room_bytes), _ANY_COMPACTION
     if kind == ReadKind.CHANGES:
         return changes_slices(store, decode(ChangesRequest, body)), store.compacted
     if kind == ReadKind.LEASES:

@@ -15,6 +15,7 @@ from actd.doctor.findings import DAY_S, diagnose, notes
 from actd.metrics import status_in
 from config.flags.sources import read_settings
 from config.flags.translation import plan
+from protocol.documents.status import Deletion, Disk
 from protocol.documents.usage import Load, Top
 
 NOW = 1_800_000_000
@@ -375,3 +376,19 @@ def test_alarm_of_a_small_store_names_the_full_disk_instead_of_the_quota() -> No
     reading = Reading(NOW, (member(1, alarm), member(2, disk), member(3)))
     (found,) = diagnose(reading, reading, lambda _name: None)
     assert "the disk of n2; the quota is not the cause" in found.remedy
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        {},
+        {"deletion": Deletion(revision=9, keys=5000, time=int(NOW))},
+        {"disks": (Disk(directory="d", free_bytes=5e8, size_bytes=1e9, headroom_bytes=6e8),)},
+    ],
+)
+def test_no_compaction_is_advised_that_could_lose_deleted_keys_or_fill_a_disk(state: dict[str, object]) -> None:
+    full = member(1, 'etcd_debugging_server_alarms{server_id="1",alarm_type="NOSPACE"} 1')
+    vars(full.state).update(state)
+    reading = Reading(NOW, (full,))
+    advised = [command for each in diagnose(reading, reading, lambda _name: None) for command in each.commands]
+    assert ("actdctl compact" in advised) == (not state)

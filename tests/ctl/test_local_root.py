@@ -43,3 +43,9 @@ def test_voter_without_a_store_leaves_it_to_another(tmp_path: Path, monkeypatch:
         status().damage.usable = False
         write_node(tmp_path, f"https://127.0.0.2:{node.getsockname()[1]}", monkeypatch)
         assert _connection().endpoints == ELSEWHERE
+
+
+def test_directory_without_credentials_does_not_mean_loopback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACTD_DIR", str(tmp_path))
+    with pytest.raises(typer.BadParameter, match="not usable"):
+        _connection()

@@ -21,8 +21,6 @@ from config.cluster import LimitsConfig
 from protocol.commands import ReadKind
 from storage.spool import whole
 
-ROOM_BYTES_MIN: Final = 1 << 20
-"""A small deletion is never refused, because nothing else makes room."""
 _READ: Final = linearizable(ReadKind.COPIED_BYTES)
 
 
@@ -56,12 +54,9 @@ class Lookups:
     def _too_long(self, lookup: Lookup) -> list[bytes]:
         return [key for key in lookup.long_keys if len(key) > self._limits.max_key_bytes]
 
-    def _room_bytes(self) -> int:
-        return max(self._quota.free_bytes(), ROOM_BYTES_MIN)
-
     def _can_skip(self, call: Call, lookup: Lookup) -> bool:
         copied_bytes_max = len(lookup.copied_keys) * self._limits.max_request_bytes
-        if lookup.deleted_ranges and self._quota.headroom_bytes > self._room_bytes():
+        if lookup.deleted_ranges and self._quota.headroom_bytes > self._quota.free_bytes():
             return False
         return not self._too_long(lookup) and self._quota.promise(call, copied_bytes_max)
 
@@ -90,7 +85,7 @@ class Lookups:
 
     def _steps(self, call: Call, route: Route, lookup: Lookup, body: bytes) -> Steps:
         try:
-            question = (lookup.copied_keys, self._too_long(lookup), lookup.deleted_ranges, self._room_bytes())
+            question = (lookup.copied_keys, self._too_long(lookup), lookup.deleted_ranges, self._quota.free_bytes())
             self._ask(call, _READ, msgpack.packb(question))
             answer = yield
             self._ask(call, route._replace(lookup=None, copied_bytes=int(whole(answer))), body)

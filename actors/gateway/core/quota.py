@@ -137,7 +137,7 @@ class Quota:
         if not self._is_raising and not self.is_raised:
             self._is_raising = True
             if self._limit_bytes < self._quota_bytes:
-                remedy = "compact and defragment, or make room; then disarm the alarm NOSPACE"
+                remedy = "make room, or see `actdctl doctor`"
                 log = Log("error", "volume_nearly_full", {"headroom_bytes": self.headroom_bytes, "remedy": remedy})
                 self._calls.scheduler.effects.append(log)
             self._raise_alarm(rpc.NOSPACE, self._member, self._on_raised)

@@ -223,6 +223,7 @@ def test_member_list_is_written_without_other_changes_to_the_configuration(tmp_p
         (user.app, ["root", "--prefix=/a"], "other than root"),
         (user.app, ["../a", "--prefix=/a"], "letters, digits"),
         (user.app, ["a", "--prefix="], "would allow all keys"),
+        (user.app, ["a", "--read-only"], "needs each --prefix"),
     ],
 )
 def test_mistake_gets_one_line_and_leaves_no_file(

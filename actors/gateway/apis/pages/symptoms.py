@@ -74,8 +74,8 @@ def read_setup(
     for directory in dict.fromkeys(filter(None, (str(data_dir), node.wal_dir))):
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(directory)
-            size, kept = usage.used + usage.free, headroom_bytes * (directory == str(data_dir))
-            status.disks += (Disk(directory=directory, free_bytes=usage.free, size_bytes=size, headroom_bytes=kept),)
+            size, held = usage.used + usage.free, headroom_bytes * (directory == str(data_dir))
+            status.disks += (Disk(directory=directory, free_bytes=usage.free, size_bytes=size, headroom_bytes=held),)
     with contextlib.suppress(OSError, DiskFailed):
         if not (log := data_dir / WAL_DIR).is_dir() or not any(log.iterdir()) or not data_dir.samefile(os.curdir):
             status.deleted_directory = str(data_dir)
