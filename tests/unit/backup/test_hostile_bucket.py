@@ -316,3 +316,11 @@ def test_only_one_founder_has_a_claim_until_that_is_old(tmp_path: Path) -> None:
     for name in place.list(names.FORMAT_DIR):
         os.utime(tmp_path / name, (0, 0))
     assert claim_founding(place)
+
+
+@pytest.mark.parametrize(("data", "suffix"), [(b"", names.PLAIN), (b"x", names.ENCRYPTED), (b"x", names.MERGED[0])])
+def test_a_right_seal_without_entries_decides_nothing(data: bytes, suffix: str) -> None:
+    world = World()
+    end = world.history().end
+    world.bucket.put(names.sealed(f"{world.generation.folder}/log/800-900-t1-r800-1", data, suffix), data)
+    assert (world.history().end, world.history().is_forked) == (end, False)
