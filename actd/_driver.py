@@ -9,6 +9,7 @@ A public class is a base class with the logic, and `Blocking` or `Asyncio`: `cla
 """
 
 import inspect
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
@@ -141,14 +142,18 @@ class Resource(ABC):
 
 
 class BlockingResource(Resource, Blocking):
-    """A resource for `with`."""
+    """A resource for `with`. A forked child that leaves the block does not end what its parent holds."""
+
+    _entered_by: int | None = None
 
     def __enter__(self) -> Self:
+        self._entered_by = os.getpid()
         run(self._enter())
         return self
 
     def __exit__(self, *_exc: object) -> None:
-        run(self._exit())
+        if self._entered_by in (None, os.getpid()):
+            run(self._exit())
 
 
 class AsyncResource(Resource, Asyncio):

@@ -11,6 +11,7 @@ from typing import ClassVar, Generic, Self, TypeVar
 
 from actd import protobuf
 from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, timed_out
+from actd._session import Session
 from actd.errors import ActdError
 
 T = TypeVar("T")
@@ -25,6 +26,7 @@ class ReceiveQueue(ABC, Generic[T]):
     """Whether to continue at another endpoint when the member loses its leader."""
     subject = ""
     """What is read, for people."""
+    reader = "this client"
 
     def __init__(self) -> None:
         self.items: deque[tuple[T, int, int]] = deque()
@@ -108,7 +110,11 @@ class Reader(Resource, Generic[T]):
         self._open()
 
     def _open(self) -> None:
-        self._driver.run_soon(lambda session: session.streams.add(self))
+        def add(session: Session) -> None:
+            self._queue.reader = session.login.title
+            session.streams.add(self)
+
+        self._driver.run_soon(add)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "ended" if self._queue.is_finished else "open"

@@ -22,9 +22,9 @@ FILTERS: Final = {"put": 0, "delete": 1}
 Filter = Literal["put", "delete"]
 
 
-def _refusal(reason: str, subject: str) -> ActdError:
+def _refusal(reason: str, reader: str, subject: str) -> ActdError:
     code = code_of_text(reason)
-    reason += f" for a watch of {subject}" * (code == ErrorCode.PERMISSION_DENIED)
+    reason += f" for {reader}: a watch of {subject}" * (code == ErrorCode.PERMISSION_DENIED)
     return error_of(code, reason.rpartition(" desc = ")[2]) if code else RequestRefused(reason)
 
 
@@ -73,7 +73,7 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         if fields.get("canceled"):
             compacted = fields.get("compact_revision", 0)
             reason = fields.get("cancel_reason") or "the watch was canceled"
-            self.error = WatchCompacted(compacted) if compacted else _refusal(reason, self.subject)
+            self.error = WatchCompacted(compacted) if compacted else _refusal(reason, self.reader, self.subject)
             return
         if fields.get("created"):
             self.started = True

@@ -10,11 +10,11 @@ from typing import Generic, TypeVar
 from actd._driver import Blocking, Driver
 from actd._streams import Reader
 from actd.aio import AsyncClient
-from actd.calls import Key, as_bytes
+from actd.calls import Call, Key, as_bytes, range_
 from actd.client import Client
-from actd.errors import ActdError, CallTimedOut, WatchCompacted
+from actd.errors import ActdError, CallTimedOut, Unavailable, WatchCompacted
 from actd.leases import BaseLease
-from actd.results import TxnResult, WatchEvent, printable
+from actd.results import RangeResult, TxnResult, WatchEvent, printable
 from actd.txn import Condition, Operation, TxnParts
 from actd.watch import Filter, WatchQueue
 
@@ -52,6 +52,14 @@ async def repeatable_txn(
     return await driver.call(parts.call()._replace(repeatable=True))
 
 
+async def read(driver: Driver, call: Call[RangeResult]) -> RangeResult:
+    """Return what a waiting recipe reads. An outage raises `Unavailable`, and so never looks like the wait's end."""
+    try:
+        return await driver.call(call)
+    except CallTimedOut as error:
+        raise Unavailable(str(error), retryable=True) from error
+
+
 class Waiter:
     """Waits for other clients: for `timeout_s` in all, and while `lease` is held. Calls have their own timeouts."""
 
@@ -67,6 +75,7 @@ class Waiter:
 
         Raises:
             CallTimedOut: the time is over.
+            Unavailable: it is over, and the cluster does not answer, so there may have been events.
             LeaseLost: the lease is lost.
         """
         lease = self._lease
@@ -84,4 +93,5 @@ class Waiter:
             return event
         if lease is not None:
             lease.check()
+        await read(self._driver, range_(key, count_only=True))
         raise CallTimedOut("timed out waiting for other clients", retryable=True)

@@ -13,11 +13,11 @@ from actd._driver import AsyncResource, BlockingResource, Driver, Resource, outc
 from actd.aio import AsyncClient
 from actd.calls import Key, as_bytes, as_int, as_ttl, prefix_end
 from actd.client import Client
-from actd.errors import ActdError, CallTimedOut
+from actd.errors import ActdError, CallTimedOut, Compacted
 from actd.leases import AsyncLease, Lease, LeaseLost
-from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, repeatable_txn
+from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, read, repeatable_txn
 from actd.results import KeyValue, RangeResult
-from actd.txn import Condition, Delete, Get, Put, create_revision
+from actd.txn import Condition, Delete, Get, Put, create_revision, mod_revision
 
 DEFAULT_TTL_S: Final = 10
 
@@ -52,9 +52,10 @@ class LockQueue:
         key = self.key_of(lease)
         return (await repeatable_txn(self._driver, create_revision(key) == created, then=(Delete(key),))).succeeded
 
-    async def first(self) -> RangeResult:
-        """Return the oldest key, if there is one."""
-        return await self._driver.call(calls.range_(self.prefix, self.end, limit=1, order="ascend", sort_by="create"))
+    async def first(self, revision: int = 0) -> RangeResult:
+        """Return the oldest key, if there is one: at `revision`, or now."""
+        oldest = calls.range_(self.prefix, self.end, limit=1, order="ascend", sort_by="create", revision=revision)
+        return await read(self._driver, oldest)
 
     async def wait_for_place(self, created: int, places: int, waiter: Waiter) -> None:
         """Return once fewer than `places` keys older than revision `created` are left."""
@@ -242,10 +243,15 @@ class _Election(_Holder[AnyClient, AnyLease], Resource):
     @shared
     async def proclaim(self, value: Key) -> int:
         """Change the leader's value and return the revision. Raise `NotHeld` if this client is not the leader."""
-        done = await repeatable_txn(self._driver, self.held(), then=(Put(self.key, value, lease=self._lease_id),))
-        if not done.succeeded:
-            raise NotHeld("it is not held any more")
-        return done.revision
+        put, is_sent = Put(self.key, value, lease=self._lease_id), False
+        while (pair := await self._driver.call(calls.get(self.key))) and pair.create_revision == self._token:
+            if is_sent and pair.value == as_bytes(value):
+                return pair.mod_revision
+            # The put makes this condition false, so a late copy cannot replace a later value.
+            if done := await repeatable_txn(self._driver, mod_revision(self.key) == pair.mod_revision, then=(put,)):
+                return done.revision
+            is_sent = True
+        raise NotHeld("it is not held")
 
     @shared
     async def resign(self) -> bool:
@@ -258,19 +264,23 @@ class _Election(_Holder[AnyClient, AnyLease], Resource):
         found = await self._queue.first()
         return found.pairs[0] if found.pairs else None
 
-    async def _leader_after(self, leader: KeyValue | None, timeout_s: float | None) -> KeyValue | None:
-        """Return the next value of `leader` or the next leader, or None after `timeout_s`."""
-        waiter = Waiter(self._driver, timeout_s)
-        try:
-            if leader is not None:
-                event = await waiter.event(leader.key, b"", leader.mod_revision + 1)
-                if event is not None and event.kind == "put":
-                    return event.pair
-            while not (found := await self._queue.first()):
-                await waiter.event(self._queue.prefix, self._queue.end, found.revision + 1, "delete")
-        except CallTimedOut:
-            return None
-        return found.pairs[0]
+    async def _leader_after(
+        self, known: KeyValue | None, revision: int, timeout_s: float | None
+    ) -> tuple[KeyValue, int] | None:
+        """Return the value or the leader after the one `known` at `revision`, with its own; None after `timeout_s`."""
+        waiter, queue, leader = Waiter(self._driver, timeout_s), self._queue, known
+        while leader is None or leader == known:
+            key, end = (leader.key, b"") if leader else (queue.prefix, queue.end)
+            try:
+                event = await waiter.event(key, end, revision + 1) if revision else None
+                found = await queue.first(revision := event.pair.mod_revision if event else 0)
+            except Compacted:
+                revision = 0
+            except CallTimedOut:
+                return None
+            else:
+                leader, revision = next(iter(found), None), revision or found.revision
+        return leader, revision
 
 
 class Election(_Election[Client, Lease], BlockingResource):
@@ -281,8 +291,9 @@ class Election(_Election[Client, Lease], BlockingResource):
 
     def observe(self, *, timeout_s: float | None = None) -> Iterator[KeyValue]:
         """Yield each leader and each value it proclaims, unless compacted. End after `timeout_s` without a change."""
-        leader = None
-        while leader := run(self._leader_after(leader, timeout_s)):
+        leader, revision = None, 0
+        while found := run(self._leader_after(leader, revision, timeout_s)):
+            leader, revision = found
             yield leader
 
 
@@ -291,6 +302,7 @@ class AsyncElection(_Election[AsyncClient, AsyncLease], AsyncResource):
 
     async def observe(self, *, timeout_s: float | None = None) -> AsyncIterator[KeyValue]:
         """Yield each leader and each value it proclaims; see `Election.observe`."""
-        leader = None
-        while leader := await self._leader_after(leader, timeout_s):
+        leader, revision = None, 0
+        while found := await self._leader_after(leader, revision, timeout_s):
+            leader, revision = found
             yield leader

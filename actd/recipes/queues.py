@@ -16,9 +16,9 @@ from actd._driver import Asyncio, Blocking, shared
 from actd.aio import AsyncClient
 from actd.calls import Key, LeaseLike, as_int, as_ttl, prefix_end
 from actd.client import Client
-from actd.errors import ActdError, CallTimedOut, Unavailable
+from actd.errors import ActdError, Unavailable
 from actd.leases import BaseLease
-from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, repeatable_txn
+from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, read, repeatable_txn
 from actd.recipes.locks import DEFAULT_TTL_S, LockQueue
 from actd.results import KeyValue, RangeResult, TxnResult
 from actd.txn import Condition, Delete, Get, Operation, Put, TxnParts, create_revision, mod_revision
@@ -114,6 +114,7 @@ class _DoubleBarrier(Recipe[AnyClient]):
             assert isinstance(ready, RangeResult), "the first operation reads"
             assert isinstance(waiting, RangeResult), "the second operation reads"
             last, changed_at = (int(ready.pairs[0].value), ready.pairs[0].mod_revision) if ready else (0, 0)
+            last = last if last < changed_at else 0  # else it was imported from another cluster
             if self._created <= last:
                 return last
             ours = [pair.create_revision for pair in waiting.pairs if pair.create_revision > last]
@@ -203,7 +204,7 @@ class _Queue(Recipe[AnyClient]):
 
     @shared
     async def dequeue(self, *, timeout_s: float | None = None) -> Taken:
-        """Wait for an element and take it. It is lost if the caller fails; with `claim` it is not.
+        """Wait for an element and take it. It is lost if the caller fails or is cancelled; with `claim` it is not.
 
         Raises:
             CallTimedOut: the queue stayed empty for `timeout_s`.
@@ -232,25 +233,24 @@ class _Queue(Recipe[AnyClient]):
         if not calls.lease_id(lease):
             raise ValueError("a claim needs a lease, such as that of `with client.lease(10) as lease`")
         waiter = Waiter(self._driver, timeout_s, lease if isinstance(lease, BaseLease) else None)
-        own = uuid.uuid4().hex.encode()  # by this, a repeated request recognizes its claim
+        own = uuid.uuid4().hex.encode()  # by this, a failed call finds its claim
         while True:
             if isinstance(pair := await self._first_free(), int):
                 await waiter.event(self._prefix, prefix_end(self._prefix), pair + 1)
                 continue
-            key = self._claim_of(pair.key)
-            claiming = (Put(key, own, lease=lease), Get(key))
+            key, parts = self._claim_of(pair.key), TxnParts()
+            parts.add(self._is_free(pair), (Put(key, own, lease=lease),), ())
             try:
-                done = await repeatable_txn(self._driver, *self._is_free(pair), then=claiming, otherwise=(Get(key),))
+                # Sent only once: a late copy would claim the element again after its release.
+                done = await self._driver.call(parts.call())
             except (Unavailable, asyncio.CancelledError, KeyboardInterrupt) as error:
                 with suppress(ActdError):
                     await repeatable_txn(self._driver, txn.value(key) == own, then=(Delete(key),))
                 if isinstance(error, Unavailable):  # a timeout must not look like an empty queue
                     raise Unavailable(str(error), code=error.code, outcome_unknown=True) from error
                 raise
-            found = done.results[-1]
-            assert isinstance(found, RangeResult), "the last operation of both branches reads"
-            if found and found.pairs[0].value == own:
-                return Claim(*self._taken(pair), pair.key, found.pairs[0].create_revision)
+            if done:
+                return Claim(*self._taken(pair), pair.key, done.revision)
 
     @shared
     async def acknowledge(self, claim: Claim, *results: Operation) -> TxnResult:
@@ -285,21 +285,15 @@ class _Queue(Recipe[AnyClient]):
 
     async def _first_free(self) -> KeyValue | int:
         """Return the first element without a claim, or else a revision after which one can appear."""
-        try:
-            return await self._search()
-        except CallTimedOut as error:  # it must not look like an empty queue
-            raise Unavailable(str(error), retryable=True) from error
-
-    async def _search(self) -> KeyValue | int:
         while True:
-            claims = await self._driver.call(calls.get_prefix(self._claims, keys_only=True))
+            claims = await read(self._driver, calls.get_prefix(self._claims, keys_only=True))
             claimed, limit = {each.key for each in claims}, len(claims) + 1
-            found = await self._driver.call(calls.range_(self._prefix, self._claims, limit=limit, keys_only=True))
+            found = await read(self._driver, calls.range_(self._prefix, self._claims, limit=limit, keys_only=True))
             ranks = [each.key[: len(self._prefix) + 5] for each in found if self._claim_of(each.key) not in claimed]
             if not ranks:
                 return claims.revision
-            for pair in await self._driver.call(
-                calls.get_prefix(ranks[0], limit=limit, order="ascend", sort_by="create")
+            for pair in await read(
+                self._driver, calls.get_prefix(ranks[0], limit=limit, order="ascend", sort_by="create")
             ):
                 if not re.fullmatch(rb"[0-9a-f]{4}/[0-9a-f]{32}", pair.key.removeprefix(self._prefix)):
                     raise ActdError(f"{pair.key!r} is no element of this queue; keep other keys out of its prefix")

@@ -40,10 +40,12 @@ class _Memory(Recipe[AnyClient]):
         key = as_bytes(key)
         if key in self._writes:
             return self._writes[key]
-        if key not in self._read:
-            found = await self._driver.call(calls.range_(key, revision=self._revision))
+        while key not in self._read:
+            asked = self._revision
+            found = await self._driver.call(calls.range_(key, revision=asked))
             self._revision = self._revision or found.revision
-            self._read[key] = found.pairs[0] if found.pairs else None
+            if asked or found.revision == self._revision:  # of concurrent first reads, one fixes the revision
+                self._read[key] = found.pairs[0] if found.pairs else None
         pair = self._read[key]
         return pair.value if pair is not None else None
 

@@ -12,12 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from itertools import islice
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from client_servers import GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
 from clusters import ROOT, wait_until
 
-from actd import ActdError, AsyncClient, CallTimedOut, Client, LeaseLost, Put
+from actd import ActdError, AsyncClient, CallTimedOut, Client, LeaseLost, Put, calls
 from actd.calls import Call
 from actd.recipes import (
     AsyncBarrier,
@@ -41,6 +42,7 @@ from actd.recipes import (
     transact_async,
 )
 from actd.results import KeyValue
+from protocol import rpcs
 
 pytestmark = pytest.mark.processes
 TTL_S = 60
@@ -556,3 +558,53 @@ async def _stm(client: AsyncClient) -> None:
     found = await client.get("async sum")
     assert found is not None
     assert found.value == b"8"
+
+
+def test_busy_observer_skips_no_leader_and_repeats_none_after_a_compaction(client: Client) -> None:
+    election = Election(client, "busy observer", ttl_s=TTL_S)
+    election.campaign("a")
+    observed = election.observe(timeout_s=TIMEOUT_S)
+    assert next(observed).value == b"a"
+    for value in "bc":
+        election.resign()
+        election.campaign(value)
+        election.proclaim(2 * value)
+    assert [each.value for each in islice(observed, 4)] == [b"b", b"bb", b"c", b"cc"]
+    observed = election.observe(timeout_s=0.3)
+    next(observed)
+    client.compact(max(client.put("later").revision for _ in range(3)))
+    assert next(observed, None) is None
+    election.resign()
+
+
+def test_late_copies_of_repeatable_requests_change_nothing(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member that was cut off can propose its copy at any later time."""
+    sent: list[Call[Any]] = []
+    call = client._driver.call
+    monkeypatch.setattr(client._driver, "call", lambda each: sent.append(each) or call(each))
+    with Election(client, "late election", ttl_s=TTL_S) as election:
+        for value in "ab":
+            election.proclaim(value)
+        queue = Queue(client, "late queue")
+        queue.enqueue("a")
+        queue.release(queue.claim(election.lease))
+        before = client.get_prefix("late ").pairs
+        for each in [each for each in sent if each.repeatable and each.method == rpcs.TXN]:
+            client._send(each)
+            assert client.get_prefix("late ").pairs == before
+
+
+def test_concurrent_first_reads_of_a_transaction_are_of_one_revision(node: Servers) -> None:
+    async def main() -> None:
+        async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
+            memory, call, turn = AsyncMemory(client, "serializable"), client._driver.call, asyncio.Lock()
+
+            async def after_a_write(each: Call[Any]) -> Any:
+                async with turn:
+                    await call(calls.put("gathered", str(random.random())))
+                    return await call(each)
+
+            with patch.object(client._driver, "call", after_a_write):
+                assert len(set(await asyncio.gather(memory.get("gathered"), memory.get("gathered")))) == 1
+
+    asyncio.run(main())
