@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from actd import Client
+from actd.calls import FROM_KEY, describe_range, prefix_range
 from actd.ctl.user_names import check_never_deleted, note_names
 from commands.command import Command
 from commands.pki import console
@@ -44,6 +45,19 @@ def make_user(client: Client, name: str, role: str) -> bool:
     return is_new
 
 
+def _check_no_other_write(client: Client, name: str, ranges: list[tuple[bytes, bytes]]) -> None:
+    """Raise `ConfigError` if the user could still write there: permissions add up, and only an equal one is replaced."""
+    for role in client.auth.user_roles(name):
+        for each in client.auth.role_permissions(role) if role != ROOT else ():
+            end = each.range_end or each.key + b"\0"
+            overlaps = any(each.key < last and (end == FROM_KEY or first < end) for first, last in ranges)
+            if overlaps and each.kind != "read" and (role != f"user:{name}" or (each.key, end) not in ranges):
+                keys = describe_range(each.key, each.range_end)
+                raise ConfigError(f"the role {role} lets {name} write {keys}; change that with `actdctl role` first")
+        if role == ROOT:
+            raise ConfigError(f"{name} has the role root; take it with `actdctl user revoke` first")
+
+
 @app.command()
 def main(
     name: Annotated[str, typer.Argument(help="the user's name")],
@@ -66,6 +80,8 @@ def main(
     with node.client(CALL_S_MAX) as client:
         if not prefix and name not in client.auth.users():
             raise ConfigError(f"there is no user {name}; give --prefix, or make it in the source that this one follows")
+        if read_only and name in client.auth.users():
+            _check_no_other_write(client, name, [prefix_range(os.fsencode(each)) for each in prefix or ()])
         is_new = bool(prefix) and make_user(client, name, role)
         if not prefix and client.member_status().is_following:
             node.unnoted.mkdir(exist_ok=True)

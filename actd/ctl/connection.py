@@ -117,8 +117,9 @@ def _connection(
         scheme = "https" if cacert or cert else "http"
     elif endpoints := os.environ.get(ENDPOINTS_VARIABLE, ""):
         scheme = "https" if cacert or cert else "tcp"  # as for `Client`
-    elif "ACTD_DIR" in os.environ or (not is_given and _has_node(root.parents[1])):  # another store can be on loopback
-        raise typer.BadParameter(f"{root}: is not usable; run this as the node's owner, or give --endpoints")
+    elif "ACTD_DIR" in os.environ or _has_node(root.parents[1]):  # another store can be on loopback
+        cause = "a flag or an empty variable rules out" if is_given else "this user cannot read"
+        raise typer.BadParameter(f"{cause} the credentials in {root}, so give --endpoints")
     else:
         endpoints, scheme = DEFAULT_ENDPOINT, "https" if cacert or cert else "http"
     given = [each.strip() for each in endpoints.split(",") if each.strip()]
@@ -139,7 +140,7 @@ def _connection(
 
 def _has_node(directory: Path) -> bool:
     """Whether this machine has a node of `actd init`, also one that only root may look at."""
-    return any(os.access(each, os.F_OK) for each in (directory / "actd.yaml", ENABLED_UNIT))
+    return os.access(directory / "actd.yaml", os.F_OK) or (os.geteuid() != 0 and os.access(ENABLED_UNIT, os.F_OK))
 
 
 def _local_endpoints(directory: Path, known: list[str]) -> str:

@@ -42,6 +42,7 @@ def start_unit(node: NodeDirectory, program: str) -> None:
     else:
         text = TEXT.read_text().partition(PACKAGED_PART)[0].replace(f"{PACKAGED_PROGRAM} $DAEMON_ARGS", line)
         if is_root:
+            _check_unused(ROOTS_UNIT)
             _write(ROOTS_UNIT, f"{text}User={node.pki.stat().st_uid}\n", line)
         else:
             _write(Path.home() / ".config/systemd/user" / TEXT.name, text.replace("=multi-user.", "=default."), line)
@@ -58,6 +59,13 @@ def is_packaged_users(path: Path) -> bool:
     with suppress(OSError, KeyError):
         return PACKAGED_UNIT.exists() and path.owner() == USER
     return False
+
+
+def _check_unused(file: Path) -> None:
+    """Raise `ConfigError` if a new `file` would take the unit from the node that it runs."""
+    for question in () if file.exists() else ("is-enabled", "is-active"):
+        if not subprocess.run(["systemctl", question, TEXT.name], capture_output=True, check=False).returncode:
+            raise ConfigError(f"{TEXT.name} starts another node; run this one with `actd start`, without --systemd")
 
 
 def _write(file: Path, text: str, line: str) -> None:
@@ -83,6 +91,7 @@ def _prepare_packaged(node: NodeDirectory, line: str) -> None:
     if node.path != usual.path and usual.config.exists() and not DROP_IN.exists():
         raise ConfigError(f"{TEXT.name} starts the node in {usual.path}; stop that one, and move its directory away")
     if node.path != usual.path or DROP_IN.exists():
+        _check_unused(DROP_IN)
         mount = shlex.quote(str(node.path)).replace("%", "%%")
         _write(DROP_IN, f"[Unit]\nRequiresMountsFor={mount}\n\n[Service]\nExecStart=\nExecStart={line}\n", line)
     if not is_locked(node.data):

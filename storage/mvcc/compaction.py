@@ -15,7 +15,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.types import Revision
 from storage.engine.engine import Engine, SliceBudget, row_cost
 from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes
-from storage.mvcc.key_count import headroom_for
+from storage.mvcc.key_count import compaction_bytes
 from storage.mvcc.records import (
     STUB,
     TOMBSTONE,
@@ -55,8 +55,8 @@ class CompactionSlice(NamedTuple):
     """Main revision of the first row not scanned yet; above the target when the walk is complete."""
     freed_bytes: int
     freed_revisions: int
-    deleted_bytes: int
-    """As in `KeyCount`, of the tombstones that it drops."""
+    history_bytes: int
+    """As in `KeyCount`, of the versions that it drops."""
 
 
 def check_compaction(target: int, compacted: int, revision: int) -> None:
@@ -74,7 +74,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
     only what reads of earlier revisions need, so it stops after `needed`.
     """
     changes: dict[bytes, bytes | None] = {}
-    freed_bytes = freed_revisions = deleted_bytes = 0
+    freed_bytes = freed_revisions = history_bytes = 0
     budget, is_spent = SliceBudget(engine.timings, rows), False
     next_cursor = target + 1
     hashed = compacted_changes(engine, target)
@@ -102,19 +102,20 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
             dropped = _drop(engine, changes, key, version.previous_main, version.previous_sub)
             if dropped is not None:
                 is_spent |= budget.is_spent_by(dropped, lookups=1)
+                history_bytes += compaction_bytes(key)
                 freed_bytes += record_bytes(dropped) + LOG_KEY_BYTES
                 freed_revisions += 1
         if is_tombstone:
             changes[row_key] = None
             changes[old_key(key, main, sub)] = None
-            deleted_bytes += headroom_for(1, len(key))
+            history_bytes += compaction_bytes(key)
             freed_bytes += len(record) + LOG_KEY_BYTES
             freed_revisions += 1
     if hashed is not None:
         changes[COMPACTED_CHANGES_KEY] = hashed.pack()
     freed_bytes += delete_events(engine, changes, cursor, min(next_cursor, target))
     delete_stamps(engine, changes, cursor, min(next_cursor, target))
-    return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions, deleted_bytes)
+    return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions, history_bytes)
 
 
 def _drop(engine: Engine, changes: dict[bytes, bytes | None], key: bytes, main: int, sub: int) -> bytes | None:

@@ -55,6 +55,11 @@ def headroom_for(keys: int, key_bytes: int) -> int:
     return 6 * key_bytes + 128 * keys
 
 
+def compaction_bytes(key: bytes) -> int:
+    """Return the part of that for compacting one old version. A deletion makes two."""
+    return headroom_for(1, len(key)) // 4
+
+
 class _Section:
     """The number of live keys in neighbouring blocks."""
 
@@ -75,14 +80,14 @@ class KeyCount:
         self._large_blocks: dict[bytes, None] = {}
         self.total = 0
         self.key_bytes = 0
-        self.deleted_bytes = 0
-        """The headroom that the deleted keys had, until their compaction. That takes half of it."""
+        self.history_bytes = 0
+        """The `compaction_bytes` of all old versions and tombstones."""
         self._saved = (0, 0, 0)
 
     @property
     def headroom_bytes(self) -> int:
         """What the volume must keep free, because nobody can refuse the end of a lease."""
-        return headroom_for(self.total, self.key_bytes) + self.deleted_bytes // 2
+        return headroom_for(self.total, self.key_bytes) + self.history_bytes
 
     def add(self, key: bytes) -> None:
         index = bisect_right(self._boundaries, key) - 1
@@ -97,7 +102,7 @@ class KeyCount:
         assert self._counts[index] > 0, "a block lost more keys than it had"
         self._counts[index] -= 1
         self._change_totals(key, -1)
-        self.deleted_bytes += headroom_for(1, len(key))
+        self.history_bytes += 2 * compaction_bytes(key)
 
     def _change_totals(self, key: bytes, change: int) -> None:
         section = self._sections[bisect_right(self._section_starts, key) - 1]
@@ -222,17 +227,17 @@ class KeyCount:
 
     def row_of_bytes(self, revision: int) -> dict[bytes, bytes | None]:
         """Return the row that is written with `rows_to_save`."""
-        self._saved = (revision, self.key_bytes, self.deleted_bytes)
+        self._saved = (revision, self.key_bytes, self.history_bytes)
         return {KEY_BYTES_KEY: _KEY_BYTES.pack(*self._saved)}
 
-    def count_compacted(self, deleted_bytes: int) -> dict[bytes, bytes | None]:
-        """Take off keys that were deleted before the last save, and return that row anew.
+    def count_compacted(self, history_bytes: int) -> dict[bytes, bytes | None]:
+        """Take off versions that were old at the last save, and return that row anew.
 
         Those that release 0.3 or a restore has left were never counted.
         """
         revision, key_bytes, saved_bytes = self._saved
-        known_bytes = min(deleted_bytes, saved_bytes)
-        self.deleted_bytes -= known_bytes
+        known_bytes = min(history_bytes, saved_bytes)
+        self.history_bytes -= known_bytes
         self._saved = (revision, key_bytes, saved_bytes - known_bytes)
         return {KEY_BYTES_KEY: _KEY_BYTES.pack(*self._saved)} if known_bytes else {}
 
@@ -259,15 +264,17 @@ class KeyCount:
             return 0
         revision = self.load(reader.scan(COUNTS_KEY, COUNTS_END))
         row = reader.get(KEY_BYTES_KEY)
-        if row is not None and _KEY_BYTES.unpack(row)[0] == revision:
+        if row is not None and len(row) == _KEY_BYTES.size and _KEY_BYTES.unpack(row)[0] == revision:
             self._saved = _KEY_BYTES.unpack(row)
-        sized_at, self.key_bytes, self.deleted_bytes = self._saved
+        sized_at, self.key_bytes, self.history_bytes = self._saved
         for _, record in reader.scan(log_key(revision + 1, 0), LOG_END):
             version = trailer(record)
             if version.kind != PUT:
                 self.discard(record_key(record))
             elif not version.previous_main:
                 self.add(record_key(record))
+            else:
+                self.history_bytes += compaction_bytes(record_key(record))
         self.split_large_blocks(reader)
         if sized_at != revision:
             self.key_bytes = _key_bytes(reader)

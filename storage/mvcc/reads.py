@@ -321,7 +321,7 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
         return sizes_slices(store, SizesRequest(*msgpack.unpackb(body))), _ANY_COMPACTION
     if kind == ReadKind.COPIED_BYTES:
         copied_keys, long_keys, deleted_ranges, free_bytes = msgpack.unpackb(body)
-        room_bytes = max(free_bytes // 2 - store.keys.deleted_bytes, ROOM_BYTES_MIN)  # the rest is for merges
+        room_bytes = max(free_bytes // 2 - 2 * store.keys.history_bytes, ROOM_BYTES_MIN)  # the rest is for merges
         return copied_bytes_slices(store.engine, copied_keys, long_keys, deleted_ranges, room_bytes), _ANY_COMPACTION
     if kind == ReadKind.CHANGES:
         return changes_slices(store, decode(ChangesRequest, body)), store.compacted

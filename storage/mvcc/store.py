@@ -324,7 +324,7 @@ class MvccStore(CommandHandlers):
         if self._counts_revision < self.compacted:
             # The log now has gaps up to here, so older counts could not be updated from it.
             step.changes.update(self._rows_of_counts())
-        self._write_between_entries(step.changes | self.keys.count_compacted(step.deleted_bytes))
+        self._write_between_entries(step.changes | self.keys.count_compacted(step.history_bytes))
         ended_at = self.clock()
         self._timings.note(COMPACTION_PAUSE_MS, (ended_at - began) * 1000)
         if not self.compacting:

@@ -19,7 +19,7 @@ from protocol.varint import varint
 from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc.encoding import key_value_frame, mod_revision_field, tombstone_frame, value_and_lease_fields
 from storage.mvcc.history import replaced_pair
-from storage.mvcc.key_count import KeyCount
+from storage.mvcc.key_count import KeyCount, compaction_bytes
 from storage.mvcc.postponed import Encoded, Postponed, Room, Slices, joined
 from storage.mvcc.records import (
     KV,
@@ -150,6 +150,7 @@ class KeyWriter:
             create, version, previous_main, previous_sub, old_lease = known
             assert previous_main < main or (previous_main == main and previous_sub < sub), "it replaces an older one"
             version += 1
+            self.keys.history_bytes += compaction_bytes(key)
             packed_trailer = pack_trailer(PUT, main, sub, previous_main, previous_sub)
             changes[old_key(key, previous_main, previous_sub)] = pack_old_version(PUT, main)
             if old_lease and old_lease != lease:

@@ -47,5 +47,5 @@ def test_voter_without_a_store_leaves_it_to_another(tmp_path: Path, monkeypatch:
 
 def test_directory_without_credentials_does_not_mean_loopback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ACTD_DIR", str(tmp_path))
-    with pytest.raises(typer.BadParameter, match="not usable"):
+    with pytest.raises(typer.BadParameter, match="give --endpoints"):
         _connection()

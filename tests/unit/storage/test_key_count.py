@@ -10,7 +10,7 @@ from config.cluster import StorageConfig
 from protocol.errors import Corruption
 from protocol.protobuf.rpc_pb2 import PutRequest
 from storage.engine.rocksdb import RocksEngine
-from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount, headroom_for
+from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount, compaction_bytes
 from storage.mvcc.records import COUNTS_END, COUNTS_KEY
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -258,15 +258,16 @@ def test_bytes_are_counted_anew_if_an_older_release_has_saved_the_counts() -> No
     assert counts.key_bytes == 5
 
 
-def test_deleted_keys_keep_headroom_until_their_compaction_also_across_restarts() -> None:
+def test_old_versions_keep_headroom_until_their_compaction_also_across_restarts() -> None:
     engine = SimEngine(SimDisk(random.Random(0)), "store")
     driver = StoreDriver(lambda: engine)
     for key in (b"a", b"b", b"c"):
         driver.put(key)
+        driver.put(key)
         driver.delete(key)
-    for target, left in ((4, 2), (6, 1)):
+    for target, left in ((5, 6), (9, 2)):
         driver.compact(target)
         driver.finish_compaction(1)
         counts = KeyCount()
         counts.restore(engine)
-        assert counts.headroom_bytes == driver.store.keys.headroom_bytes == headroom_for(left, left) // 2
+        assert counts.headroom_bytes == driver.store.keys.headroom_bytes == left * compaction_bytes(b"a")
