@@ -335,9 +335,7 @@ class BackupActor:
         while True:
             began, is_last = self._now, self._stop_at is not None  # a read from before the stop can lack entries
             read, more = yield from self._read_to_point(last)
-            while self._is_held and not self._successor:
-                yield SOON_MS
-                yield from self._read(last)
+            yield from self._read_after_hold(last)
             last, is_replaced = Point(*read.end or last), read.is_foreign or self._is_held
             if is_replaced or read.generation != self._generation.began_ms or last.term > self._term > 0:
                 self._is_relieved = True
@@ -389,6 +387,11 @@ class BackupActor:
         write = partial(self._archive.write_log, self._generation, entries, last)
         while (yield from self._attempt("log", _call(write))) is None:
             yield self._pace.log_ms
+            if self._config.restore_at_start:
+                yield from self._read(self._end)
+                yield from self._read_after_hold(self._end)
+            if self._is_held:
+                return False
         return True
 
     def _is_overtaken(self) -> Task[bool]:
@@ -409,14 +412,25 @@ class BackupActor:
                     yield partial(self._archive.move_note, self._generation, number - 1 or BEAT_NAMES, number)
             leased_at = -PAUSE_MS - 1 if hold > self._checked else leased_at
             with suppress(NodeError):
-                if self._now - leased_at > PAUSE_MS and self._about.voters == (self._member,):
-                    catalog = yield partial(self._archive.twin().catalog, self._generation.cluster)
-                    self._successor = replacement_of(catalog, self._history(catalog))
-                if self._successor:  # what it has acknowledged since is uploaded, and makes a branch
-                    self._on_stop(StopActor())
-                    return
-                leased_at, self._checked = began if has_beaten else leased_at, max(self._checked, hold)
+                has_lapsed = self._now - leased_at > PAUSE_MS and self._about.voters == (self._member,)
+                list_all = partial(self._archive.twin().catalog, self._generation.cluster)
+                if not has_lapsed or self._has_its_place((yield list_all)):
+                    leased_at, self._checked = began if has_beaten else leased_at, max(self._checked, hold)
             yield self._pace.log_ms if self._is_held else max(0, began + BEAT_MS - self._now)
+
+    def _has_its_place(self, catalog: Catalog) -> bool:
+        """Stop if a listing shows a successor. What was acknowledged since is still uploaded, and makes a branch."""
+        if not self._config.restore_at_start or self._about.voters != (self._member,):
+            return True
+        if successor := replacement_of(catalog, self._history(catalog), self._about.lineage):
+            self._successor = successor
+            self._on_stop(StopActor())
+        return successor == 0
+
+    def _read_after_hold(self, after: Point) -> Task[None]:
+        while self._is_held and not self._successor:
+            yield SOON_MS
+            yield from self._read(after)
 
     @property
     def _is_held(self) -> bool:
@@ -442,6 +456,8 @@ class BackupActor:
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)
         if not self._archive.recipients and (folder := (yield partial(self._archive.find_encrypted, seen))):
+            if has_begun and self._config.restore_at_start:  # it serves, so nobody may take it for dead
+                yield partial(self._archive.write_note, self._generation._replace(began_ms=read.generation), "seen", 0)
             raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
         for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
             yield from self._look_for_clone(history.ends)
@@ -624,19 +640,23 @@ class BackupActor:
         is_last = read.is_finishing and not self._is_relieved
         self._is_relieved = not (is_last and self._config.restore_at_start)
         with suppress(NodeError):
-            own = yield from self._note_drills()
+            own = yield from self._note_drills(is_fresh=not self._is_relieved)
             self._has_met_clone |= own is None and read.is_finishing and read.voters == (self._member,)
             if own is not None and is_last:
                 self._spans, self._resumed = own.spans, self._end.index
                 self._is_doubted |= any(note.number not in self._about.served for note in own.notes("damaged"))
+                self._is_doubted |= not self._is_whole or own.recipients != self._archive.recipients
                 if own.about is None or self._member not in [note.number for note in own.notes("seen")]:
                     yield partial(self._introduce, own)
             self._is_relieved = own is None or not is_last or self._is_sound(read)
 
-    def _note_drills(self) -> Task[History | None]:
+    def _note_drills(self, *, is_fresh: bool = False) -> Task[History | None]:
         """Note the descendants as branches. Return this generation, or None if somebody else writes it."""
         archive = self._archive.twin()
+        if is_fresh:
+            archive.forget()
         catalog: Catalog = yield partial(archive.catalog, self._generation.cluster)
+        self._has_its_place(catalog)
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return None
@@ -673,6 +693,8 @@ class BackupActor:
         written, restorable, began = self._end.index, self._restorable.index, self._now
         catalog: Catalog = yield self._list
         self._quiet_since, self._listed_at, self._listing_ms = self._now, self._now, self._now - began
+        if not self._has_its_place(catalog) and self._successor:
+            raise ArchiveError("another node has taken this one's place")
         history = self._history(catalog)
         if max((span.last.index for span in history.spans), default=0) < restorable:
             self._on_vanished()

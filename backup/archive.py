@@ -8,6 +8,7 @@ is unpacked only up to a bound.
 import hashlib
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -25,7 +26,7 @@ from pydantic import ValidationError
 from backup import names, plans
 from backup.bucket import Bucket, BucketFailed, Stored
 from backup.catalog import ABOUT_COPIES, UNREADABLE, About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
-from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Point
+from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Piece, Point
 from protocol.entries import Entry, check_checksums
 from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
@@ -46,6 +47,8 @@ NOTE: Final = b"{}"
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
 WITNESSES_MAX: Final = 12
+_UNPACKING: Final = threading.Lock()
+"""Small files are fetched side by side, and each can unpack to `FILE_BYTES_MAX`."""
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -405,12 +408,20 @@ class Archive:
         """Return whether one of these files is valid, as far as the keys allow: anybody can seal a name."""
         for _, file in filter(None, map(names.parse, wanted)):
             with suppress(FileDamaged):
-                if isinstance(file, LogFile):
-                    self._checked_parts(file)
-                elif not self.get(file.name):
-                    raise self.damage(file.name, "has no valid content")
+                self._try_content(file)
                 return True
         return False
+
+    def _try_content(self, file: File) -> None:
+        """Unpack a file, or its last part. Each catalog does that for each generation, so it must be bounded."""
+        part, data = self.parts(file)[-1] if isinstance(file, LogFile) else (None, self.get(file.name))
+        with _UNPACKING, suppress(KeyMissing):
+            if isinstance(file, LogFile) and part is not None:
+                self.entries(file, part, data)
+            elif isinstance(file, Piece):
+                next(self.decode(file.name, data, PIECE_BYTES, is_encrypted=file.name.endswith(names.ENCRYPTED)))
+            elif not data:
+                raise self.damage(file.name, "has no valid content")
 
     def _fetch(self, name: str) -> bytes | None:
         try:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from backup.archive import Archive
 from backup.bucket import Bucket, BucketFailed
-from backup.catalog import ArchiveError, Catalog, History, Target
+from backup.catalog import NOWHERE, ArchiveError, Catalog, History, Target
 from backup.names import FORMAT_DIR, FOUNDING, Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, may_be_same
 from protocol.types import Index
@@ -69,8 +69,9 @@ class Claim:
     def holds(self) -> bool:
         """Return whether nobody else has written to the generation since it was listed."""
         generation = self._history.generation
-        now = self._archive.catalog(generation.cluster).histories.get(generation, self._history)
-        return all(self._history.stored_ms.get(name) == at for name, at in now.stored_ms.items() if name != self.note)
+        now = self._archive.catalog(generation.cluster).histories.get(generation)
+        before, after = self._history.stored_ms, now.stored_ms if now and now.points else {}
+        return self.note in after and all(before.get(name) == at for name, at in after.items() if name != self.note)
 
 
 def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: Callable[[float], None]) -> Claim | None:
@@ -185,19 +186,25 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     return _successor(archive.catalog(is_for_node=True), directory)
 
 
-def replacement_of(catalog: Catalog, own: History) -> int:
+def replacement_of(catalog: Catalog, own: History, lineage: Lineage) -> int | None:
     """Return the generation of a node that has started by itself in place of a running one; 0 if there is none.
 
-    One without data has not won yet, and gives up when it finds the predecessor's next beat.
+    None means that this is not known yet. Such a node has won when it beats, which it does before it serves. Without
+    data it gives up at the predecessor's next beat. `lineage` is that of the log: the files of `own` can be deleted.
     """
-    lineage = own.about.lineage if own.about else ()
     is_founder = not own.points and [each.origin for each in lineage] == [Origin.FOUNDING]
-    for other in catalog.with_data():
-        if about := other.about:
+    found: int | None = 0
+    for other in catalog.histories.values():
+        if other.unread_about and other.named_end.term > own.named_end.term:
+            found = None
+        elif (about := other.about) and other.named_end != NOWHERE and lineage:
             is_second_founder = is_founder and about.beats and set(lineage).isdisjoint(about.lineage)
-            if is_second_founder or (about.is_successor and other.timelines_after(own)):
-                return other.generation.began_ms
-    return 0
+            is_later = any(each.id == lineage[-1].id for each in about.lineage[:-1])
+            if is_second_founder or (about.is_successor and is_later):
+                if any(note.number == 0 for note in other.notes("seen")):
+                    return other.generation.began_ms
+                found = None
+    return found
 
 
 def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:

@@ -104,9 +104,8 @@ class Source:
         pieces = sorted((history.pieces[name] for name in history.pieces_of(self._copy)), key=lambda each: each.size)
         with suppress(FileDamaged):  # the restore may find another way
             files = [(piece.name, archive.get(piece.name)) for piece in pieces[:1]]
-            files += [
-                (part.name, data) for log in self._logs_from(self._copy)[-1:] for part, data in archive.parts(log)[:1]
-            ]
+            parts = [each for log in self._logs_from(self._copy)[-1:] for each in archive.parts(log)]
+            files += [(part.name, data) for part, data in parts if part.last.index > self._copy.point.index][:1]
             for name, data in files:
                 next(archive.decode(name, data, FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
 

@@ -33,7 +33,7 @@ from actors.supervisor.data_dir import (
     DataDirectory,
 )
 from backup.archive import THREADS, Archive
-from backup.bucket import open_bucket
+from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import About, History
 from backup.names import Generation, Point
 from backup.reading import open_archive
@@ -298,10 +298,12 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
     archive.write_about(History(generation, []), about)
     with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
         point, hashed = Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
-        list(archive.write_copy(catalog, generation, PosixDisk(work), engine.files(), point, hashed, now_ms))
-    if not claim.holds():  # after the copy is written, for which a predecessor looks after its own note
-        for file in archive.catalog(generation.cluster).histories[generation].files:
-            archive.delete(file)
+        pieces = archive.write_copy(catalog, generation, PosixDisk(work), engine.files(), point, hashed, now_ms)
+        is_written = all(claim.holds() for _ in pieces)  # without its manifest, what stays of it stops nobody
+    if not is_written or not claim.holds():  # after the copy is written, for which a predecessor looks after its note
+        with suppress(BucketFailed):
+            for file in archive.catalog(generation.cluster).histories[generation].files:
+                archive.delete(file)
         raise StartRefused("its predecessor has returned, and writes to the backup again")
 
 

@@ -46,7 +46,7 @@ def make_user(client: Client, name: str, role: str) -> bool:
 
 
 def _check_no_other_write(client: Client, name: str, ranges: list[tuple[bytes, bytes]]) -> None:
-    """Raise `ConfigError` if the user could still write there: permissions add up, and only an equal one is replaced."""
+    """Raise `ConfigError` if the user could still write there: rights add up, and only an equal one is replaced."""
     for role in client.auth.user_roles(name):
         for each in client.auth.role_permissions(role) if role != ROOT else ():
             end = each.range_end or each.key + b"\0"

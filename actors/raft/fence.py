@@ -8,6 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from protocol.message import Message
+from protocol.messages.gateway_raft import SendLeaseRequests
 from protocol.types import Millis
 from raft.core import Raft
 
@@ -25,7 +27,7 @@ class Fence:
         self.holds = self.checked = 0
         self.successor = 0
         """The generation that has taken this node's place."""
-        self._unix_ms = unix_ms
+        self._actor, self._unix_ms = actor, unix_ms
         self._seen_at = self._seen_unix_ms = self._until = 0
         self._timer = actor.timer("backup", self._look)
 
@@ -33,6 +35,8 @@ class Fence:
         unix_ms = self._unix_ms()
         if max(now - self._seen_at, unix_ms - self._seen_unix_ms) > PAUSE_MS:
             self.holds, self._until = self.holds + 1, now + HOLD_MS_MAX
+            if self.holds > 1:
+                self._actor.log("pause_noticed", {"reason": "an only voter now looks for a successor before it serves"})
         self._seen_at, self._seen_unix_ms = now, unix_ms
         if self._timer.due is None:
             self._timer.set(Millis(now + TICK_MS))
@@ -45,3 +49,7 @@ class Fence:
 
     def is_closed(self, core: Raft, now: Millis) -> bool:
         return bool(self.successor or self.hold(core, now))
+
+    def stops(self, message: Message, core: Raft, now: Millis) -> bool:
+        """Keep-alives pass a hold, because the leases run on."""
+        return self.is_closed(core, now) and (bool(self.successor) or not isinstance(message, SendLeaseRequests))

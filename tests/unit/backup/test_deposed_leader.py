@@ -404,15 +404,16 @@ def test_only_voter_copies_no_wrong_store(tables: tuple[bytes, ...], problem: st
     assert len(store.archive.catalog().histories[GENERATION].copies) == (1 if problem else 2)
 
 
-@pytest.mark.parametrize(("pause_ms", "is_successor"), [(20_000, True), (20_000, False), (0, True)])
-def test_only_a_paused_voter_stops_and_only_for_its_successor(pause_ms: int, *, is_successor: bool) -> None:
+@pytest.mark.parametrize(("has_won", "is_successor"), [(True, True), (True, False), (False, True)])
+def test_only_voter_stops_only_for_a_successor_that_has_won(*, has_won: bool, is_successor: bool) -> None:
     leader = Leader(GENERATION.began_ms, restores=True)
     leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage, "voters": (1,)})
     leader.run(7000)
     leader.store.branch(Origin.RESTORE, 1000, is_successor=is_successor)
-    leader._now = Millis(leader._now + pause_ms)
-    leader.run(500)
-    assert bool(leader._actor._report().successor) == (is_successor and pause_ms > 0)
+    if has_won:
+        leader.store.archive.write_note(leader.store.generation, "seen", 0)
+    leader.run(7000)
+    assert bool(leader._actor._report().successor) == (is_successor and has_won)
 
 
 @pytest.mark.parametrize("is_successor", [True, False])
@@ -421,6 +422,7 @@ def test_hold_ends_only_with_a_listing_that_has_no_successor(*, is_successor: bo
     leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage, "voters": (1,)})
     leader.run(7000)
     leader.store.branch(Origin.RESTORE, 1000, is_successor=is_successor)
+    leader.store.archive.write_note(leader.store.generation, "seen", 0)
     leader.read = leader.read.model_copy(update={"hold": 2})
     with patch.object(leader.bucket, "list", side_effect=BucketFailed("503")):
         leader.run(20_000)
