@@ -138,13 +138,12 @@ class BackupActor:
         self._known_index = int(str(arguments.get("inherited", 0)))
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
-        self._has_met_clone, self._successor = False, 0
+        self._has_met_clone, self._successor, self._skipped = False, 0, 0
         self._hold = self._checked = 0
         """raft's present hold, and the last one after which no successor was found."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
-        is_encrypted = bool(archive.recipients)
-        self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=is_encrypted)
+        self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
         self._is_relieved = bool(self._generation.began_ms)
         """It owes the archive nothing: it only checks, has written the last entries, or another actor goes on."""
         self._rivals = 0
@@ -152,7 +151,6 @@ class BackupActor:
         self._has_listed = self._has_compared = self._is_time_sure = False
         self._has_matched = False
         """The files fit the log, or say that they could not be compared with it."""
-        self._skipped = 0
         self._end = NOWHERE
         """The point after which the log is archived next."""
         self._last = NOWHERE
@@ -403,20 +401,24 @@ class BackupActor:
 
     def _beat(self) -> Task[None]:
         beat = partial(self._archive.write_note, self._generation, "seen", 0)
-        leased_at = -PAUSE_MS - 1
+        beaten_at = self._now - PAUSE_MS
         for number in cycle(range(1, BEAT_NAMES + 1)):
             began, hold = self._now, self._hold
             has_beaten = yield from self._attempt("beat", _call(beat))
             if self._config.url.startswith("file:"):  # a mount can cache the times of files, so a name changes too
                 with suppress(NodeError):
                     yield partial(self._archive.move_note, self._generation, number - 1 or BEAT_NAMES, number)
-            leased_at = -PAUSE_MS - 1 if hold > self._checked else leased_at
-            with suppress(NodeError):
-                has_lapsed = self._now - leased_at > PAUSE_MS and self._about.voters == (self._member,)
-                list_all = partial(self._archive.twin().catalog, self._generation.cluster)
-                if not has_lapsed or self._has_its_place((yield list_all)):
-                    leased_at, self._checked = began if has_beaten else leased_at, max(self._checked, hold)
+            has_lapsed = hold > self._checked or self._now - beaten_at >= PAUSE_MS
+            if has_beaten and has_lapsed and self._about.voters in ((), (self._member,)) and "place" not in self._tasks:
+                self._tasks["place"], self._wake_at["place"] = self._confirm_place(hold), self._now
+            beaten_at = began if has_beaten else beaten_at
             yield self._pace.log_ms if self._is_held else max(0, began + BEAT_MS - self._now)
+
+    def _confirm_place(self, hold: int) -> Task[None]:
+        """End a hold after a beat. No beat waits for this listing."""
+        with suppress(NodeError):
+            if self._has_its_place((yield partial(self._archive.twin().catalog, self._generation.cluster))):
+                self._checked = max(self._checked, hold)
 
     def _has_its_place(self, catalog: Catalog) -> bool:
         """Stop if a listing shows a successor. What was acknowledged since is still uploaded, and makes a branch."""

@@ -8,7 +8,6 @@ is unpacked only up to a bound.
 import hashlib
 import re
 import sys
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -47,8 +46,6 @@ NOTE: Final = b"{}"
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
 WITNESSES_MAX: Final = 12
-_UNPACKING: Final = threading.Lock()
-"""Small files are fetched side by side, and each can unpack to `FILE_BYTES_MAX`."""
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -211,10 +208,17 @@ class Archive:
             self._unread.add(file.name)
 
     def _are_intact(self, wanted: Sequence[str], stored: Mapping[str, Stored]) -> bool:
-        def read(name: str) -> None:
-            self.has_intact([name])
+        fetched: dict[str, bytes] = {}
 
-        self._each(read, {name: stored[name].size for name in wanted if name not in self._intact})
+        def fetch(name: str) -> None:
+            with suppress(FileDamaged):
+                fetched[name] = self.get(name)
+
+        new = {name: stored[name].size for name in wanted if name not in self._intact}
+        self._each(fetch, {name: size for name, size in new.items() if size <= SMALL_BYTES_MAX})
+        for name in sorted(new.keys() - self.damaged.keys()):  # in turn: a small one can unpack to `FILE_BYTES_MAX`
+            with suppress(FileDamaged):
+                self._try_content(name, fetched.pop(name) if name in fetched else self.get(name))
         return not any(name in self.damaged for name in wanted)
 
     # --- writing ---------------------------------------------------------------------------------
@@ -406,22 +410,22 @@ class Archive:
 
     def has_intact(self, wanted: Sequence[str]) -> bool:
         """Return whether one of these files is valid, as far as the keys allow: anybody can seal a name."""
-        for _, file in filter(None, map(names.parse, wanted)):
+        for name in wanted:
             with suppress(FileDamaged):
-                self._try_content(file)
+                self._try_content(name, self.get(name))
                 return True
         return False
 
-    def _try_content(self, file: File) -> None:
+    def _try_content(self, name: str, data: bytes) -> None:
         """Unpack a file, or its last part. Each catalog does that for each generation, so it must be bounded."""
-        part, data = self.parts(file)[-1] if isinstance(file, LogFile) else (None, self.get(file.name))
-        with _UNPACKING, suppress(KeyMissing):
-            if isinstance(file, LogFile) and part is not None:
-                self.entries(file, part, data)
+        _, file = names.parse(name) or (None, None)
+        with suppress(KeyMissing):
+            if isinstance(file, LogFile):
+                self.entries(file, *self._parts_in(file, data)[-1])
             elif isinstance(file, Piece):
-                next(self.decode(file.name, data, PIECE_BYTES, is_encrypted=file.name.endswith(names.ENCRYPTED)))
+                next(self.decode(name, data, PIECE_BYTES, is_encrypted=name.endswith(names.ENCRYPTED)))
             elif not data:
-                raise self.damage(file.name, "has no valid content")
+                raise self.damage(name, "has no valid content")
 
     def _fetch(self, name: str) -> bytes | None:
         try:
@@ -452,7 +456,9 @@ class Archive:
 
     def parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the files that were merged into `log`, or else that file itself, each with its stored content."""
-        data = self.get(log.name)
+        return self._parts_in(log, self.get(log.name))
+
+    def _parts_in(self, log: LogFile, data: bytes) -> list[tuple[LogFile, bytes]]:
         if not log.level:
             return [(log, data)]
         try:
