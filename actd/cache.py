@@ -155,7 +155,14 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "ended" if self._state.error else "open"
-        return f"{type(self).__name__}({self._subject}, {len(self)} keys at revision {self.revision}; {state})"
+        keys = len(self._state.pairs)
+        return f"{type(self).__name__}({self._subject}, {keys} keys at revision {self.revision}; {state})"
+
+    def _pairs(self) -> dict[bytes, KeyValue]:
+        """Raise what has ended the updates, unless the user has: the pairs would grow old unnoticed."""
+        if (error := self._state.error) and not self._closed and not isinstance(error, ClientClosed):
+            raise error.with_traceback(None)
+        return self._state.pairs
 
     async def _enter(self) -> None:
         if not await self._wait(lambda: self._state.revision > 0, self._start_timeout_s):
@@ -189,6 +196,7 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
         Raises:
             ActdError: the cache is no longer updated.
         """
+        self._listed.pairs = {}
         return await self._wait(lambda: self._state.revision >= revision, timeout_s)
 
     @overload
@@ -198,7 +206,7 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
     def get(self, key: Key, /, default: object = None) -> object:
         """Return the pair of `key`, or `default`."""
         with self._changed:
-            return self._state.pairs.get(as_bytes(key), default)
+            return self._pairs().get(as_bytes(key), default)
 
     def __getitem__(self, key: Key) -> KeyValue:
         # `dict(cache)` reads each of `keys()`, and must not fail if the client's thread deletes one meanwhile.
@@ -229,12 +237,12 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
 
     def __len__(self) -> int:
         with self._changed:
-            return len(self._state.pairs)
+            return len(self._pairs())
 
     def snapshot(self) -> dict[bytes, KeyValue]:
         """Return all pairs, at one revision and in key order."""
         with self._changed:
-            return dict(sorted(self._state.pairs.items()))
+            return dict(sorted(self._pairs().items()))
 
     async def _snapshot_after(self, changes: int) -> tuple[int, dict[bytes, KeyValue]] | None:
         """Wait for more than `changes` changes. Return their number and the pairs, or None once the cache is closed."""

@@ -251,7 +251,7 @@ def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_pa
         found = await_findings(urls(cluster), *setup, *space)
         assert f"0.0.0.0:{exposed}" in found["no_users"].evidence
         assert f"0.0.0.0:{cluster.ports['n1'].peer}" in found["no_tls"].evidence
-        assert re.match(f"{files.cert_file} ends in (9|10) days", found["certificate"].evidence)
+        assert re.match(f"{files.cert_file} expires in (9|10) days", found["certificate"].evidence)
         assert "alarms: NOSPACE." in ctl("status", "--endpoints", urls(cluster), code=Exit.NO).lines[-1]
         run_commands(found["no_space"], urls(cluster))
         client.put("big", "small")

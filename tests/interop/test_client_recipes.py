@@ -18,7 +18,7 @@ import pytest
 from client_servers import GRPC, TIMEOUT_S, ZMQ, Servers, kinds, running
 from clusters import ROOT, wait_until
 
-from actd import ActdError, AsyncClient, CallTimedOut, Client, LeaseLost, Put, calls
+from actd import ActdError, AsyncClient, CallTimedOut, Client, LeaseLost, PermissionDenied, Put, calls
 from actd.calls import Call
 from actd.recipes import (
     AsyncBarrier,
@@ -608,3 +608,11 @@ def test_concurrent_first_reads_of_a_transaction_are_of_one_revision(node: Serve
                 assert len(set(await asyncio.gather(memory.get("gathered"), memory.get("gathered")))) == 1
 
     asyncio.run(main())
+
+
+def test_cache_whose_watch_was_refused_answers_no_read(client: Client) -> None:
+    with client.cache("refused/") as cache:
+        cache._state.error = PermissionDenied("revoked")
+        for read in (len, dict, lambda each: each.get("refused/a")):
+            with pytest.raises(PermissionDenied):
+                read(cache)
