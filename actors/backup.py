@@ -424,7 +424,7 @@ class BackupActor:
         """Stop if a listing shows a successor. What was acknowledged since is still uploaded, and makes a branch."""
         if not self._config.restore_at_start or self._about.voters != (self._member,):
             return True
-        if successor := replacement_of(catalog, self._history(catalog), self._about.lineage):
+        if successor := replacement_of(catalog, self._history(catalog), self._about.lineage, self._last.revision):
             self._successor = successor
             self._on_stop(StopActor())
         return successor == 0
@@ -436,8 +436,9 @@ class BackupActor:
 
     @property
     def _is_held(self) -> bool:
-        """Then a file could make a branch beside a successor."""
-        return self._hold > self._checked
+        """Then a file could make a branch beside a successor. Late in a stop, that is better than its loss."""
+        is_late = self._stop_at is not None and self._stop_at - self._now < STOP_WITHOUT_DISK_MS_MAX // 2
+        return self._hold > self._checked and (bool(self._successor) or not is_late)
 
     def _list(self) -> Catalog:
         catalog, self._has_listed = self._archive.catalog(self._generation.cluster), True
@@ -542,7 +543,7 @@ class BackupActor:
             yield from self._begin_generation(catalog, read.generation)
         if self._end == NOWHERE:
             self._end = Point(*read.end or NOWHERE)
-            self._resumed = self._end.index
+            self._resumed, self._last = self._end.index, self._end
         self._log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
 
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:

@@ -186,13 +186,14 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     return _successor(archive.catalog(is_for_node=True), directory)
 
 
-def replacement_of(catalog: Catalog, own: History, lineage: Lineage) -> int | None:
+def replacement_of(catalog: Catalog, own: History, lineage: Lineage, revision: int) -> int | None:
     """Return the generation of a node that has started by itself in place of a running one; 0 if there is none.
 
     None means that this is not known yet. Such a node has won when it beats, which it does before it serves. Without
-    data it gives up at the predecessor's next beat. `lineage` is that of the log: the files of `own` can be deleted.
+    data it gives up at the predecessor's next beat. `lineage` and `revision` are those of the node itself, because the
+    files of `own` can be deleted.
     """
-    is_founder = not own.points and [each.origin for each in lineage] == [Origin.FOUNDING]
+    is_founder = revision <= 1 and not own.points and [each.origin for each in lineage] == [Origin.FOUNDING]
     found: int | None = 0
     for other in catalog.histories.values():
         if other.unread_about and other.named_end.term > own.named_end.term:

@@ -15,9 +15,9 @@ from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import ArchiveError, Target
+from backup.catalog import ArchiveError, History, Target
 from backup.names import Point
-from backup.succession import BEAT_MS
+from backup.succession import BEAT_MS, replacement_of
 from backup.witnesses import awaits_hash
 from config.backup import BackupConfig
 from protocol.entries import Entry, EntryKind, MemberHash
@@ -470,3 +470,12 @@ def test_end_is_refused_while_a_follower_misses_the_files_of_its_leader(has_lead
         Archive(follower.bucket).catalog().choose(Target()).check_seen()
     follower.store.seconds(1)
     Archive(follower.bucket).catalog().choose(Target()).check_seen()
+
+
+@pytest.mark.parametrize("revision", [1, 2])
+def test_only_a_founder_without_writes_gives_way_to_another(revision: int) -> None:
+    other = Leader(GENERATION.began_ms, restores=True)
+    other.read = other.read.model_copy(update={"lineage": other.store.lineage})
+    other.run(2000)
+    own, lineage = History(GENERATION._replace(began_ms=1), []), (other.store.lineage[0]._replace(id=7),)
+    assert bool(replacement_of(Archive(other.bucket).catalog(), own, lineage, revision)) == (revision == 1)
