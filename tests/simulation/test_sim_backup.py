@@ -63,6 +63,9 @@ def restore_reads_half_a_file(patch: pytest.MonkeyPatch) -> None:
         def entries(self, log, part, data):
             return entries(self, log, part, data[: len(data) // 2])
 
+        def _try_content(self, name, data):
+            """Its catalog takes the files as valid, or nothing would count as restorable."""
+
     patch.setattr("testing.simulator.runs.backup.Archive", Hasty)
 
 

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 import pytest
+from clusters import wait_until
 from zmq_node import TIMEOUT_S, SingleNode
 
 from actd import AsyncClient, Client, CurveKeys, Delete, Get, Put, value, version
@@ -98,11 +99,16 @@ def test_cache_is_a_mapping(client: Client) -> None:
 
         # What `dict(cache)` does if a key is deleted between its two steps.
         keys = cache.keys()
-        assert cache.wait_for(client.delete("map/a").revision, TIMEOUT_S)
-        assert "map/a" not in cache
+        client.delete("map/a")
+        wait_until(lambda: "map/a" not in cache, TIMEOUT_S)
         assert [cache[key].text for key in keys] == ["1", "2"]
         with pytest.raises(KeyError):
             cache["map/a"]
+
+        cache.keys()
+        assert cache.wait_for(client.delete("map/b").revision, TIMEOUT_S)
+        with pytest.raises(KeyError):
+            cache["map/b"]
 
 
 def test_repr_shows_subject_and_state(client: Client) -> None:
