@@ -7,7 +7,7 @@ Invariants: a key is attached to a lease exactly if its record names the lease; 
 order in one main revision, or makes no revision if it has no keys.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from protocol.entries import GrantedLease
@@ -24,7 +24,7 @@ from storage.mvcc.records import (
     parse_lease_key,
     unpack_lease,
 )
-from storage.mvcc.write_batch import Reader
+from storage.mvcc.write_batch import Reader, scan_in_pieces
 from storage.mvcc.writer import KeyWriter
 from storage.v2.records import lease_expiry_key
 
@@ -121,7 +121,7 @@ class LeaseStore:
         """
         if not self._writer.lease_exists(lease):
             raise ClientError(ErrorCode.LEASE_NOT_FOUND)
-        self._end(lease, self._writer.unwritten.scan_keys(*attachment_bounds(lease)))
+        self._end(lease, self._writer.unwritten)
 
     def expire(self, grants: Sequence[GrantedLease], revision: int, reader: Reader) -> int:
         """End expired leases, each in its own main revision; return the last revision.
@@ -135,7 +135,7 @@ class LeaseStore:
             if record is None or record.granted != granted:
                 continue
             self._writer.begin(revision + 1)
-            self._end(lease, reader.scan_keys(*attachment_bounds(lease)))
+            self._end(lease, reader)
             if self._writer.sub:
                 revision += 1
                 unwritten.changes[lease_expiry_key(revision)] = b""
@@ -160,10 +160,10 @@ class LeaseStore:
             self._write(LeaseId(number), LeaseRecord(ttl_s, granted))
         return self.expire(gone, revision, self._writer.unwritten)
 
-    def _end(self, lease: int, attachments: Iterator[bytes]) -> None:
-        """End a lease; `attachments` are its rows in the `a` table before any change."""
+    def _end(self, lease: int, reader: Reader) -> None:
+        """End a lease; `reader` has its rows of the `a` table."""
         writer = self._writer
-        for row_key in attachments:
+        for row_key, _ in scan_in_pieces(reader, *attachment_bounds(lease)):
             key = attached_key(row_key)
             record = writer.record(key)
             assert record is not None, f"{key!r} is attached to lease {lease:x} and does not exist"

@@ -32,7 +32,7 @@ from storage.mvcc.records import (
     record_key,
     trailer,
 )
-from storage.mvcc.write_batch import Reader
+from storage.mvcc.write_batch import Reader, scan_in_pieces
 
 BLOCK_KEYS_MAX: Final = 1024
 """Larger blocks are split."""
@@ -50,9 +50,10 @@ _KEY_BYTES: Final = Struct(">qqq")
 def headroom_for(keys: int, key_bytes: int) -> int:
     """Return the free disk that it takes to delete so many keys and to compact them, if they do not compress.
 
-    Both write before they free: the rows have the key six times. Measured peaks were 0.4 to 0.6 of this.
+    Both write before they free: the rows have the key six times, and a merge that has fallen behind copies them all.
+    Measured peaks were 0.1 to 0.4 of this, and 0.8 if the merges got no processor.
     """
-    return 6 * key_bytes + 128 * keys
+    return 2 * (6 * key_bytes + 128 * keys)
 
 
 def compaction_bytes(key: bytes) -> int:
@@ -179,7 +180,7 @@ class KeyCount:
         """Yield the rows of `[start, end)` in the `k` table. The caller can delete them, but make no other changes."""
         self.split_large_blocks(reader)
         for first, last in self.ranges_with_keys(start, end):
-            yield from reader.scan(*kv_bounds(first, last))
+            yield from scan_in_pieces(reader, *kv_bounds(first, last))
 
     def split_large_blocks(self, reader: Reader) -> None:
         """Split all blocks above `BLOCK_KEYS_MAX`. Called after each entry and before scans, because one txn can add

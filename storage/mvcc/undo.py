@@ -34,7 +34,7 @@ from storage.mvcc.records import (
     trailer,
 )
 from storage.mvcc.values import value_key
-from storage.mvcc.write_batch import UnwrittenChanges
+from storage.mvcc.write_batch import UnwrittenChanges, scan_in_pieces
 from storage.v2.records import DIRECTORY, EXPIRY
 
 ROWS_PER_WRITE: Final = 1000
@@ -91,7 +91,7 @@ def undo_unfinished_entry(engine: Engine, applied: int, revision: int, rows_per_
     _restore_rows(engine, _replaced_row_key(applied), rows_per_write)
     changes: dict[bytes, bytes | None] = {}
     undone = rows = size = 0
-    for row_key, record in engine.scan(log_key(revision + 1, 0), LOG_END, reverse=True):
+    for row_key, record in scan_in_pieces(engine, log_key(revision + 1, 0), LOG_END, reverse=True):
         size += _undo(engine, row_key, record, changes)
         rows += 1
         if rows >= rows_per_write or size >= BYTES_PER_WRITE:
@@ -107,7 +107,7 @@ def undo_unfinished_entry(engine: Engine, applied: int, revision: int, rows_per_
 def _restore_rows(engine: Engine, of_entry: bytes, rows_per_write: int) -> None:
     """Restore replaced rows whose keys begin with `of_entry`, and delete all replaced rows."""
     changes: dict[bytes, bytes | None] = {}
-    for row_key, data in engine.scan(REPLACED_ROW, REPLACED_ROW_END):
+    for row_key, data in scan_in_pieces(engine, REPLACED_ROW, REPLACED_ROW_END):
         changes[row_key] = None
         if row_key.startswith(of_entry):
             changes[row_key[len(of_entry) :]] = data[1:] if data[:1] == _REPLACED else None

@@ -31,6 +31,35 @@ class Reader(Protocol):
         ...
 
 
+_PIECE_BYTES: Final = 256 << 10
+
+
+def scan_in_pieces(reader: Reader, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the pairs of a range to a caller that writes meanwhile, but not to the rows that it has yet to get.
+
+    An open scan keeps all files of the store, also those that these writes replace, so the store could double.
+    """
+    while True:
+        piece, has_ended = _first_piece(reader.scan(start, end, reverse=reverse))
+        yield from piece
+        if has_ended:
+            return
+        last = piece[-1][0]
+        start, end = (start, last) if reverse else (last + b"\x00", end)
+
+
+def _first_piece(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[list[tuple[bytes, bytes]], bool]:
+    """Return some pairs, and whether the scan has ended."""
+    piece: list[tuple[bytes, bytes]] = []
+    size = 0
+    for pair in pairs:
+        piece.append(pair)
+        size += len(pair[0]) + len(pair[1])
+        if size >= _PIECE_BYTES:
+            return piece, False
+    return piece, True
+
+
 _ABSENT: Final = object()
 _KEYS_SORTED_PER_INSERTION: Final = 500
 """Sorting this number of keys, which are mostly in order, takes about as long as the insertion of one.

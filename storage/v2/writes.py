@@ -12,6 +12,7 @@ from typing import Final
 
 from protocol.v2 import V2Action, V2Command, V2Error, V2ErrorCode, is_root, parent_of, path_in_space
 from storage.mvcc.records import KV
+from storage.mvcc.write_batch import scan_in_pieces
 from storage.mvcc.writer import KeyWriter
 from storage.v2.json import Event
 from storage.v2.nodes import Node, file_node, find_node, need_node, path_error
@@ -256,7 +257,7 @@ class V2Writer:
     def _remove_below(self, path: bytes) -> None:
         """Remove all nodes below a directory. Each deletion can cause an early write."""
         writer, reader = self._writer, self._reader
-        for key, data in reader.scan(*range_below(DIRECTORY, path)):
+        for key, data in scan_in_pieces(reader, *range_below(DIRECTORY, path)):
             self._replace_row(key, data, None)
             writer.count_pending(ROW_DELETION_BYTES + 2 * len(key))
             self._remove_expiry(key[1:], unpack_directory(data).expires_ns)

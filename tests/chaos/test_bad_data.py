@@ -318,7 +318,7 @@ def test_puts_leave_the_room_for_the_end_of_their_lease_and_its_compaction(tmp_p
 
 def test_deletion_that_does_not_fit_into_the_volume_is_refused(tmp_path: Path) -> None:
     with (
-        closing(SmallDisk(tmp_path / "small", "64m")) as disk,
+        closing(SmallDisk(tmp_path / "small", "128m")) as disk,
         running(Cluster(tmp_path / "node", 1, storage=SMALL_FILES)) as cluster,
     ):
         cluster.launch("n1", data=tmp_path / "small", prefix=disk.prefix)

@@ -18,6 +18,7 @@ from storage.mvcc.apply import Result
 from storage.mvcc.compare import SCANNED_PAIRS_MIN
 from storage.mvcc.postponed import ROOM_BYTES
 from storage.mvcc.store import MvccStore
+from storage.mvcc.write_batch import scan_in_pieces
 from storage.mvcc.writer import CACHE_BYTES_MAX, DELETION_BYTES, KeyWriter
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -46,7 +47,9 @@ class WatchedEngine(SimEngine):
         self.unreported = 0
 
     def _count(self, rows: Iterator[Any]) -> Iterator[Any]:
+        writes = self._writes
         for row in rows:
+            assert self._writes == writes, "a scan that is open keeps the files that the writes replace"
             self.read_rows += 1
             self.unreported += 1
             yield row
@@ -170,6 +173,13 @@ def test_long_work_reports_progress_and_writes_in_parts(name: str) -> None:
     assert store.engine.read_rows >= KEYS
     assert store.engine.unreported_max <= 3 * PROGRESS_ROWS
     assert store.engine.written_max <= ROWS_PER_DELETION * (PENDING_BYTES_MAX // DELETION_BYTES) + 1000
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_scan_in_pieces_has_each_row_once(reverse: bool) -> None:
+    engine, rows = WatchedEngine(), [(b"k" + bytes(length), bytes(100_000)) for length in range(9)]
+    engine.write(rows)
+    assert list(scan_in_pieces(engine, b"k", b"l", reverse=reverse)) == sorted(rows, reverse=reverse)
 
 
 def test_lookups_of_a_flat_txn_report_progress() -> None:
