@@ -73,6 +73,8 @@ class PendingWrites:
         self.acknowledged = 0
         self.mark_in_flight = False
         """The mark of a snapshot is not on disk yet, so messages that depend on it must wait."""
+        self.needs_commit = False
+        """The next start must know the current commit index, so it is written also without entries."""
         self._in_flight: deque[tuple[int, Millis]] = deque()
 
     @property
@@ -90,7 +92,8 @@ class PendingWrites:
     def behind(self, term: Term, voted_for: MemberId, log: Log) -> bool:
         """Whether term, vote or log have changes that the WAL has not received."""
         saved = self.saved
-        return self.written_to < log.last.index or term != saved.term or voted_for != saved.voted_for
+        has_voted = term != saved.term or voted_for != saved.voted_for
+        return self.written_to < log.last.index or has_voted or self.needs_commit
 
     def truncated(self, first_dropped: Index) -> None:
         """Note that the log was truncated: the entries that replace `first_dropped` and later ones must be written."""
@@ -121,7 +124,7 @@ class PendingWrites:
         assert state.term >= self.saved.term, f"the term decreases from {self.saved.term} to {state.term}"
         writes: list[PersistBatch] = []
         vote_changed = state.term != self.saved.term or state.voted_for != self.saved.voted_for
-        while vote_changed or self.written_to < log.last.index:
+        while vote_changed or self.needs_commit or self.written_to < log.last.index:
             # A new commit index alone causes no write: the next entries carry it.
             entries: tuple[Entry, ...] = ()
             if self.written_to < log.last.index:
@@ -131,7 +134,7 @@ class PendingWrites:
             last = log.last if self.written_to == log.last.index or not entries else entries[-1].position
             durable = state if state.commit <= last.index else HardState(state.term, state.voted_for, last.index)
             writes.append(self._write(durable, entries, last, now, 0 if vote_changed else answer_within_ms))
-            vote_changed = False
+            vote_changed = self.needs_commit = False
             self.saved = state
         held = [outbound for outbound in outbox if outbound.after_sync] if outbox else outbox
         if not held:

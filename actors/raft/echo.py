@@ -36,18 +36,21 @@ class Echo:
         self._has_new_settings = (memory.has_moved or memory.is_copy) and not actor.identity.guesses_peer_urls
         self._is_at_advertised = self._has_echo = False
         self._tickets: dict[tuple[str, ...], int] = {}
+        self._listed: tuple[str, ...] = ()
         self._until: Millis | None = None
 
-    def wake(self, core: Raft, now: Millis, is_elsewhere: bool) -> None:
-        """Send the echoes that are due. `is_elsewhere`: the table has other URLs than the actor's identity."""
-        if is_elsewhere and (listed := core.configuration.members[core.member].peer_urls) not in self._tickets:
+    def wake(self, core: Raft, now: Millis, is_in_doubt: bool) -> None:
+        """Send the echoes that are due. `is_in_doubt`: this node may not be at the URLs in the table."""
+        record = core.configuration.members.get(core.member)
+        if is_in_doubt and record is not None and (listed := record.peer_urls) not in self._tickets:
+            self._listed = listed
             asked = (self._advertised, listed) if self._has_new_settings else (listed,)
             self._tickets = {urls: self._random_bits(63) | 1 for urls in asked}
             self._until = Millis(now + ECHO_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
             self._has_echo = False
         if self._until is None:
             return
-        if now < self._until or self._actor.is_mute or not self._has_echo:
+        if now < self._until or self._actor.is_mute or (is_in_doubt and not self._has_echo):
             for urls, ticket in self._tickets.items():
                 for url in connect_urls(urls):
                     self._actor.emit(SendToUrl(url, codec.encode(_blank_report(ticket))))
@@ -76,7 +79,7 @@ class Echo:
         self._is_at_advertised |= urls == self._advertised and self._has_new_settings
         own = self._advertised if self._is_at_advertised else urls
         self._actor.identity = self._actor.identity._replace(peer_urls=own)
-        return urls != self._advertised
+        return urls == self._listed
 
 
 def _blank_report(ticket: int) -> TimelineReport:

@@ -247,6 +247,17 @@ class PeerAddresses:
         self._announce_timer.set(Millis(now + pause_ms))
         for member in sorted(core.configuration.members):
             self._announce(core, member)
+        self._hand_over_if_unreachable(core)
+
+    def _hand_over_if_unreachable(self, core: Raft) -> None:
+        """A member that restarts answers to the table's URLs first, where a copy of this leader can listen by now."""
+        members = core.configuration.members
+        if self.planned or core.member not in members or not any(is_silent(core, each) for each in members):
+            return
+        own, moving = members[core.member], [each for each in members if self._unlisted(core, each)]
+        is_elsewhere = moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
+        if is_elsewhere and core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=moving):
+            self._actor.log("moving_leader_transfers", {"target": f"{core.transfer.target:x}"})
 
     def _announce(self, core: Raft, to: MemberId) -> None:
         members = core.configuration.members

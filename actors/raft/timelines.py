@@ -138,7 +138,7 @@ class Timelines:
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
         self._may_be_left = False
-        """It has started at an address that its member has left, and nothing has reached it at the new one yet."""
+        """It can be at an address that its member has left, and nothing has reached it at the new one yet."""
         self._deaf_until: Millis | None = None
         """For so long the others can still try the address that it has left, so what reaches it shows nothing."""
 
@@ -157,10 +157,11 @@ class Timelines:
             core.elections.terms_to_skip = self._random_bits(SKIPPED_TERMS_BITS)
         may_be_copy = self.memory.is_copy or self.memory.has_moved
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and not is_alone
-        own = membership.committed_configuration(core).members.get(core.member)
-        has_left = own is not None and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
-        self._may_be_left = has_left and not may_be_copy and len(core.configuration.voters) > 1
-        if self._may_be_left:
+        # New settings show no new place: they can have been edited before the directory was copied.
+        has_left = self._has_left(core) and not may_be_copy
+        claims_arrival = self.memory.has_moved and core.configuration.is_voter(core.member) and not self._actor.is_mute
+        self._may_be_left = (has_left or claims_arrival) and len(core.configuration.voters) > 1
+        if self._may_be_left and has_left:
             self._deaf_until = Millis(now + (ANNOUNCED_ELECTION_TIMEOUTS + 1) * core.config.election_timeout_ms)
         if self._actor.is_mute:
             self._hurry(core, now)
@@ -173,6 +174,11 @@ class Timelines:
         """Whether the member table has other addresses for this member than its own settings."""
         record = core.configuration.members.get(core.member)
         return record is not None and moved_urls(record, self._actor.identity.peer_urls) != record.peer_urls
+
+    def _has_left(self, core: Raft) -> bool:
+        """As `is_elsewhere`, by the committed table."""
+        own = membership.committed_configuration(core).members.get(core.member)
+        return own is not None and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
 
     def on_committed(self, core: Raft) -> None:
         """Take the timeline from the log; called when the leader or the committed configuration has changed."""
@@ -187,7 +193,8 @@ class Timelines:
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
-            self._has_had_leader = True
+            self._has_had_leader, self._may_be_left = True, False
+            core.pending_writes.needs_commit |= self._has_left(core)
         has_joined = core.commit > 0 and core.member in committed.members and not committed.is_joining(core.member)
         if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
@@ -224,8 +231,7 @@ class Timelines:
         is_stray = self.memory.is_copy and not self._is_at_member and self.is_elsewhere(core)
         is_sole_copy = is_stray and bool(core.configuration.witnesses_of(core.member))
         is_silent_copy = is_mute and not self._leads_mutely(core)
-        is_left = self._may_be_left and not self._has_had_leader and self.is_elsewhere(core)
-        core.elections.is_barred = is_silent_copy or is_sole_copy or is_left or is_withdrawn or self.abstains
+        core.elections.is_barred = is_silent_copy or is_sole_copy or self._may_be_left or is_withdrawn or self.abstains
 
     def _leads_mutely(self, core: Raft) -> bool:
         """Whether this is an only voter that has moved. It serves, as any copy of an only member does."""
@@ -284,7 +290,7 @@ class Timelines:
         """Send the reports that are due, and act on what is known."""
         config, is_eager = core.config, now < self._eager_until
         # A member that restarts must hear of a recovery before it votes.
-        is_urgent = is_eager or core.elections.abstains
+        is_urgent = is_eager or core.elections.abstains or self._may_be_left
         pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
         self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent)
         if self._deaf_until is not None and now >= self._deaf_until:
@@ -297,7 +303,7 @@ class Timelines:
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
                 membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
         self._judge(core, now)
-        self.echo.wake(core, now, self.is_elsewhere(core))
+        self.echo.wake(core, now, self._may_be_left or self.is_elsewhere(core))
         is_old = self._reported(core)[0] == BEFORE_UPGRADE.id
         if (core.version < V0_4 and not is_old) or core.log.last.index == 0:
             return
@@ -364,8 +370,9 @@ class Timelines:
 
     def on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
+        was_elsewhere = self.is_elsewhere(core)
         if self.echo.is_at_member(report.ticket):
-            self._is_at_member = True
+            self._is_at_member |= was_elsewhere
             self.speak(core)
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)

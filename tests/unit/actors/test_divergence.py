@@ -2,7 +2,7 @@
 
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
 import pytest
@@ -13,13 +13,16 @@ from actors.raft.echo import _blank_report
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
 from actors.raft.timelines import NEWBORN_MS, Rival, _has_branch, _shows_rollback
 from actors.runtime.actor import Source
+from actors.runtime.effects import SendToUrl
 from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
+from protocol import codec
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, LogMark, LogPosition, with_time
 from protocol.errors import ErrorCode, LogsDiverged, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, peer
 from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.node import Memory
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import (
     EMPTY_LINEAGE,
@@ -615,6 +618,49 @@ def test_node_at_an_address_that_its_member_has_left_waits_for_one_that_knows_th
     driver.wait(Millis(driver.now + (ANNOUNCED_ELECTION_TIMEOUTS + 2) * driver.config.election_timeout_ms))
     driver.turn(peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=N3)
     assert raft_of(driver).elections.is_barred != knows
+
+
+def test_new_settings_allow_no_election_until_the_node_has_reached_itself_there() -> None:
+    driver, table = RaftDriver(), raft_of(bound_driver()).configuration
+    identity = driver.actor.identity._replace(peer_urls=table.members[N1].peer_urls, memory=Memory(has_moved=True))
+    driver.actor.identity, driver.actor.timelines.memory = identity, identity.memory
+    driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode()),), term=Term(1), commit=Index(1))
+    for _ in range(5):
+        driver.wait(Millis(driver.now + driver.config.election_timeout_ms))
+    assert not driver.to_peers(peer.RequestVote)
+    echo = next(each for each in driver.effects if isinstance(each, SendToUrl) and each.url in identity.peer_urls)
+    driver.actor.timelines.on_report(cast("peer.TimelineReport", codec.decode(echo.body)), raft_of(driver), driver.now)
+    assert not raft_of(driver).elections.is_barred
+
+
+def leader_after_its_update() -> RaftDriver:
+    driver = bound_driver()
+    driver.actor.identity = driver.actor.identity._replace(peer_urls=("http://n1:2380",))
+    driver.lead()
+    driver.persist()
+    driver.acknowledge_all(N2, N3)
+    change = MemberChange(ChangeKind.UPDATE, N1, ("http://new:2380",))
+    driver.turn(gateway_raft.ChangeMembers(batch_number=0, change=change))
+    driver.persist()
+    driver.acknowledge_all(N2, N3)
+    driver.persist()
+    return driver
+
+
+def test_node_that_is_killed_after_its_update_knows_of_the_commit() -> None:
+    core = raft_of(leader_after_its_update())
+    assert core.pending_writes.saved.commit == core.configurations.entries[-1][0] > 2
+
+
+@pytest.mark.parametrize("answering", [(N2,), (N2, N3)])
+def test_leader_at_its_old_address_hands_over_if_a_member_is_silent(answering: tuple[MemberId, ...]) -> None:
+    driver = leader_after_its_update()
+    for _ in range(4 * driver.config.election_timeout_ms // driver.config.heartbeat_interval_ms):
+        driver.wait(Millis(driver.now + driver.config.heartbeat_interval_ms))
+        driver.persist()
+        for member in answering:
+            driver.turn(peer.HeartbeatReply(term=raft_of(driver).term, round=0), sender=member)
+    assert bool(driver.to_peers(peer.TimeoutNow)) == (N3 not in answering)
 
 
 @pytest.mark.parametrize(("has_moved", "ahead", "halts"), [(True, 1, True), (True, 0, False), (False, 1, False)])
