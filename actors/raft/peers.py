@@ -119,6 +119,8 @@ class PeerAddresses:
         self._leaving_hook = actor.hook("addresses", self._tell_leaving_members)
         self._was_in_place = False
         """At some time since its start, this node was where the member table says."""
+        self._has_handed_over = False
+        """It does so only once, because each new leader prolongs all leases and begins snapshots again."""
         self._own_urls: set[str] = set()
         """Those that the member table has had for this member since its start."""
         self._described: Addresses = {}
@@ -252,11 +254,13 @@ class PeerAddresses:
     def _hand_over_if_unreachable(self, core: Raft) -> None:
         """A member that restarts answers to the table's URLs first, where a copy of this leader can listen by now."""
         members = core.configuration.members
-        if self.planned or core.member not in members or not any(is_silent(core, each) for each in members):
+        may_hand_over = self._was_in_place and not self._has_handed_over and not self.planned
+        if not may_hand_over or core.member not in members or not any(is_silent(core, each) for each in members):
             return
         own, moving = members[core.member], [each for each in members if self._unlisted(core, each)]
         is_elsewhere = moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
         if is_elsewhere and core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=moving):
+            self._has_handed_over = True
             self._actor.log("moving_leader_transfers", {"target": f"{core.transfer.target:x}"})
 
     def _announce(self, core: Raft, to: MemberId) -> None:

@@ -13,7 +13,7 @@ from actors.raft.echo import _blank_report
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
 from actors.raft.timelines import NEWBORN_MS, Rival, _has_branch, _shows_rollback
 from actors.runtime.actor import Source
-from actors.runtime.effects import SendToUrl
+from actors.runtime.effects import Log, SendToUrl
 from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol import codec
 from protocol.damage import Damage, Damaged
@@ -655,12 +655,13 @@ def test_node_that_is_killed_after_its_update_knows_of_the_commit() -> None:
 @pytest.mark.parametrize("answering", [(N2,), (N2, N3)])
 def test_leader_at_its_old_address_hands_over_if_a_member_is_silent(answering: tuple[MemberId, ...]) -> None:
     driver = leader_after_its_update()
-    for _ in range(4 * driver.config.election_timeout_ms // driver.config.heartbeat_interval_ms):
+    for _ in range(9 * driver.config.election_timeout_ms // driver.config.heartbeat_interval_ms):
         driver.wait(Millis(driver.now + driver.config.heartbeat_interval_ms))
         driver.persist()
         for member in answering:
             driver.turn(peer.HeartbeatReply(term=raft_of(driver).term, round=0), sender=member)
-    assert bool(driver.to_peers(peer.TimeoutNow)) == (N3 not in answering)
+    events = [each.event for each in driver.effects if isinstance(each, Log)]
+    assert events.count("transfer_started") == (N3 not in answering)
 
 
 @pytest.mark.parametrize(("has_moved", "ahead", "halts"), [(True, 1, True), (True, 0, False), (False, 1, False)])
