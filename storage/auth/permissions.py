@@ -105,6 +105,9 @@ def _require(holds: bool) -> None:
         raise ClientError(ErrorCode.PERMISSION_DENIED)
 
 
+_FEW_RANGES: Final = 16
+
+
 class PermissionChecks:
     """Checks requests against the auth store, while authentication is enabled."""
 
@@ -189,13 +192,24 @@ class PermissionChecks:
             self._require_attached(identity, reader, lease, write=False)
 
     def _require_attached(self, identity: Identity, reader: Reader, lease: int, *, write: bool) -> None:
-        """Check one key per permitted range, because a lease can have a million keys and a txn many puts."""
+        """A lease can have a million keys, or have had them: a scan passes those too. So look only between the
+        permitted ranges if they are few, and otherwise at one key per range.
+        """
         start, end = attachment_bounds(lease)
-        row_key = next(reader.scan_keys(start, end), None)
-        if row_key is None or not self._has_limits(identity):
+        try:
+            if not self._has_limits(identity):
+                return
+        except ClientError:
+            if any(reader.scan_keys(start, end)):
+                raise
             return
         grants = self._auth_store.grants_of(identity.user)
         permitted = grants.write if write else grants.read
+        if len(permitted) <= _FEW_RANGES:
+            for first, last in permitted.gaps():
+                self._require(not any(reader.scan_keys(start + first, end if last is None else start + last)))
+            return
+        row_key = next(reader.scan_keys(start, end), None)
         while row_key is not None:
             permitted_range = permitted.range_containing(attached_key(row_key))
             if permitted_range is None:

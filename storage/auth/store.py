@@ -63,6 +63,11 @@ class PermittedRanges:
         end = self._ends[index]
         return (self._starts[index], end) if end is None or key < end else None
 
+    def gaps(self) -> list[KeyRange]:
+        """Return the ranges that are not in the set."""
+        pairs = zip([b"", *self._ends], [*self._starts, None], strict=True)
+        return [(start, end) for start, end in pairs if start is not None and start != end]
+
     def within(self, start: bytes, end: bytes | None) -> list[KeyRange]:
         """Return the parts of a range that are in the set."""
         return merge_ranges(
