@@ -19,6 +19,7 @@ from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TurnHook
 from config.cluster import LimitsConfig
 from protocol.commands import ReadKind
+from protocol.errors import ClientError, ErrorCode
 from storage.spool import whole
 
 _READ: Final = linearizable(ReadKind.COPIED_BYTES)
@@ -55,7 +56,7 @@ class Lookups:
         return [key for key in lookup.long_keys if len(key) > self._limits.max_key_bytes]
 
     def _can_skip(self, call: Call, lookup: Lookup) -> bool:
-        copied_bytes_max = len(lookup.copied_keys) * self._limits.max_request_bytes
+        copied_bytes_max = len(lookup.copied_keys) * self._limits.max_request_bytes + lookup.repeated_bytes
         if lookup.deleted_ranges and self._quota.headroom_bytes > self._quota.free_bytes():
             return False
         return not self._too_long(lookup) and self._quota.promise(call, copied_bytes_max)
@@ -75,7 +76,7 @@ class Lookups:
         try:
             if route.lookup is not None and not self._can_skip(call, route.lookup):
                 self._calls.run(call, self._steps(call, route, route.lookup, body))
-                if route.lookup.copied_keys or route.lookup.long_keys:
+                if route.lookup.copied_keys or route.lookup.long_keys or route.lookup.repeated_bytes:
                     return
             else:
                 self._ask(call, route, body)
@@ -88,7 +89,10 @@ class Lookups:
             question = (lookup.copied_keys, self._too_long(lookup), lookup.deleted_ranges, self._quota.free_bytes())
             self._ask(call, _READ, msgpack.packb(question))
             answer = yield
-            self._ask(call, route._replace(lookup=None, copied_bytes=int(whole(answer))), body)
+            copied_bytes = int(whole(answer)) + lookup.repeated_bytes
+            if copied_bytes > self._limits.max_request_bytes and not self._quota.fits_volume(copied_bytes):
+                raise ClientError(ErrorCode.NO_SPACE)
+            self._ask(call, route._replace(lookup=None, copied_bytes=copied_bytes), body)
             return (yield)
         finally:
             if self._current is call:

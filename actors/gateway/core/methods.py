@@ -54,6 +54,8 @@ class Lookup(NamedTuple):
     long_keys: tuple[bytes, ...] = ()
     """Those that it puts and that are longer than `KEY_LIMIT_BYTES_MIN`."""
     deleted_ranges: tuple[tuple[bytes, bytes], ...] = ()
+    repeated_bytes: int = 0
+    """What it can store of its own key again: v2 has a row for each directory above it."""
 
 
 class Route(NamedTuple):
@@ -74,12 +76,12 @@ class Route(NamedTuple):
     """What the store has answered for `Lookup.copied_keys`."""
 
 
-def with_key(route: Route, key: bytes, *, is_copied: bool = False) -> Route:
+def with_key(route: Route, key: bytes, *, is_copied: bool = False, repeated_bytes: int = 0) -> Route:
     """Return the route of a command that puts one key."""
     is_long = len(key) > KEY_LIMIT_BYTES_MIN
-    if not is_long and not is_copied:
+    if not is_long and not is_copied and repeated_bytes <= KEY_LIMIT_BYTES_MIN:
         return route
-    return route._replace(lookup=Lookup((key,) if is_copied else (), (key,) if is_long else ()))
+    return route._replace(lookup=Lookup((key,) if is_copied else (), (key,) if is_long else (), (), repeated_bytes))
 
 
 _OPEN_TO_STRANGERS: Final = (

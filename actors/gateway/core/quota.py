@@ -21,6 +21,8 @@ from storage.volumes import UNLIMITED_BYTES
 PUT_OVERHEAD_BYTES: Final = 256
 """Added to key and value when a put is counted against the quota (etcd-semantics, rule 52)."""
 SPARED_LOOKS: Final = 10
+COPY_FACTOR: Final = 4
+"""Copies must fit into the volume so many times: other members admit theirs meanwhile, and a merge rewrites them."""
 
 
 class Quota:
@@ -94,9 +96,15 @@ class Quota:
         if self.would_exceed(self._promised_bytes + size, 0):
             return False
         if size:
+            if not self.fits_volume(size):
+                return False
             self._promised[call] = size
             self._promised_bytes += size
         return True
+
+    def fits_volume(self, copied_bytes: int) -> bool:
+        """Whether to admit copies, also if the quorum can spare this volume: one entry would fill all at once."""
+        return COPY_FACTOR * (self._promised_bytes + copied_bytes) <= self.spare_bytes(self.headroom_bytes)
 
     def applied(self, batch: Batch, results: tuple[tuple[int, bytes], ...], index: Index, commands: Batcher) -> None:
         """Count the batch in the entry `index`, unless the store has reported its size since."""

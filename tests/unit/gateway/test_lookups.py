@@ -115,3 +115,12 @@ def test_burst_that_was_admitted_at_once_raises_the_alarm() -> None:
     member = Member(quota_bytes=2_000_000)
     member.run(*[("Put", put(value=bytes(600_000)))] * 20)
     assert member.store.alarms.has(rpc.NOSPACE)
+
+
+@pytest.mark.parametrize(("spare_bytes", "code"), [(3_000_000, ErrorCode.NO_SPACE), (9_000_000, 0)])
+def test_copies_must_fit_into_a_volume_that_is_not_full_yet(spare_bytes: int, code: int) -> None:
+    member, keys = Member(), (b"a", b"b")
+    member.run(*[forms(rpc.PutRequest(key=key, value=bytes(1_000_000)))[0] for key in keys])
+    member.gateway.quota.spare_bytes = lambda _: spare_bytes
+    copies = [rpc.RequestOp(request_put=rpc.PutRequest(key=key, ignore_value=True)) for key in keys]
+    assert member.run(("Txn", rpc.TxnRequest(success=copies).SerializeToString())) == [code]

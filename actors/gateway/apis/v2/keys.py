@@ -58,7 +58,8 @@ def store_call(request: V2Request) -> tuple[Method, bytes]:
     content = request.content
     assert not isinstance(content, V2Wait), "a wait is a stream"
     if isinstance(content, V2Command):
-        route = with_key(_WRITE_ROUTE, content.path)
+        path = content.path
+        route = with_key(_WRITE_ROUTE, path, is_copied=content.refresh, repeated_bytes=path.count(b"/") * len(path))
         write = _WRITE if route.lookup is None else internal(_WRITE.name, route)
         return _DELETE if content.action in V2_REMOVALS else write, encode_v2_command(content)
     return _READ if request.linearizable else _READ_LOCAL, encode_v2_read(content)
