@@ -54,6 +54,8 @@ class LimitsConfig(BaseModel):
         8 << 30, ge=1 << 20, description="files of large responses that their clients have not read yet"
     )
     max_txn_ops: int = Field(128, ge=0, description="comparisons of a transaction, and operations of each branch")
+    max_nested_txn_ops: int = Field(1 << 20, ge=10_000, description="operations of a transaction with all nested ones")
+    max_sorted_bytes: int = Field(64 << 20, ge=1 << 20, description="keys or values that one read may sort")
     max_pending_requests: int = Field(
         20_000, ge=1, description="open requests of a gateway; above it: too many requests"
     )

@@ -514,6 +514,7 @@ class ApplierActor:
 
     def _use(self, store: MvccStore) -> None:
         self.store, self._scheduler.clock = store, store.engine.timings.clock
+        store.sorted_bytes_max = self._config.limits.max_sorted_bytes
         self._is_store_lost = self._is_store_empty = self._is_walk_blocked = False
         self._walk_began = None
         self._event_publisher.store_opened(store)

@@ -6,7 +6,7 @@ what applying an entry does, so members can differ in them.
 
 from typing import Final
 
-from config.cluster import ClusterConfig, StorageConfig
+from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
 from storage.volumes import RESERVES_PER_VOLUME_MIN, UNLIMITED_BYTES, full_reserve_bytes
 
 IDLE_BYTES: Final = 160 << 20
@@ -22,6 +22,8 @@ _IN_MEMORY: Final = (
     "raft.max_uncommitted_bytes",
     "limits.max_pending_bytes",
 )
+_OF_REQUESTS: Final = {"max_nested_txn_ops": (2048, 10_000), "max_sorted_bytes": (32, 2 << 20)}
+"""The bytes of memory for each unit of a limit, and its least value. Fourteen sorts can each hold their rows twice."""
 
 
 def fit(config: ClusterConfig, memory_bytes: int, volume_bytes: int) -> tuple[ClusterConfig, dict[str, int]]:
@@ -37,6 +39,10 @@ def fit(config: ClusterConfig, memory_bytes: int, volume_bytes: int) -> tuple[Cl
         mebibytes = max(int(default * share) >> 20, (config.limits.max_request_bytes >> 20) + 2)
         if getattr(section, key) == default > mebibytes << 20:
             changed[setting] = mebibytes << 20
+    for key, (memory_each, least) in _OF_REQUESTS.items():
+        limit = max(least, (memory_bytes - IDLE_BYTES) // memory_each)
+        if getattr(config.limits, key) == LimitsConfig.model_fields[key].default > limit:
+            changed[f"limits.{key}"] = limit
     if memory_bytes < UNLIMITED_BYTES and not config.storage.max_block_cache_bytes:
         changed["storage.max_block_cache_bytes"] = max(1 << 20, (memory_bytes - IDLE_BYTES) // 4)
     for setting, size in changed.items():

@@ -52,6 +52,7 @@ from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
 from storage.mvcc.encoding import header_frame, header_prefix, term_field, value_and_lease_fields
 from storage.mvcc.guarded_put import guarded_put, guarded_put_response
 from storage.mvcc.postponed import ROOM_BYTES, Encoded, Postponed, Room, joined
+from storage.mvcc.range import SORTED_BYTES_MAX
 from storage.mvcc.records import VERSION_KEY, StoreState, unpack_cluster_version
 from storage.mvcc.stamps import StampWriter
 from storage.mvcc.txn import TxnRun, check_path, choose, read_only_txn
@@ -104,6 +105,7 @@ class CommandHandlers:
         """The cluster version as of the applied entry, and so the same on all members."""
         self.pending_compactions: list[PendingPhysicalCompaction] = []
         self.counters = {"put": 0, "delete": 0, "txn": 0, "compacted_revisions": 0, "lease_upkeeps_ignored": 0}
+        self.sorted_bytes_max = SORTED_BYTES_MAX
         self._member = member
         self._writer = writer
         self._prefix = header_prefix(cluster, member)

@@ -23,7 +23,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import Compare, TxnRequest
 from storage.key_ranges import merge_ranges
 from storage.mvcc.key_count import KeyCount
-from storage.mvcc.records import KV, create_revision_and_version, lease_of, request_bounds, trailer, value_of
+from storage.mvcc.records import KV, STUB, create_revision_and_version, lease_of, request_bounds, trailer, value_of
 from storage.mvcc.values import with_value
 from storage.mvcc.write_batch import Reader
 
@@ -39,6 +39,8 @@ SCAN_COST: Final = 100
 """The start of a scan counts as this number of pairs."""
 PAIR_BYTES: Final = 4096
 """So many bytes of a compared value count as one more pair."""
+VALUE_LOOKUPS_MAX: Final = 128
+"""Then each value is read only once: a small one can share its block with one that is too large for the cache."""
 
 
 class RangeCompare(NamedTuple):
@@ -145,6 +147,7 @@ class Compares:
         self._reader = reader
         self._keys = keys
         self._pairs_left = scanned_pairs_max
+        self._lookups = 0
         self._results: dict[int, dict[RangeCompare, bool | None]] = {}
         """By target: the results of all compares of ranges in the txn, evaluated together when `_pairs_left` is used
         up.
@@ -178,7 +181,8 @@ class Compares:
 
     def _value(self, row: bytes) -> bytes:
         value = value_of(with_value(self._reader, row))
-        self._pairs_left -= len(value) // PAIR_BYTES
+        self._lookups += row[0] == STUB
+        self._pairs_left = 0 if self._lookups > VALUE_LOOKUPS_MAX else self._pairs_left - len(value) // PAIR_BYTES
         return value
 
     def _scan(self, compare: Compare, operand: Any, field_of: Callable[[bytes], Any]) -> bool | None:

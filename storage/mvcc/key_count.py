@@ -176,11 +176,14 @@ class KeyCount:
             spans.append((begin, end))
         return spans
 
-    def live_pairs(self, reader: Reader, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of `[start, end)` in the `k` table. The caller can delete them, but make no other changes."""
+    def live_pairs(
+        self, reader: Reader, start: bytes, end: bytes | None, *, deletes: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of `[start, end)` in the `k` table. The caller changes nothing, or `deletes` them."""
         self.split_large_blocks(reader)
         for first, last in self.ranges_with_keys(start, end):
-            yield from scan_in_pieces(reader, *kv_bounds(first, last))
+            bounds = kv_bounds(first, last)
+            yield from scan_in_pieces(reader, *bounds) if deletes else reader.scan(*bounds)
 
     def split_large_blocks(self, reader: Reader) -> None:
         """Split all blocks above `BLOCK_KEYS_MAX`. Called after each entry and before scans, because one txn can add

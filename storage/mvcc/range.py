@@ -49,7 +49,7 @@ from storage.mvcc.values import with_value
 from storage.mvcc.write_batch import Reader
 
 SORTED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Limit of the memory of a read that must have all its rows to sort them."""
+"""Default limit of the memory of a read that must have all its rows to sort them."""
 _LOG_COUNT_REVISIONS_MAX: Final = 2_000
 """Up to this many revisions back, a count scans the revisions since then; for older revisions it scans the range."""
 _SERIALIZABLE: Final = b"\x38\x01"
@@ -70,6 +70,7 @@ class View(NamedTuple):
     compacted: int
     listings: Listings | None = None
     """None within a txn, whose revision is not complete."""
+    sorted_bytes_max: int = SORTED_BYTES_MAX
 
 
 def check_range_shape(request: RangeRequest) -> None:
@@ -124,7 +125,7 @@ def range_slices(
         records = current_records(view.reader, start, end, reverse=plan.reverse)
     else:
         records = records_at(view.reader, start, end, before)
-    scan = _Scan(view.reader, request, plan, header, budget)
+    scan = _Scan(view, request, plan, header, budget)
     for piece in scan.in_key_order(records) if plan.sort_target < 0 else scan.in_sort_order(records):
         if plan.fetch and before is None and scan.count < 0:
             # Count before the first yield, because the current revision can change afterwards.
@@ -174,7 +175,7 @@ def _plan(request: RangeRequest, *, is_present: bool) -> _Plan:
 class _Scan:
     """Turns the records of a range into the pieces of its response; each method yields after a slice."""
 
-    def __init__(self, reader: Reader, request: RangeRequest, plan: _Plan, header: bytes, budget: SliceBudget) -> None:
+    def __init__(self, view: View, request: RangeRequest, plan: _Plan, header: bytes, budget: SliceBudget) -> None:
         self.frames = [header]
         """The part of the response that has not been yielded."""
         self.count = -1
@@ -183,7 +184,7 @@ class _Scan:
         self.last_row = b""
         """The last one in the response, if more follow in key order."""
         self._budget = budget
-        self._reader = reader
+        self._reader, self._sorted_bytes_max = view.reader, view.sorted_bytes_max
         self._request = request
         self._plan = plan
 
@@ -218,7 +219,7 @@ class _Scan:
         Values are left out while the records are sorted by something else, and are read again for the response.
 
         Raises:
-            ClientError: what is sorted exceeds `SORTED_BYTES_MAX`.
+            ClientError: what is sorted exceeds `View.sorted_bytes_max`.
         """
         request, plan = self._request, self._plan
         rows: list[bytes] = []
@@ -255,10 +256,10 @@ class _Scan:
             size += len(rows[-1]) - TRAILER_BYTES
             if len(rows) == plan.fetch:
                 return
-            if keep and len(rows) >= 2 * keep + (_TOP_ROWS_SLACK if size <= SORTED_BYTES_MAX else 0):
+            if keep and len(rows) >= 2 * keep + (_TOP_ROWS_SLACK if size <= self._sorted_bytes_max else 0):
                 yield from self._sort(rows)
                 size = sum(map(len, rows)) - len(rows) * TRAILER_BYTES
-            if size > SORTED_BYTES_MAX:
+            if size > self._sorted_bytes_max:
                 raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         self.count = seen
 
@@ -421,6 +422,9 @@ def _count(
     view: View, start: bytes, end: bytes | None, before: Position | None, budget: SliceBudget
 ) -> Generator[None, None, int]:
     """Return the number of keys in the range that are live now, without a pause, or were live before a change."""
+    if end == start + b"\x00":
+        row = view.reader.get(KV + start) if before is None else record_at(view.reader, start, before)
+        return int(row is not None)
     known = None if view.listings is None else view.listings.nearest(start, end, before or (view.revision + 1, 0))
     if known is not None and known[0] == start:
         return known[1]

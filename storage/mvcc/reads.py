@@ -332,6 +332,7 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
     if kind in (ReadKind.RANGE, ReadKind.RANGE_PAGE):
         request = RangeRequest.FromString(body)
         read = range_slices if kind == ReadKind.RANGE else page_slices
-        slices = read(request, View(store.engine, store.keys, store.revision, store.compacted, store.listings), header)
+        view = View(store.engine, store.keys, store.revision, store.compacted, store.listings, store.sorted_bytes_max)
+        slices = read(request, view, header)
         return slices, request.revision if request.revision > 0 else store.revision
     raise ClientError(ErrorCode.UNIMPLEMENTED)

@@ -29,7 +29,9 @@ from storage.mvcc.writer import (
 )
 
 SEEK_ROWS: Final = 8
-"""The start of a range of several keys costs as much as this number of rows."""
+"""The start of a range costs as much as this number of rows."""
+FREE_LOOKUPS: Final = 128
+"""So many reads of single keys in a txn need no rows of the entry's room, which a neighbour can have taken."""
 
 
 class TxnPath:
@@ -55,6 +57,7 @@ class StoreView(Protocol):
 
     revision: int
     compacted: int
+    sorted_bytes_max: int
 
 
 def choose(request: TxnRequest, reader: Reader, keys: KeyCount) -> TxnPath:
@@ -111,7 +114,7 @@ class TxnRun:
         self._store = store
         self._room = room
         self._encode = encode
-        self._changes_made = 0
+        self._changes_made = self._ranges = 0
         self._emptied = EmptiedRanges()
         self._put_response: Encoded = b""
         self.puts = 0
@@ -165,7 +168,9 @@ class TxnRun:
         writer, store, room = self._writer, self._store, self._room
         revision = self._revision()
         header = inner_header_bytes(revision)
-        if (room.rows_left > 0 or not request.range_end) and room.take(1):
+        self._ranges += 1
+        is_free = not request.range_end and self._ranges <= FREE_LOOKUPS
+        if (room.rows_left > 0 or is_free) and room.take(1):
             budget = SliceBudget(writer.unwritten.timings)
             view = View(writer.unwritten, writer.keys, revision, store.compacted)
             slices = range_slices(request, view, header, None, budget)
@@ -174,7 +179,7 @@ class TxnRun:
             except StopIteration as stop:
                 response: bytes = stop.value
                 room.left -= len(response)
-                room.rows_left -= SEEK_ROWS + budget.spent if request.range_end else 0
+                room.rows_left -= 0 if is_free else SEEK_ROWS + budget.spent
                 return response
             except Exception:  # noqa: BLE001 - the postponed read meets it again, and fails only this response
                 room.left = 0
@@ -186,7 +191,8 @@ class TxnRun:
     def _read_later(self, body: bytes, header: bytes, before: Position) -> Slices:
         """A generator, because a view is valid only in the turn in which it is made, and the caller may begin later."""
         # The request's revision was checked when the txn ran; a compaction since then waits for this read.
-        view = View(self._writer.unwritten.engine, self._writer.keys, self._store.revision, 0)
+        writer, store = self._writer, self._store
+        view = View(writer.unwritten.engine, writer.keys, store.revision, 0, None, store.sorted_bytes_max)
         return (yield from range_slices(RangeRequest.FromString(body), view, header, before))
 
     def _revision(self) -> int:

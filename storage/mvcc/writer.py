@@ -354,4 +354,4 @@ def _live_pairs(
             yield KV + start, record
         return
     for first, last in [(start, end)] if emptied is None else emptied.add(start, end):
-        yield from writer.keys.live_pairs(writer.unwritten, first, last)
+        yield from writer.keys.live_pairs(writer.unwritten, first, last, deletes=True)

@@ -14,7 +14,6 @@ from protocol.types import Index, Term
 from protocol.v2 import PATH_PARTS_MAX, V2Error, V2Read, decode_v2_read, parent_of
 from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, further_steps, sorted_in_slices
 from storage.mvcc.postponed import Slices
-from storage.mvcc.range import SORTED_BYTES_MAX
 from storage.mvcc.records import KV
 from storage.mvcc.values import record_bytes
 from storage.v2.apply import V2Commands, pack_v2_response
@@ -37,6 +36,7 @@ class StoreView(Protocol):
     term: Term
     revision: int
     v2: V2Commands
+    sorted_bytes_max: int
 
 
 def v2_response_slices(store: StoreView, body: bytes) -> Slices:
@@ -51,19 +51,20 @@ def v2_response_slices(store: StoreView, body: bytes) -> Slices:
         return pack_v2_response(error.http_status, index, entry, term, error_json(error, index))
     head = pack_v2_response(200, index, entry, term, b"")
     if node.is_directory:
-        last = yield from _listing_slices(engine, store.revision, node, read, head)
+        last = yield from _listing_slices(store, node, read, head)
     else:
         last = head + file_json(node, read.now_ns)
     v2.count_read(recursive=read.recursive, failed=False)
     return last
 
 
-def _listing_slices(engine: Engine, revision: int, node: Node, read: V2Read, head: bytes) -> Slices:
+def _listing_slices(store: StoreView, node: Node, read: V2Read, head: bytes) -> Slices:
     """Serve a read of the directory `node` in slices: `head`, and the JSON text.
 
     Raises:
-        ClientError: the nodes exceed `SORTED_BYTES_MAX` even without their values.
+        ClientError: the nodes exceed `sorted_bytes_max` even without their values.
     """
+    engine, revision = store.engine, store.revision
     below: list[Node] = []
     size = value_bytes = 0
     found = _all_below(engine, node.path) if read.recursive else _first_level(engine, node.path)
@@ -75,7 +76,7 @@ def _listing_slices(engine: Engine, revision: int, node: Node, read: V2Read, hea
             value_bytes += len(child.value or b"")
             if value_bytes > KEPT_VALUE_BYTES_MAX:
                 child.unload(revision)
-        if size > SORTED_BYTES_MAX:
+        if size > store.sorted_bytes_max:
             raise ClientError(ErrorCode.RESPONSE_TOO_LARGE)
         if budget.is_spent_by(None):
             yield None

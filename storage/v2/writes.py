@@ -262,7 +262,7 @@ class V2Writer:
             writer.count_pending(ROW_DELETION_BYTES + 2 * len(key))
             self._remove_expiry(key[1:], unpack_directory(data).expires_ns)
         start, end = range_below(b"", path)
-        for row_key, record in writer.keys.live_pairs(reader, start, end):
+        for row_key, record in writer.keys.live_pairs(reader, start, end, deletes=True):
             self._remove_expiry(row_key[1:], file_node(reader, row_key[1:], record).expires_ns)
             writer.delete(row_key[1:], record)
 

@@ -31,6 +31,8 @@ TURN_US: Final = TURN_S * 1e6
 """The work of a full batch, which the applier does in one piece, and the smallest window."""
 UNKNOWN_COST_US: Final = 1000.0
 """Far more than most calls take, so that only a few of an unknown kind are tried at first."""
+SCAN_FACTOR: Final = 10
+"""A command that can scan the store always counts as so many unknown ones, and so has an entry of its own."""
 NOISE_FACTOR: Final = 5
 NOISE_US: Final = 100_000.0
 """A cost follows a smaller factor or a shorter time only gradually, because the applier can lose its core."""
@@ -136,7 +138,7 @@ class Admission:
         if cost is None:
             if len(self._costs) >= COSTS_MAX:
                 del self._costs[next(iter(self._costs))]
-            cost = self._costs[key] = Cost(0.0, self.unknown_cost_us if call.can_scan else 1.0)
+            cost = self._costs[key] = Cost(0.0, SCAN_FACTOR * self.unknown_cost_us if call.can_scan else 1.0)
         elif now - cost.measured_at <= STANDING_MS or cost.waiting:
             return cost
         # In a fleet of rare callers every cost is a guess, so each learns from the one before.
@@ -146,7 +148,7 @@ class Admission:
             cost.us = max(cost.own_us, cost.us_min, guess[0])
             cost.sure_us = cost.sure_us if cost.own_us else cost.us
         else:
-            cost.us = max(cost.own_us, self.unknown_cost_us)
+            cost.us = max(cost.own_us, cost.us_min, self.unknown_cost_us)
             if call.credentials.holder.excess and not cost.own_us:  # a blind guess causes no first refusal
                 cost.sure_us = cost.us
         return cost

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.gateway.core.admission import STANDING_MS, TURN_US, Admission
-from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Calls
+from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Calls, Cost
 from actors.runtime.effects import SendOperator
 from actors.runtime.scheduler import Scheduler, Timer, TurnHook
 from protocol.caller import encode_with_identity
@@ -27,6 +27,12 @@ GATEWAYS_MAX: Final = 8
 """So many gateways together stay within raft's limits of bytes, at which it refuses batches whoever is in them."""
 UNANSWERED_BATCHES_MAX: Final = 128
 """A stalled batcher sends no more than this many batches without an answer: the receiver may only be slow."""
+HEAVY_US: Final = 250_000.0
+"""One such call from each member is too much for the log. So after one that has queued there, the next waits here.
+
+That is a window of less than one call, as in Kumar et al., "Swift" (SIGCOMM 2020).
+"""
+URGENT_US: Final = 50.0
 RETRY_MS: Final = 20
 """Pause before a refused request is sent again."""
 
@@ -123,7 +129,7 @@ class Batcher:
             calls_max: calls in one batch.
             is_for_log: the batches are log entries. Each costs every process of every node a turn, so nothing is sent
                 while fewer calls wait than are in flight; a single client never waits. And they can get lost.
-            is_urgent: the calls are never refused for load. Without a window, `inflight_max` bounds them.
+            is_urgent: the calls are never refused for load. Nobody measures them, so each counts as `URGENT_US`.
         """
         self.inflight: dict[int, Batch] = {}
         self.unanswered = 0
@@ -138,7 +144,7 @@ class Batcher:
         self._as_user = as_user
         self._calls_max = calls_max
         self._is_for_log = is_for_log
-        self._is_urgent = is_urgent
+        self._fixed_cost = Cost(URGENT_US) if is_urgent else None
         self._inflight_us = 0.0
         raft = calls.config.raft
         self._bytes_max = min(raft.max_uncommitted_bytes, raft.max_unapplied_bytes) // GATEWAYS_MAX
@@ -148,7 +154,9 @@ class Batcher:
         self.admission = Admission(calls.config)
         self._backlog = self.admission.backlog
         """The calls that did not fit into the last batch."""
-        self._progress_at = Millis(0)
+        self._progress_at = self._rests_until = Millis(0)
+        self._resting = Cost(0.0)
+        """While calls of this cost wait, the window counts as full until `_rests_until`."""
         self._scheduler = calls.scheduler
         self._hook = TurnHook(calls.scheduler, self._send_batches)
         self._timer = Timer(calls.scheduler)
@@ -161,8 +169,7 @@ class Batcher:
     def add(self, call: Call, kind: int, body: bytes) -> None:
         """Queue the next step of an open call, or refuse it."""
         now = call.queued_at = self._scheduler.now
-        if not self._is_urgent:
-            call.cost = self.admission.cost_of(call, now)
+        call.cost = self._fixed_cost or self.admission.cost_of(call, now)
         if self.admission.queue.is_standing and call.can_be_refused and self.admission.refuses(call, call.cost, now):
             self._calls.refuse(call)
             return
@@ -214,9 +221,11 @@ class Batcher:
             self.forget_abandoned()
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
             is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes > self._bytes_max
-            can_grow = self._is_urgent or (not self._backlog and self._queue_us < TURN_US)
+            can_grow = not self._backlog and self._queue_us < TURN_US
             stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
             stalls_at = Millis(self._progress_at + stall_ms)
+            if now < self._rests_until and self._resting.waiting:
+                is_full, stalls_at = True, self._rests_until
             if now < stalls_at and (
                 is_full or (can_grow and (is_delaying or len(self.inflight) >= self._inflight_max))
             ):
@@ -298,6 +307,12 @@ class Batcher:
             # A batch that took long says little about the others: it can be tiny, and have lost the core.
             inflight_us = took_us + batch.ahead_us * min(1.0, took_us / max(batch.cost_us, 1.0))
             self.admission.on_answer(inflight_us, took_us, waited_ms, now - batch.sent_at, now)
+            if self._is_for_log and batch.calls[0].cost.sure_us >= HEAVY_US:
+                queued_ms = now - batch.sent_at - took_us // 1000
+                self._resting, self._rests_until = (
+                    batch.calls[0].cost,
+                    Millis(now + min(3 * queued_ms, TIMEOUT_BASE_MS)),
+                )
 
     def answered(self, batch_number: int) -> Batch | None:
         """As `done`, for a batch whose answer has arrived."""

@@ -24,7 +24,7 @@ from storage.spool import Body, whole
 PLACES_MAX: Final = (12, 10, 8, 6, 3)
 """Calls that the applier works on: for this gateway, and for each branch of a `Holder.path`, down to the connection.
 
-Each needs a few MiB, or `SORTED_BYTES_MAX` if it sorts. A call can keep its place for minutes, so every branch leaves
+Each needs a few MiB, or twice `limits.max_sorted_bytes`. A call can keep its place for minutes, so every branch leaves
 some to its siblings."""
 PENDING: Final = int(ErrorCode.PENDING)
 QUEUED: Final = int(ErrorCode.QUEUED)

@@ -12,7 +12,16 @@ from typing import Final
 
 from actors.gateway.core.batches import Batch, Batcher
 from actors.gateway.core.calls import Call, Steps
-from actors.gateway.core.methods import STORE, Method, StreamMethod, command, linearizable, parse_to_keep, parsed
+from actors.gateway.core.methods import (
+    STORE,
+    Method,
+    RequiredAccess,
+    StreamMethod,
+    command,
+    linearizable,
+    parse_to_keep,
+    parsed,
+)
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import Holder
 from actors.gateway.core.streams import Stream
@@ -48,7 +57,7 @@ REVOKE: Final = Method(
     ("/lease/revoke", "/kv/lease/revoke"),
 )
 KEEP_ALIVE: Final = Method(
-    rpcs.LEASE_KEEP_ALIVE, _LEASE, "LeaseKeepAlive", parsed(rpc.LeaseKeepAliveRequest, None), STORE
+    rpcs.LEASE_KEEP_ALIVE, _LEASE, "LeaseKeepAlive", parsed(rpc.LeaseKeepAliveRequest, None), RequiredAccess.USER
 )
 """One keep-alive as a unary call: ZeroMQ clients use it, and each message of a gRPC keep-alive stream becomes one."""
 TIME_TO_LIVE: Final = Method(
@@ -56,7 +65,7 @@ TIME_TO_LIVE: Final = Method(
     _LEASE,
     "LeaseTimeToLive",
     parsed(rpc.LeaseTimeToLiveRequest, None),
-    STORE,
+    RequiredAccess.USER,
     ("/lease/timetolive", "/kv/lease/timetolive"),
 )
 LEASES: Final = Method(
@@ -121,7 +130,7 @@ class LeaseService:
     def _keep_alive(self, call: Call) -> None:
         self._core.open(call)
         body = call.body
-        if len(body) > _KEEP_ALIVE_BYTES_MAX:  # only the leader checks rights, so a stranger could fill the link to it
+        if len(body) > _KEEP_ALIVE_BYTES_MAX:  # padding would fill the link to the leader
             body = rpc.LeaseKeepAliveRequest(ID=rpc.LeaseKeepAliveRequest.FromString(body).ID).SerializeToString()
         _note_lease(call.credentials.holder, body)
         self._batcher.add(call, _KEEP_ALIVE, body)

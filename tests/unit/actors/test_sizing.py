@@ -5,9 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from actors.gateway.services.kv.methods import check_txn_in_steps
 from actors.supervisor.cgroup import Cgroup
 from actors.supervisor.sizing import fit
 from config.cluster import ClusterConfig, StorageConfig
+from protocol.errors import ClientError
+from protocol.protobuf.rpc_pb2 import TxnRequest
 from storage.spool import FREE_BYTES_MIN
 from storage.volumes import ALARM_RESERVES, RESERVE_FILE, UNLIMITED_BYTES, Volumes, full_reserve_bytes
 
@@ -77,3 +80,12 @@ def test_reserve_is_made_only_on_a_volume_that_can_be_full_soon(
 
 def test_spools_leave_more_than_what_raises_the_alarm() -> None:
     assert ALARM_RESERVES * full_reserve_bytes(StorageConfig()) + StorageConfig().wal_segment_bytes <= FREE_BYTES_MIN
+
+
+def test_small_node_refuses_a_txn_that_no_replay_would_survive() -> None:
+    limits = fit(config_with(), 192 * MIB, UNLIMITED_BYTES)[0].limits
+    txn = TxnRequest(success=[{"request_range": {"key": b"k"}}] * 40)
+    for _ in range(2):
+        txn = TxnRequest(success=[{"request_txn": txn}] * 25)
+    with pytest.raises(ClientError, match="too many operations"):
+        list(check_txn_in_steps(txn.SerializeToString(), limits.max_txn_ops, limits.max_nested_txn_ops))

@@ -341,7 +341,10 @@ def test_keep_alive_does_not_wait_behind_those_of_another_holder() -> None:
         gateway.submit(call_id, KEEP_ALIVE, b"", Millis(0), None, flood)
     gateway.submit(3000, KEEP_ALIVE, b"\x08\x07", Millis(0), None, Credentials(holder=Holder("modest")))
     batches = [decode_batch(each.message.data).commands for each in gateway.end_turn(Millis(0))]
-    assert (batches[0][1].body, len(batches)) == (b"\x08\x07", 2)
+    assert batches[0][1].body == b"\x08\x07"
+    assert not any(gateway.end_turn(Millis(now)) for now in range(0, 900, 50)), "a slow leader gets no more of them"
+    gateway.submit(3001, KEEP_ALIVE, b"\x08\x08", Millis(900), None, Credentials(holder=Holder("later")))
+    assert [len(decode_batch(each.message.data).commands) for each in gateway.end_turn(Millis(900))] == [1]
 
 
 def test_lease_requests_go_to_the_leader_without_their_padding() -> None:
@@ -399,7 +402,7 @@ def test_cheap_txns_that_compare_a_range_do_not_widen_the_window_for_the_next() 
         gateway.submit(call_id, method("Txn"), body, Millis(0), None)
     for _ in range(3):
         counts = {batch.batch_number: len(decode_batch(batch.data).commands) for batch in turn(gateway)}
-        assert sum(counts.values()) == DELAY_MS
+        assert list(counts.values()) == [1] * 5
         for number, count in counts.items():
             tell(gateway, "applier", applied(number, *[0] * count))
 
@@ -445,3 +448,13 @@ def test_denied_puts_do_not_add_up_to_the_quota() -> None:
         gateway.submit(call_id, method("Put"), put(b"k", bytes(30_000)), Millis(0), None)
         tell(gateway, "applier", applied(turn(gateway)[0].batch_number, int(ErrorCode.PERMISSION_DENIED)))
     assert [code for _, code, _ in gateway.answers] == [ErrorCode.PERMISSION_DENIED] * 10
+
+
+@pytest.mark.parametrize(("others_ms", "rests"), [(0, False), (600, True)])
+def test_heavy_calls_that_queue_in_the_log_leave_it_to_others_for_a_while(others_ms: int, *, rests: bool) -> None:
+    member, heavy, modest = Member(commit_ms=others_ms), Client("heavy", 5, 400_000, 7000), Client("modest", 5, 50)
+    member.run(10_000, heavy)
+    heavy.latencies_ms.clear()
+    member.run(10_000, heavy, modest)
+    assert set(modest.codes) == {OK}
+    assert 2 < heavy.codes[OK] < 6 if rests else heavy.codes[OK] > 20

@@ -12,7 +12,7 @@ from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.auth.passwords import BcryptPasswords
 from actors.gateway.services.auth.service import PASSWORD_JOBS_MAX, PASSWORD_WORKERS_MAX, VERIFY_PASSWORD, Authenticator
 from actors.gateway.services.auth.tokens import SimpleTokens
-from actors.gateway.services.lease import KEEP_ALIVE_STREAM
+from actors.gateway.services.lease import KEEP_ALIVE, KEEP_ALIVE_STREAM
 from actors.gateway.services.table import METHODS
 from actors.gateway.services.watch.service import WATCH
 from actors.runtime.actor import Source
@@ -209,7 +209,7 @@ def test_few_methods_are_open_to_others_than_root() -> None:
         for required_access in RequiredAccess
     }
     assert open_to[RequiredAccess.NOTHING] == ["Authenticate"]
-    assert open_to[RequiredAccess.USER] == ["MemberList"]
+    assert open_to[RequiredAccess.USER] == ["LeaseTimeToLive", "MemberList"]
     assert "MemberAdd" in open_to[RequiredAccess.ROOT]
 
 
@@ -527,3 +527,8 @@ def test_zeromq_write_stays_behind_a_call_whose_token_is_not_applied_yet(core: G
     [writes] = [decode_batch(batch.data).commands for batch in turn(core) if batch.kind == "ProposeBatch"]
     keys = [rpc.PutRequest.FromString(decode_with_identity(body)[2]).key for _, body in writes]
     assert keys == ([b"1", b"2", b"4"] if first == "put" else [b"2", b"4"])
+
+
+def test_keep_alive_of_a_stranger_does_not_reach_the_leader(core: Gateway) -> None:
+    core.submit(1, KEEP_ALIVE, b"\x08\x07", Millis(0), None, Credentials(has_caught_up=True))
+    assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]

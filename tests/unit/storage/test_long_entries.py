@@ -280,3 +280,19 @@ def test_compares_do_not_read_a_large_value_again_and_again(monkeypatch: pytest.
     compare = rpc.Compare(key=b"large", target=rpc.Compare.VALUE, result=rpc.Compare.NOT_EQUAL)
     store.apply(CommandKind.TXN, rpc.TxnRequest(compare=[compare] * 1000))
     assert 1e6 < sum(sizes) < 2e8
+
+
+READS_OF_ONE_KEY = {
+    "old counts": rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k00001", count_only=True, revision=KEYS - 500)),
+    "old values": rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k00001", revision=KEYS - 500)),
+    "compares": rpc.RequestOp(request_txn=rpc.TxnRequest(compare=[rpc.Compare(key=b"large", target="VALUE")])),
+}
+
+
+@pytest.mark.parametrize("name", READS_OF_ONE_KEY)
+def test_entry_does_not_repeat_a_costly_read_for_each_of_its_operations(name: str) -> None:
+    store, read = Store(), list[bytes]()
+    store.apply(CommandKind.PUT, rpc.PutRequest(key=b"large", value=bytes(600)))
+    store.engine._on_read = read.append
+    store.apply(CommandKind.TXN, nested(rpc.TxnRequest(success=[READS_OF_ONE_KEY[name]] * 20), 20))
+    assert len(read) < 1000

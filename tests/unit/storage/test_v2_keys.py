@@ -359,9 +359,9 @@ def test_key_of_v3_with_many_parts_does_not_delay_listings(driver: V2Driver, key
 @pytest.mark.sources
 def test_listing_is_limited_by_its_paths_and_not_by_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
     """It sorts its nodes in memory, and reads large values a second time."""
-    monkeypatch.setattr(reads, "SORTED_BYTES_MAX", 1000)
     monkeypatch.setattr(reads, "KEPT_VALUE_BYTES_MAX", 1000)
     driver = V2Driver()
+    driver.store.sorted_bytes_max = 1000
     for number in range(10):
         driver.put(b"/%d" % number, b"%d" % number * 900)
     assert [node["value"] for node in driver.get("/")["node"]["nodes"]] == [str(each) * 900 for each in range(10)]

@@ -49,7 +49,8 @@ class LargeTxns:
         if is_new or self._parsed is None:
             call = (self._new if is_new else self._long).popleft()
             self._core.calls.refuse_if_late(call)
-            steps = check_txn_in_steps(call.body, self._core.config.limits.max_txn_ops)
+            limits = self._core.config.limits
+            steps = check_txn_in_steps(call.body, limits.max_txn_ops, limits.max_nested_txn_ops)
         else:
             (call, steps), self._parsed = self._parsed, None
         if not call.is_open or self._step(call, steps):

@@ -20,6 +20,7 @@ from protocol import rpcs
 from protocol.commands import CommandKind, ReadKind, plain_put
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import COUNT_MAX
 from storage.mvcc.guarded_put import guarded_put
 from storage.mvcc.txn import is_serializable
 
@@ -64,11 +65,11 @@ def _check_delete(body: bytes, _operations_max: int) -> Route:
     return _DELETE
 
 
-def check_txn_in_steps(body: bytes, operations_max: int) -> validation.Steps[Route]:
+def check_txn_in_steps(body: bytes, operations_max: int, total_max: int = COUNT_MAX) -> validation.Steps[Route]:
     """As a `Check`, but yield between steps, so that the caller can interrupt a long one."""
     request = rpc.TxnRequest.FromString(body)
     result = yield from validation.txn_steps(request, operations_max)
-    _require(result.code)
+    _require(ErrorCode.TOO_MANY_OPERATIONS if result.operations > total_max else result.code)
     if result.read_only:
         return (serializable if is_serializable(request) else linearizable)(ReadKind.TXN)
     route = command(CommandKind.TXN, grows_store=result.has_put)

@@ -24,6 +24,7 @@ from protocol.types import KEY_LIMIT_BYTES_MIN
 KeyRange = tuple[bytes, bytes]
 """First key and end, in the API's form: an empty end means the first key alone."""
 
+_MANY_VALUES: Final = 8
 OPERATIONS_PER_STEP: Final = 1000
 """Operations of a txn that are checked in one step, which takes one or two milliseconds."""
 T = TypeVar("T")
@@ -141,7 +142,9 @@ class TxnCheckResult(NamedTuple):
     """A branch has a put, so the quota applies."""
     lookup: Lookup | None = None
     can_scan: bool = False
-    """Its compares can read any amount: they have a range, or several values."""
+    """Its compares can read any amount: they have a range, or many values."""
+    operations: int = 0
+    """Its compares and operations, with those of nested txns."""
 
 
 Steps = Generator[None, None, T]
@@ -157,10 +160,10 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
         return TxnCheckResult(refused.code)
     if check.writes_twice:
         return TxnCheckResult(ErrorCode.DUPLICATE_KEY)
-    lookup = None
+    lookup, can_scan = None, check.long_compares >= _MANY_VALUES
     if check.copied_keys or check.long_keys or check.deleted_ranges:
         lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys), tuple(check.deleted_ranges))
-    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, lookup, check.long_compares > 1)
+    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, lookup, can_scan, check.total)
 
 
 class _TxnCheck:
@@ -173,6 +176,7 @@ class _TxnCheck:
         "has_put",
         "long_compares",
         "long_keys",
+        "total",
         "writes",
         "writes_twice",
     )
@@ -183,7 +187,8 @@ class _TxnCheck:
         self.long_keys: list[bytes] = []
         self.deleted_ranges: dict[KeyRange, None] = {}
         self.long_compares = 0
-        """Those of a value; one of a range counts twice."""
+        """Those of a value; one of a range counts as `_MANY_VALUES`."""
+        self.total = 0
         self.has_put = False
         self.writes = False
         """Whether there is any operation but ranges; like etcd, count each nested txn as a write."""
@@ -195,12 +200,13 @@ class _TxnCheck:
         """Return what the two branches write; it can be incomplete for the outermost txn, where it is not needed."""
         compares, success, failure = txn.compare, txn.success, txn.failure
         largest = max(len(compares), len(success), len(failure))
+        self.total += len(compares) + len(success) + len(failure)
         if largest > operations_max:
             raise ClientError(ErrorCode.TOO_MANY_OPERATIONS)
         for compare in compares:
             if not compare.key:
                 raise ClientError(ErrorCode.EMPTY_KEY)
-            self.long_compares += 2 if compare.range_end else int(compare.target == rpc.Compare.VALUE)
+            self.long_compares += _MANY_VALUES if compare.range_end else int(compare.target == rpc.Compare.VALUE)
         self._until_pause -= 1 + len(compares)
         if self._until_pause <= 0:
             self._until_pause = OPERATIONS_PER_STEP
