@@ -77,6 +77,7 @@ def issue(
     *,
     server: bool = False,
     client: bool = False,
+    age_s: float = 0,
 ) -> CertificateAndKey:
     """Return a new certificate, signed by `ca` or self-signed.
 
@@ -87,10 +88,11 @@ def issue(
         days: the validity; zero or less creates an expired certificate.
         server: whether servers can use it.
         client: whether clients can use it; the user is `common_name`.
+        age_s: how much of its validity has passed already.
     """
     key = make_key()
     issuer = _name(common_name) if ca is None else ca.certificate.subject
-    builder = _leaf(issuer, key.public_key(), common_name, days, server=server, client=client)
+    builder = _leaf(issuer, key.public_key(), common_name, days, server=server, client=client, age_s=age_s)
     if hosts:
         builder = builder.add_extension(alternative_names(hosts), critical=False)
     return CertificateAndKey(builder.sign(key, hashes.SHA256()) if ca is None else _signed_by(ca, builder), key)
@@ -184,9 +186,16 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def _leaf(
-    issuer: x509.Name, public: ec.EllipticCurvePublicKey, common_name: str, days: float, *, server: bool, client: bool
+    issuer: x509.Name,
+    public: ec.EllipticCurvePublicKey,
+    common_name: str,
+    days: float,
+    *,
+    server: bool,
+    client: bool,
+    age_s: float = 0,
 ) -> x509.CertificateBuilder:
-    builder = _builder(_name(common_name), issuer, public, days)
+    builder = _builder(_name(common_name), issuer, public, days, age_s)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_usage(ca=False), critical=True)
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH] * server + [ExtendedKeyUsageOID.CLIENT_AUTH] * client
@@ -199,11 +208,11 @@ def _signed_by(ca: CertificateAndKey, builder: x509.CertificateBuilder) -> x509.
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, days: float | None
+    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, days: float | None, age_s: float = 0
 ) -> x509.CertificateBuilder:
     begin, end = ALWAYS
     if days is not None:
-        now = datetime.now(UTC)
+        now = datetime.now(UTC) - timedelta(seconds=age_s)
         end = now + timedelta(days=days)
         begin = min(now, end) - CLOCK_SKEW
     return (

@@ -31,12 +31,12 @@ from actors.feeder.client import LocalClient
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.supervisor.ports import is_locked
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
-from actors.tls.x509 import alternative_names, issue, time_with_life_left
+from actors.tls.x509 import CLOCK_SKEW, alternative_names, issue, time_with_life_left
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
 from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
-from protocol.errors import ConfigError, NodeError
+from protocol.errors import ConfigError, DiskFailed, NodeError
 from protocol.files import replace_file
 from protocol.protobuf.rpc_pb2 import StatusResponse
 from protocol.timeline import NO_TIMELINE, may_be_same
@@ -159,7 +159,10 @@ class _Holder(NamedTuple):
     def issue(self, authorities: Authorities) -> Path:
         signer, days = authorities.signer(self.side).pair, authorities.lifetime_s / DAY_S
         connects = self.side == "members" or not self.hosts
-        new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects)
+        # This clock can be ahead, and the others would refuse a node that they have accepted so far.
+        is_renewal = bool(self.hosts) and self.path.exists()
+        age_s = max(0, authorities.lifetime_s * RENEWAL_LIFE_LEFT - CLOCK_SKEW.total_seconds()) * is_renewal
+        new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects, age_s=age_s)
         replace_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
         return self.path
 
@@ -323,7 +326,8 @@ class NodeDirectory:
             text = re.sub(r"(?m)^initial-cluster: \S.*$", lambda _: line, self.config.read_text())
             write_if_changed(self.config, text.encode(), self.config.stat().st_mode & 0o777)
             for user in self._users():
-                user.write_variables(endpoints_of(members) or own.client_urls)
+                with suppress(OSError, DiskFailed):  # `renew` reports such a folder
+                    user.write_variables(endpoints_of(members) or own.client_urls)
 
     def client(self, timeout_s: float) -> Client:
         """Return a client for root in this node's cluster. It prefers this node, unless that is a learner."""
@@ -499,10 +503,23 @@ class NodeDirectory:
                 write_if_changed(self.pki / ROTATING_FILE, b"")
             else:
                 (self.pki / ROTATING_FILE).unlink(missing_ok=True)
-            for user in self._users():
+            issued = [holder.issue(authorities) for holder in holders if holder.is_due(authorities)]
+            return issued + self._renew_users(authorities)
+
+    def _renew_users(self, authorities: Authorities) -> list[Path]:
+        """A folder that somebody has given to its user stops no other one; its error is raised at the end."""
+        issued, failures = [], []
+        for user in self._users():
+            holder = _Holder(user.certificate, "clients", user.path.name, [])
+            try:
                 write_if_changed(user.ca, authorities.bundle("clients"))
-                holders.append(_Holder(user.certificate, "clients", user.path.name, []))
-            return [holder.issue(authorities) for holder in holders if holder.is_due(authorities)]
+                if holder.is_due(authorities):
+                    issued.append(holder.issue(authorities))
+            except (OSError, DiskFailed) as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+        return issued
 
     # --- forks --------------------------------------------------------------------------------------
 

@@ -265,7 +265,7 @@ class Keeper:
 
     def _admit(self, request: port.Join, caller: Caller) -> port.Reply:
         self._authorities_for(request.token, caller)
-        self._log.info("join_token_used", caller=caller.host, peer_url=request.peer_url)
+        self._log.warning("join_token_used", caller=caller.host, peer_url=request.peer_url)
         if request.peer_url and not self._node.has_leader:
             return port.Reply(refusal="this member has no leader; see `actdctl doctor` there", is_temporary=True)
         with self._node.client(CALL_S_MAX) as client:
@@ -286,7 +286,7 @@ class Keeper:
                 members = client.members()
         self._node.remember(members)
         authorities = self._authorities_for(request.token, caller)  # a rotation can have ended the token meanwhile
-        self._log.info("authorities_sent", caller=caller.host, **authorities.generations)
+        self._log.warning("authorities_sent", caller=caller.host, **authorities.generations)
         return port.Reply(authorities=authorities, members=list(members), shared_flags=self._node.shared_flags())
 
     def _renew_user(self, request: port.Renew, caller: Caller) -> port.Reply:

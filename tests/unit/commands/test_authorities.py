@@ -31,7 +31,7 @@ from commands.pki.directory import NodeDirectory, new_member
 from commands.pki.keeper import Keeper
 from commands.pki.port import MESSAGE_BYTES_MAX, Renew, tls_context
 from config.tls import TlsConfig
-from protocol.errors import ConfigError
+from protocol.errors import ConfigError, DiskFailed
 from protocol.files import replace_file
 
 HOUR_S = 3600
@@ -423,3 +423,15 @@ def test_removed_member_leaves_the_keys_to_a_successor_at_its_address(tmp_path: 
         assert node.authorities_file.exists(), "silence is no evidence"
         node.erase_authorities(node.data)
     assert node.authorities_file.exists() == is_listed
+
+
+def test_renewal_allows_for_a_clock_that_is_ahead_and_passes_a_folder_that_it_cannot_write(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(24 * HOUR_S))
+    node.credentials("alice").ca.mkdir(parents=True)
+    files = (node.certificate("members"), node.root.certificate)
+    for file in files:
+        file.write_text("damaged")
+    with pytest.raises((OSError, DiskFailed), match="alice"):
+        node.renew()
+    member, _ = [load_pem_x509_certificate(file.read_bytes()) for file in files]
+    assert member.not_valid_before_utc.timestamp() < time.time() - 7 * HOUR_S
