@@ -339,6 +339,16 @@ class PeerAddresses:
                     self._announce(core, member)
                 described = peer.ClusterDescription(members=views, refusal="", store=record.store)
                 self._actor.send_peer(member, described)
+                if core.leader == NO_MEMBER:
+                    self._confirm_arrival(core, member, described)
+
+    def _confirm_arrival(self, core: Raft, member: MemberId, described: peer.ClusterDescription) -> None:
+        """Show a member whose move this log lacks that it is at its new URLs: behind NAT it gets no echo."""
+        for url in sorted(self._unlisted(core, member).intersection(self._announced.get(member, ()))):
+            urls = self._confirmed[member]
+            views = [each._replace(peer_urls=urls) if each.member == member else each for each in described.members]
+            moved = described.model_copy(update={"members": tuple(views)})
+            self._actor.emit(SendToUrl(url, codec.encode(moved), member))
 
     def _seek_replaced(self, core: Raft) -> None:
         """Tell the earlier ids of silent members that they are replaced, and whom they can ask for a repair."""

@@ -161,7 +161,7 @@ class Timelines:
         has_left = self._has_left(core) and not may_be_copy
         claims_arrival = self.memory.has_moved and core.configuration.is_voter(core.member) and not self._actor.is_mute
         self._may_be_left = (has_left or claims_arrival) and len(core.configuration.voters) > 1
-        if self._may_be_left and has_left:
+        if self._may_be_left:
             self._deaf_until = Millis(now + (ANNOUNCED_ELECTION_TIMEOUTS + 1) * core.config.election_timeout_ms)
         if self._actor.is_mute:
             self._hurry(core, now)
