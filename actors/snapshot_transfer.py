@@ -34,7 +34,15 @@ from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile
 from storage.engine.engine import Engine
 from storage.scrub import scrub_slices
-from storage.snapshot_dirs import PARTIAL_SUFFIX, STAGE_DIR, partial_path, safe_name, snapshot_path, stage_path
+from storage.snapshot_dirs import (
+    DOUBTED_FILE,
+    PARTIAL_SUFFIX,
+    STAGE_DIR,
+    partial_path,
+    safe_name,
+    snapshot_path,
+    stage_path,
+)
 
 CHUNK_BYTES: Final = 256 * 1024
 WINDOW_CHUNKS: Final = 32
@@ -131,6 +139,8 @@ class SnapshotSender:
         try:
             with closing(self._open_engine(snapshot_path(self._snapshot))) as engine:
                 self._to_hash = engine.files()
+            if self._disk.exists(doubted := f"{snapshot_path(self._snapshot)}/{DOUBTED_FILE}"):
+                self._to_hash.append(doubted)
         except (DiskFailed, Corruption) as error:
             return self._end_unreadable(error)
         self._progress_at = now

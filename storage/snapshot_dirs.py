@@ -11,6 +11,8 @@ from typing import Final
 from protocol.errors import PeerFault
 from storage.engine.disk import Disk
 
+DOUBTED_FILE: Final = "DOUBTED"
+"""In a snapshot: its source differs from another member, and nobody knows yet who is right."""
 STORE_DIR: Final = "store"
 SNAPSHOT_DIR: Final = "snapshots"
 STAGE_DIR: Final = "stage"

@@ -285,10 +285,12 @@ def _held(member: MemberReading, reading: Reading) -> Finding:
 
 def _lost_disks(reading: Reading) -> Iterator[Finding]:
     for each in reading.newest.lost_disks:
-        evidence = "It has started with an empty or older directory, and gets the data from the others."
+        evidence = (
+            "It has started with an empty or older directory or a damaged log, and gets the data from the others."
+        )
         remedy = (
-            "If you have not replaced its disk, check that its volume is mounted. For an hour, the next such member "
-            "waits for you; then this finding ends."
+            "If you have not replaced its disk, check that its volume is mounted; restart it only while all others "
+            "work. For an hour, the next such member waits for you; then this finding ends."
         )
         yield Finding("lost_disk", "warn", f"{each.name} has lost its disk", evidence, remedy)
 
@@ -571,7 +573,8 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
         evidence += ". They answer differently, and no further witness has decided who is right."
         remedy = (
             "Start the members that are down, and repair none by hand meanwhile. If one of these is lost, compare the "
-            "keys with a backup; a restart of all members then ends this finding."
+            "keys with a backup; a restart of all members then ends this finding. A member that is far behind "
+            "gets a copy and decides nothing: then writes stop until you choose, and it keeps its old store."
         )
         return Finding("stores_differ", "bad", "The stores of members differ", evidence, remedy)
     evidence += ". A copy is no second witness, so it is unknown who is right. No write is served."

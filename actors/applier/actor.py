@@ -528,6 +528,7 @@ class ApplierActor:
         self._opener.check_staged(message.stage)
         # While it is unknown who is right, the old store can be the last with the right values.
         is_disputed = self.store is not None and self.store.alarms.has(CORRUPT)
+        is_disputed |= self.store is not None and self.store.revision > 1 and self._damage.is_doubted(message.stage)
         is_damaged = self._damage.known is not None
         is_unshared = (
             self.store is not None and not is_damaged and (is_disputed or self._is_unshared(self.store, message.stage))

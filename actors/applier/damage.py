@@ -13,7 +13,7 @@ from protocol.errors import DiskFailed
 from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
 from storage.kept_data import Unshared, move_aside, note_story, read_stories
-from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, stage_path
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/UNREADABLE"
@@ -47,6 +47,10 @@ class OwnDamage:
     def is_unagreed(self) -> bool:
         """As `HashComputed.is_unagreed`."""
         return self._disk.exists(UNAGREED_FILE)
+
+    def is_doubted(self, stage: str) -> bool:
+        """Whether that was so at the source of a staged snapshot."""
+        return self._disk.exists(f"{stage_path(stage)}/{DOUBTED_FILE}")
 
     def note_comparison(self, *, has_agreed: bool) -> None:
         with suppress(DiskFailed):

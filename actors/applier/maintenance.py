@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from actors.applier.backlog import Backlog
-from actors.applier.damage import OwnDamage
+from actors.applier.damage import UNAGREED_FILE, OwnDamage
 from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
@@ -39,12 +39,12 @@ from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
 from protocol.protobuf.rpc_pb2 import AlarmType
 from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_4
-from storage.engine.disk import Disk
+from storage.engine.disk import Disk, write_file
 from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import CheckWalk, HashCheck
 from storage.mvcc.records import TABLES
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import EXPORT_PREFIX, SCRUB_PREFIX, snapshot_path
+from storage.snapshot_dirs import DOUBTED_FILE, EXPORT_PREFIX, SCRUB_PREFIX, snapshot_path
 
 BACKGROUND_ATTEMPTS: Final = 4
 """A checkpoint is begun again if later writes are flushed before it is complete. After so many, the writes wait."""
@@ -178,6 +178,7 @@ class Checkpoints:
             )
         if not name.startswith((BACKUP, EXPORT_PREFIX, SCRUB_PREFIX)):
             self.backlog.begin(name, LogPosition(store.term, store.applied))
+        is_doubted = store.version >= V0_4 and disk.exists(UNAGREED_FILE)
         applied, attempted = store.applied, partial(CheckpointAttempted, name=name, attempt=attempt, term=store.term)
 
         def job() -> CheckpointAttempted:
@@ -185,9 +186,11 @@ class Checkpoints:
                 if attempt == 1:
                     disk.remove_tree(path)
                     disk.make_dir(path)
+                if is_doubted:
+                    write_file(disk, f"{path}/{DOUBTED_FILE}", b"\n")
                 is_exact = complete()
             except (DiskFailed, StoreDamaged) as error:
-                return attempted(index=None, failure=str(error))
+                return attempted(index=None, failure=str(error), is_damaged=isinstance(error, StoreDamaged))
             # RocksDB takes a damaged record of its manifest for a torn end, and opens an older store.
             if is_exact and (found := self._peek(path)) not in (None, applied):
                 failure = f"the files of the store end at entry {found} instead of {applied}"

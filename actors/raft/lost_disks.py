@@ -32,7 +32,8 @@ def disk_verdict(
 ) -> DiskVerdict:
     """Return what the rule says about a repair of `member`. `is_disposable` is the setting `disposable_disks`.
 
-    An older directory counts as an empty one: below a mount point there can be either.
+    An older directory counts as an empty one: below a mount point there can be either. So does a damaged log, because
+    an older one looks as if it had lost its end.
     Only voters count, and spares, because a voter that waits becomes one, and another takes its place. No quorum rests
     on a learner, and an operator has asked for the return of an awaited member.
     But a recovery at another address holds all of those, because it can be a drill; and so does one
@@ -40,7 +41,7 @@ def disk_verdict(
     """
     damage = request.damage
     is_predecessor = damage == Damage.REMOVED.value and request.member in configuration.returning
-    is_lost = damage in (Damage.EMPTY.value, Damage.OUTDATED.value) or is_predecessor
+    is_lost = damage in (Damage.EMPTY.value, Damage.OUTDATED.value, Damage.LOG.value) or is_predecessor
     if damage == Damage.EMPTY.value and member in configuration.returning and member in configuration.held():
         return "hold"
     own = configuration.members.get(member)

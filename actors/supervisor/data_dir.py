@@ -277,7 +277,7 @@ def sockets_directory(data_dir: Path) -> Path:
     The lock file of a copied data directory names the sockets of the original node, and so does not count.
     """
     lock = data_dir / LOCK_FILE
-    owner, _, directory = lock.read_text().partition(" ")
+    owner, _, directory = lock.read_text(errors="replace").partition(" ")
     return Path(directory) if directory and owner == _file_id(lock) else data_dir / RUN_DIR
 
 

@@ -296,7 +296,9 @@ class RocksEngine:
             try:
                 link_store(self._root / self._path, self._root / path)
             except OSError as error:
-                raise _failure(f"{path}: checkpoint failed", error) from error
+                # Not a file of the checkpoint, which somebody can have dropped meanwhile.
+                is_lost = error.errno == errno.ENOENT and Path(error.filename).parent == self._root / self._path
+                raise (StoreDamaged if is_lost else DiskFailed)(f"{path}: checkpoint failed: {error}") from error
             self.timings.note(SNAPSHOT, perf_counter() - began)
             return is_flushed and has_same_memtable()
 

@@ -3,6 +3,7 @@
 import itertools
 import os
 import random
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -13,6 +14,7 @@ from zlib import crc32
 import pytest
 
 from actors.applier.actor import ApplierActor
+from actors.applier.damage import UNAGREED_FILE
 from actors.applier.maintenance import BACKGROUND_ATTEMPTS
 from actors.applier.reports import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.runtime.actor import Source
@@ -69,13 +71,14 @@ from protocol.protobuf.rpc_pb2 import (
     StatusResponse,
 )
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.engine.checkpoint import manifest_of
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import STATE_KEY, pack_state, unpack_state
-from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_dirs import STORE_DIR, snapshot_path
 
 MEMBER = MemberId(0xA1)
 OTHER = MemberId(0xB2)
@@ -874,3 +877,22 @@ def test_store_whose_manifest_was_cut_keeps_the_tables_with_the_last_copy(tmp_pa
     effects = Node(tmp_path, scrubs=True).open(NO_MARK._replace(index=Index(9)))
     assert "the store has applied 1" in sent(effects, StoreOpened)[0].damage.reason
     assert set(store.glob("*.sst")) == tables
+
+
+@pytest.mark.parametrize("is_doubted", [False, True])
+def test_store_is_kept_if_the_source_of_its_snapshot_is_doubted(node: Node, *, is_doubted: bool) -> None:
+    node.apply(node.puts(b"right"))
+    if is_doubted:
+        (node.root / UNAGREED_FILE).touch()
+    node.actor.store.version = V0_4
+    node.turn(BuildSnapshot(name="s"))
+    node.run_background()
+    shutil.copytree(node.root / snapshot_path("s"), node.root / "stage/s")
+    node.turn(InstallSnapshot(stage="s", index=Index(node.index), term=Term(2)))
+    assert (node.root / "damaged.1" / "unshared.json").exists() == is_doubted
+
+
+def test_store_without_its_file_current_is_damaged(node: Node) -> None:
+    (node.root / "store" / "CURRENT").unlink()
+    node.turn(BuildSnapshot(name="s"))
+    assert sent(node.run_background(), StoreDamageFound)

@@ -31,6 +31,7 @@ def request(damage: Damage, old: MemberId = ME) -> RepairRequest:
 
 
 SECOND = cluster(other="has_lost_disk")
+LOST = {Damage.EMPTY, Damage.OUTDATED, Damage.LOG}
 CASES = {
     "the first lost disk": (cluster(), ME, "count"),
     "the same machine again": (cluster(own="has_lost_disk"), ME, "count"),
@@ -49,12 +50,12 @@ CASES = {
 
 @pytest.mark.parametrize(("configuration", "member", "expected"), CASES.values(), ids=CASES)
 def test_verdict_on_an_empty_or_older_directory(configuration: Configuration, member: MemberId, expected: str) -> None:
-    for each in (request(Damage.EMPTY), request(Damage.OUTDATED), request(Damage.REMOVED, AWAITED)):
+    for each in (*map(request, LOST), request(Damage.REMOVED, AWAITED)):
         assert disk_verdict(configuration, member, each, is_disposable=False) == expected
         assert disk_verdict(configuration, member, each, is_disposable=True) == "exempt"
 
 
-@pytest.mark.parametrize("damage", sorted(set(Damage) - {Damage.EMPTY, Damage.OUTDATED}))
+@pytest.mark.parametrize("damage", sorted(set(Damage) - LOST))
 def test_other_damage_is_never_held(damage: Damage) -> None:
     assert disk_verdict(cluster("is_held", "has_lost_disk"), ME, request(damage), is_disposable=False) == "exempt"
 
