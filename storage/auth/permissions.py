@@ -10,6 +10,7 @@ A request of the v2 API needs the rights that etcd asks for: on its path, and wi
 with it. Keys belong to v3 as well, so it also needs v3's rights on every other key that it reads or changes.
 """
 
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -23,7 +24,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2 import V2Action, V2Command, V2Read, decode_v2_command, decode_v2_read
 from protocol.versions import V0_4, Version
-from storage.auth.store import AuthStore, Grants
+from storage.auth.store import AuthStore, Grants, PermittedRanges
 from storage.key_ranges import KeyRange, prefix_end
 from storage.leases import lease_record
 from storage.mvcc.records import attached_key, attachment_bounds, attachment_key, request_bounds
@@ -106,6 +107,7 @@ def _require(holds: bool) -> None:
 
 
 _FEW_RANGES: Final = 16
+_SEEK_S: Final = 50e-6
 
 
 class PermissionChecks:
@@ -114,6 +116,8 @@ class PermissionChecks:
     def __init__(self, auth_store: AuthStore, cluster_version: Callable[[], Version]) -> None:
         self._auth_store = auth_store
         self._cluster_version = cluster_version
+        self._worn_leases: deque[int] = deque(maxlen=256)
+        """Those for which the gaps are the faster way. Both ways have the same result, so members can differ."""
 
     # --- keys --------------------------------------------------------------------------------------
 
@@ -205,10 +209,19 @@ class PermissionChecks:
             return
         grants = self._auth_store.grants_of(identity.user)
         permitted = grants.write if write else grants.read
-        if len(permitted) <= _FEW_RANGES:
+        if len(permitted) <= _FEW_RANGES or lease in self._worn_leases:
             for first, last in permitted.gaps():
                 self._require(not any(reader.scan_keys(start + first, end if last is None else start + last)))
             return
+        began = reader.timings.clock()
+        try:
+            self._require_each_range(permitted, reader, lease)
+        finally:
+            if reader.timings.clock() - began > len(permitted) * _SEEK_S:
+                self._worn_leases.append(lease)
+
+    def _require_each_range(self, permitted: PermittedRanges, reader: Reader, lease: int) -> None:
+        start, end = attachment_bounds(lease)
         row_key = next(reader.scan_keys(start, end), None)
         while row_key is not None:
             permitted_range = permitted.range_containing(attached_key(row_key))

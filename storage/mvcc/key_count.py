@@ -11,13 +11,14 @@ Example: with boundaries ``"", "m"`` and counts ``3, 2``, the count of ``[a, z)`
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from struct import Struct
 from typing import Final
 
 import msgpack
 
-from protocol.errors import Corruption
+from protocol.errors import Corruption, StoreDamaged
 from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc.records import (
     COUNTS_END,
@@ -33,6 +34,7 @@ from storage.mvcc.records import (
     trailer,
 )
 from storage.mvcc.write_batch import Reader, scan_in_pieces
+from storage.v2.records import DIRECTORY, DIRECTORY_END
 
 BLOCK_KEYS_MAX: Final = 1024
 """Larger blocks are split."""
@@ -83,12 +85,14 @@ class KeyCount:
         self.key_bytes = 0
         self.history_bytes = 0
         """The `compaction_bytes` of all old versions and tombstones."""
+        self.directory_bytes = 0
+        """The headroom of v2's directories, which are no keys."""
         self._saved = (0, 0, 0)
 
     @property
     def headroom_bytes(self) -> int:
         """What the volume must keep free, because nobody can refuse the end of a lease."""
-        return headroom_for(self.total, self.key_bytes) + self.history_bytes
+        return headroom_for(self.total, self.key_bytes) + self.history_bytes + self.directory_bytes
 
     def add(self, key: bytes) -> None:
         index = bisect_right(self._boundaries, key) - 1
@@ -263,6 +267,10 @@ class KeyCount:
 
     def restore(self, reader: Reader) -> int:
         """Read the saved key counts and update them from the log, or count all keys. Return the saved revision."""
+        self.directory_bytes = 0
+        with suppress(StoreDamaged):  # one bad block must not close the store
+            for key in reader.scan_keys(DIRECTORY, DIRECTORY_END):
+                self.directory_bytes += headroom_for(1, len(key))
         if reader.get(COUNTS_KEY) is None:
             self.rebuild(reader)
             return 0

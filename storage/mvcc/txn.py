@@ -17,6 +17,7 @@ from storage.mvcc.encoding import inner_header_bytes
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.postponed import Encoded, Postponed, Room, Slices, framed, joined
 from storage.mvcc.range import Position, View, check_range_shape, check_revision_in_txn, range_slices
+from storage.mvcc.values import LARGE_BYTES
 from storage.mvcc.write_batch import Reader
 from storage.mvcc.writer import (
     EmptiedRanges,
@@ -31,7 +32,7 @@ from storage.mvcc.writer import (
 SEEK_ROWS: Final = 8
 """The start of a range costs as much as this number of rows."""
 FREE_LOOKUPS: Final = 128
-"""So many reads of single keys in a txn need no rows of the entry's room, which a neighbour can have taken."""
+"""Single keys need no rows of the entry's room, until a txn has read so many old versions or large values."""
 
 
 class TxnPath:
@@ -114,7 +115,7 @@ class TxnRun:
         self._store = store
         self._room = room
         self._encode = encode
-        self._changes_made = self._ranges = 0
+        self._changes_made = self._lookups = 0
         self._emptied = EmptiedRanges()
         self._put_response: Encoded = b""
         self.puts = 0
@@ -168,8 +169,7 @@ class TxnRun:
         writer, store, room = self._writer, self._store, self._room
         revision = self._revision()
         header = inner_header_bytes(revision)
-        self._ranges += 1
-        is_free = not request.range_end and self._ranges <= FREE_LOOKUPS
+        is_free = not request.range_end and self._lookups < FREE_LOOKUPS
         if (room.rows_left > 0 or is_free) and room.take(1):
             budget = SliceBudget(writer.unwritten.timings)
             view = View(writer.unwritten, writer.keys, revision, store.compacted)
@@ -179,6 +179,8 @@ class TxnRun:
             except StopIteration as stop:
                 response: bytes = stop.value
                 room.left -= len(response)
+                by_value = request.sort_target == RangeRequest.VALUE
+                self._lookups += request.revision > 0 or by_value or len(response) >= LARGE_BYTES
                 room.rows_left -= 0 if is_free else SEEK_ROWS + budget.spent
                 return response
             except Exception:  # noqa: BLE001 - the postponed read meets it again, and fails only this response

@@ -56,8 +56,23 @@ def path_error(code: V2ErrorCode, path: bytes) -> V2Error:
     return V2Error(code, path_in_space(path))
 
 
-def find_node(reader: Reader, path: bytes, by_rows: bool = False) -> Node | None:
-    """Return the node at `path`, or None."""
+FirstRows = dict[bytes, tuple[bytes, bytes] | None]
+"""By table, the first row below a path."""
+
+
+def _first_below(reader: Reader, table: bytes, path: bytes, above: FirstRows) -> bytes | None:
+    start, end = range_below(table, path)
+    first = above.get(table, (b"", b""))
+    if first is not None and first[0] < start:
+        first = above[table] = next(reader.scan(start, end), None)
+    return first[1] if first is not None and first[0] < end else None
+
+
+def find_node(reader: Reader, path: bytes, by_rows: bool = False, above: FirstRows | None = None) -> Node | None:
+    """Return the node at `path`, or None.
+
+    A caller that goes down a path passes the same `above` each time, or each level would scan the same deleted rows.
+    """
     if is_root(path):
         return Node(path, None, True, 0, 0)
     data = reader.get(directory_key(path))
@@ -66,11 +81,11 @@ def find_node(reader: Reader, path: bytes, by_rows: bool = False) -> Node | None
     record = reader.get(KV + path)
     if record is not None:
         return file_node(reader, path, record)
-    for _, record in reader.scan(*range_below(KV, path)):
+    above = {} if above is None else above
+    if (record := _first_below(reader, KV, path, above)) is not None:
         return implied_directory(path, record)
-    if by_rows:
-        for _, data in reader.scan(*range_below(DIRECTORY, path)):
-            return directory_above(path, data)
+    if by_rows and (data := _first_below(reader, DIRECTORY, path, above)) is not None:
+        return directory_above(path, data)
     return None
 
 
@@ -84,8 +99,9 @@ def need_node(reader: Reader, path: bytes, by_rows: bool = False) -> Node:
     if node is not None:
         return node
     end = path.index(b"/")
+    first_rows: FirstRows = {}
     while (end := path.find(b"/", end + 1)) > 0:
-        above = find_node(reader, path[:end], by_rows)
+        above = find_node(reader, path[:end], by_rows, first_rows)
         if above is None:
             raise path_error(V2ErrorCode.KEY_NOT_FOUND, path[:end])
         if not above.is_directory:

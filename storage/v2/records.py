@@ -20,6 +20,7 @@ from protocol.v2 import V2Action
 from storage.mvcc.write_batch import Reader
 
 DIRECTORY: Final = b"d"
+DIRECTORY_END: Final = b"e"
 EVENT: Final = b"e"
 EVENT_END: Final = b"f"
 EXPIRY: Final = b"t"

@@ -11,11 +11,12 @@ from itertools import islice
 from typing import Final
 
 from protocol.v2 import V2Action, V2Command, V2Error, V2ErrorCode, is_root, parent_of, path_in_space
+from storage.mvcc.key_count import headroom_for
 from storage.mvcc.records import KV
 from storage.mvcc.write_batch import scan_in_pieces
 from storage.mvcc.writer import KeyWriter
 from storage.v2.json import Event
-from storage.v2.nodes import Node, file_node, find_node, need_node, path_error
+from storage.v2.nodes import FirstRows, Node, file_node, find_node, need_node, path_error
 from storage.v2.records import (
     DIRECTORY,
     EXPIRY,
@@ -213,6 +214,8 @@ class V2Writer:
     def _replace_row(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
         """As `_set_row`, for a row whose value `old` is known."""
         self._reader.changes[key] = value
+        if key.startswith(DIRECTORY):
+            self._writer.keys.directory_bytes += (int(old is None) - int(value is None)) * headroom_for(1, len(key))
         self._writer.count_freed(row_bytes(key, old))
         self._writer.size_in_use += row_bytes(key, value)
 
@@ -279,21 +282,20 @@ class V2Writer:
         Raises:
             V2Error: one of them is a file, and the node `is_new` or gets a row. A key below a file can be changed.
         """
-        missing: list[Node] = []
-        file: bytes | None = None
+        paths: list[bytes] = []
         above = parent_of(path)
         while not is_root(above) and self._reader.get(directory_key(above)) is None:
-            node = find_node(self._reader, above)
-            if node is None:
-                index = index_of(self._writer.main, 0)
-                node = Node(above, None, True, index, index)
-            if not node.is_directory:
-                file = above
-            missing.append(node)
+            paths.append(above)
             above = parent_of(above)
-        if file is not None:
-            if is_new:
-                raise path_error(V2ErrorCode.NOT_A_DIRECTORY, file)
-            return
+        missing: list[Node] = []
+        first_rows: FirstRows = {}
+        index = index_of(self._writer.main, 0)
+        for above in reversed(paths):
+            node = find_node(self._reader, above, False, first_rows) or Node(above, None, True, index, index)
+            if not node.is_directory:
+                if is_new:
+                    raise path_error(V2ErrorCode.NOT_A_DIRECTORY, above)
+                return
+            missing.append(node)
         for node in missing:
             self._replace_row(directory_key(node.path), None, pack_directory(DirectoryRecord(node.created)))

@@ -9,6 +9,7 @@ import pytest
 from config.cluster import StorageConfig
 from protocol.errors import Corruption
 from protocol.protobuf.rpc_pb2 import PutRequest
+from protocol.v2 import V2Action, V2Command
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.key_count import BLOCK_KEYS_MAX, KeyCount, compaction_bytes
 from storage.mvcc.records import COUNTS_END, COUNTS_KEY
@@ -271,3 +272,13 @@ def test_old_versions_keep_headroom_until_their_compaction_also_across_restarts(
         counts = KeyCount()
         counts.restore(engine)
         assert counts.headroom_bytes == driver.store.keys.headroom_bytes == left * compaction_bytes(b"a")
+
+
+def test_directories_of_v2_have_headroom_also_after_a_restart() -> None:
+    engine = SimEngine(SimDisk(random.Random(0)), "store")
+    driver, counts = StoreDriver(lambda: engine), KeyCount()
+    driver.v2(V2Command(V2Action.SET, b"/a/b/c", directory=True))
+    counts.restore(engine)
+    assert counts.directory_bytes == driver.store.keys.directory_bytes > 0
+    driver.v2(V2Command(V2Action.DELETE, b"/a", recursive=True))
+    assert not driver.store.keys.directory_bytes

@@ -296,3 +296,11 @@ def test_entry_does_not_repeat_a_costly_read_for_each_of_its_operations(name: st
     store.engine._on_read = read.append
     store.apply(CommandKind.TXN, nested(rpc.TxnRequest(success=[READS_OF_ONE_KEY[name]] * 20), 20))
     assert len(read) < 1000
+
+
+@pytest.mark.parametrize("action", [V2Action.DELETE, V2Action.SET])
+def test_deep_path_is_not_scanned_at_each_level(action: V2Action) -> None:
+    store = Store()
+    store.apply(CommandKind.PUT, rpc.PutRequest(key=b"/a" * 100 + b"/z"))
+    store.apply_bodies(CommandKind.V2, [encode_v2_command(V2Command(action, b"/a" * 100 + b"/q"))])
+    assert 0 < store.engine.read_rows < 10

@@ -17,7 +17,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import LeaseId
 from protocol.versions import V0_4
 from raft.configuration import Configuration
-from storage.auth.store import PermittedRanges
+from storage.auth.store import Grants, PermittedRanges
 from storage.mvcc.records import request_bounds
 from testing.simulator.storage.store_driver import Request
 
@@ -280,3 +280,18 @@ def test_permitted_ranges_cover_exactly_their_keys(
         assert wanted <= granted
     elif wanted:
         assert not wanted <= granted
+
+
+@pytest.mark.parametrize("ranges", [0, 1, 16, 17])
+def test_lease_is_denied_exactly_if_one_of_its_keys_is_outside_of_all_ranges(
+    world: AuthStoreDriver, ranges: int
+) -> None:
+    """Few ranges and many are checked in different ways."""
+    spans = [(b"%c" % (3 * at + 1), b"%c" % (3 * at + 3)) for at in range(ranges)]
+    world.store.auth._grants["both"] = Grants(PermittedRanges(()), PermittedRanges(spans))
+    for number in range(56):
+        key, lease = b"%c" % number, number + 1
+        world.must(rpc.LeaseGrantRequest(ID=lease, TTL=60))
+        world.must(*[rpc.PutRequest(key=each, lease=lease) for each in (b"\1", key)])
+        is_inside = any(start <= key < end for start, end in spans)
+        assert world.code_as("both", rpc.LeaseRevokeRequest(ID=lease)) == (OK if is_inside else DENIED)
