@@ -6,23 +6,32 @@ what applying an entry does, so members can differ in them.
 
 from typing import Final
 
-from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
+from config.cluster import ClusterConfig, StorageConfig
 from storage.volumes import RESERVES_PER_VOLUME_MIN, UNLIMITED_BYTES, full_reserve_bytes
 
 IDLE_BYTES: Final = 160 << 20
 """The memory that the processes of a node need with the smallest sizes."""
 LOADED_BYTES: Final = 1 << 30
 """What they need beyond that under load, with the default sizes."""
-_ON_DISK: Final = ("storage.wal_segment_bytes", "storage.memtable_bytes", "raft.max_log_bytes")
+_ON_DISK: Final = (
+    "storage.wal_segment_bytes",
+    "storage.memtable_bytes",
+    "raft.max_log_bytes",
+    "raft.max_unapplied_bytes",
+    "raft.max_uncommitted_bytes",
+)
 _IN_MEMORY: Final = (
     *_ON_DISK,  # a start reads whole log files
     "storage.block_cache_bytes",
     "raft.max_inflight_bytes",
-    "raft.max_unapplied_bytes",
-    "raft.max_uncommitted_bytes",
     "limits.max_pending_bytes",
 )
-_OF_REQUESTS: Final = {"max_nested_txn_ops": (2048, 10_000), "max_sorted_bytes": (32, 2 << 20)}
+_OF_REQUESTS: Final = {
+    "limits.max_nested_txn_ops": (2048, 10_000),
+    "limits.max_sorted_bytes": (32, 2 << 20),
+    "limits.max_open_streams": (4096, 5000),
+    "watch.max_watchers": (2048, 10_000),
+}
 """The bytes of memory for each unit of a limit, and its least value. Fourteen sorts can each hold their rows twice."""
 
 
@@ -31,18 +40,18 @@ def fit(config: ClusterConfig, memory_bytes: int, volume_bytes: int) -> tuple[Cl
     of_memory = (memory_bytes - IDLE_BYTES) / LOADED_BYTES
     of_volume = volume_bytes / (RESERVES_PER_VOLUME_MIN * full_reserve_bytes(StorageConfig()))
     changed: dict[str, int] = {}
-    for setting in _IN_MEMORY:
+    for setting in (*_IN_MEMORY, *_OF_REQUESTS):
         name, key = setting.split(".")
         section = getattr(config, name)
         default = type(section).model_fields[key].default
-        share = min(of_memory, of_volume) if setting in _ON_DISK else of_memory
-        mebibytes = max(int(default * share) >> 20, (config.limits.max_request_bytes >> 20) + 2)
-        if getattr(section, key) == default > mebibytes << 20:
-            changed[setting] = mebibytes << 20
-    for key, (memory_each, least) in _OF_REQUESTS.items():
-        limit = max(least, (memory_bytes - IDLE_BYTES) // memory_each)
-        if getattr(config.limits, key) == LimitsConfig.model_fields[key].default > limit:
-            changed[f"limits.{key}"] = limit
+        if setting in _OF_REQUESTS:
+            memory_each, least = _OF_REQUESTS[setting]
+            size = max(least, (memory_bytes - IDLE_BYTES) // memory_each)
+        else:
+            share = min(of_memory, of_volume) if setting in _ON_DISK else of_memory
+            size = max(int(default * share) >> 20, (config.limits.max_request_bytes >> 20) + 2) << 20
+        if getattr(section, key) == default > size:
+            changed[setting] = size
     if memory_bytes < UNLIMITED_BYTES and not config.storage.max_block_cache_bytes:
         changed["storage.max_block_cache_bytes"] = max(1 << 20, (memory_bytes - IDLE_BYTES) // 4)
     for setting, size in changed.items():

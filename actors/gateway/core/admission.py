@@ -31,8 +31,8 @@ TURN_US: Final = TURN_S * 1e6
 """The work of a full batch, which the applier does in one piece, and the smallest window."""
 UNKNOWN_COST_US: Final = 1000.0
 """Far more than most calls take, so that only a few of an unknown kind are tried at first."""
-SCAN_FACTOR: Final = 10
-"""A command that can scan the store always counts as so many unknown ones, and so has an entry of its own."""
+READS_PER_UNKNOWN: Final = 32
+"""A command with so many reads never counts as less than an unknown one: cheap ones say nothing about the next."""
 NOISE_FACTOR: Final = 5
 NOISE_US: Final = 100_000.0
 """A cost follows a smaller factor or a shorter time only gradually, because the applier can lose its core."""
@@ -40,7 +40,7 @@ COSTS_MAX: Final = 4096
 
 
 def _shape_of(call: Call) -> Hashable:
-    return call.method.name, len(call.body).bit_length(), call.can_scan
+    return call.method.name, len(call.body).bit_length(), call.reads.bit_length()
 
 
 def _kind_of(call: Call) -> Hashable:
@@ -138,7 +138,8 @@ class Admission:
         if cost is None:
             if len(self._costs) >= COSTS_MAX:
                 del self._costs[next(iter(self._costs))]
-            cost = self._costs[key] = Cost(0.0, SCAN_FACTOR * self.unknown_cost_us if call.can_scan else 1.0)
+            us_min = self.unknown_cost_us * (1 << call.reads.bit_length()) / READS_PER_UNKNOWN if call.reads else 1.0
+            cost = self._costs[key] = Cost(0.0, min(us_min, TURN_US))
         elif now - cost.measured_at <= STANDING_MS or cost.waiting:
             return cost
         # In a fleet of rare callers every cost is a guess, so each learns from the one before.

@@ -113,8 +113,8 @@ class Call:
         self.cost = _NO_COST
         self.route: Route | None = None
         """The result of its check. One barrier can let a thousand calls begin again in the same turn."""
-        self.can_scan = False
-        """As in its `Route`."""
+        self.reads = 0
+        """As in its `Route`, where a scan counts by the size of the store."""
         self.queued_at = now
         """When it has entered its queue, or has got its place among the long reads."""
         self.steps: Steps | None = None

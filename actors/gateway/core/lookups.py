@@ -3,7 +3,7 @@ key above `limits.max_key_bytes` is allowed if it exists already, and the deleti
 volume whose headroom another program has taken.
 
 They wait before the log and go one at a time: a read of their keys, then the command. Reads in parallel would all see
-the store before the first command. Copies that fit into the quota even with the largest values do not wait.
+the store before the first command. A few copies that fit even with the largest values do not wait.
 Deletions go side by side, because they are common.
 """
 
@@ -18,7 +18,7 @@ from actors.gateway.core.quota import Quota
 from actors.gateway.core.sharing import FairQueue
 from actors.runtime.scheduler import TurnHook
 from config.cluster import LimitsConfig
-from protocol.commands import ReadKind
+from protocol.commands import CommandKind, ReadKind
 from protocol.errors import ClientError, ErrorCode
 from storage.spool import whole
 
@@ -86,10 +86,14 @@ class Lookups:
 
     def _steps(self, call: Call, route: Route, lookup: Lookup, body: bytes) -> Steps:
         try:
-            question = (lookup.copied_keys, self._too_long(lookup), lookup.deleted_ranges, self._quota.free_bytes())
+            # The read has the rights of v3, which a guest lacks. A refresh copies one value, so to go alone is enough.
+            copied_keys = () if route.kind == CommandKind.V2 else lookup.copied_keys
+            question = (copied_keys, self._too_long(lookup), lookup.deleted_ranges, self._quota.free_bytes())
             self._ask(call, _READ, msgpack.packb(question))
             answer = yield
             copied_bytes = int(whole(answer)) + lookup.repeated_bytes
+            if copied_bytes > self._quota.copied_bytes_max:
+                raise ClientError(ErrorCode.REQUEST_TOO_LARGE)
             if copied_bytes > self._limits.max_request_bytes and not self._quota.fits_volume(copied_bytes):
                 raise ClientError(ErrorCode.NO_SPACE)
             self._ask(call, route._replace(lookup=None, copied_bytes=copied_bytes), body)

@@ -70,7 +70,9 @@ class Route(NamedTuple):
     is_long: bool = False
     """Whether it reads the whole store, so that the usual timeout does not apply."""
     can_scan: bool = False
-    """Whether a command can read any number of rows in one piece, so that cheap ones say nothing about the next."""
+    """Whether a command can read any number of rows in one piece."""
+    reads: int = 0
+    """The stored values that a command can read, if they are several."""
     lookup: Lookup | None = None
     copied_bytes: int = 0
     """What the store has answered for `Lookup.copied_keys`."""

@@ -21,6 +21,8 @@ from storage.volumes import UNLIMITED_BYTES
 PUT_OVERHEAD_BYTES: Final = 256
 """Added to key and value when a put is counted against the quota (etcd-semantics, rule 52)."""
 SPARED_LOOKS: Final = 10
+COPIED_REQUESTS_MAX: Final = 16
+"""The copies in flight store at most as much as so many full requests, because other volumes can be smaller."""
 COPY_FACTOR: Final = 4
 """Copies must fit into the volume so many times: other members admit theirs meanwhile, and a merge rewrites them."""
 
@@ -53,6 +55,7 @@ class Quota:
         Not what was proposed: while nothing is applied no report comes, and refused puts would add up to an alarm.
         """
         self.headroom_bytes = 0
+        self.copied_bytes_max = COPIED_REQUESTS_MAX * calls.config.limits.max_request_bytes
         self._reported = Index(0)
         self._is_needed = self._is_always_needed = False
         """Whether the volume counts."""
@@ -96,7 +99,7 @@ class Quota:
         if self.would_exceed(self._promised_bytes + size, 0):
             return False
         if size:
-            if not self.fits_volume(size):
+            if self._promised_bytes + size > self.copied_bytes_max or not self.fits_volume(size):
                 return False
             self._promised[call] = size
             self._promised_bytes += size

@@ -67,6 +67,7 @@ BARRIER: Final = linearizable(ReadKind.BARRIER)
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
 _HEALTH: Final = rpc.RangeRequest(key=b"health").SerializeToString()
 """The request of `etcdctl endpoint health`, after which a rollout stops the next member."""
+_SCAN_READS_MIN: Final = 16
 _RANGE: Final = int(ReadKind.RANGE)
 _AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
 
@@ -280,7 +281,9 @@ class Core:
         Raises:
             ClientError: the step is refused.
         """
-        call.can_scan = route.can_scan
+        call.reads = route.reads
+        if route.can_scan:  # the headroom grows with the keys, by about 256 KiB for a thousand
+            call.reads = max(route.reads, _SCAN_READS_MIN, self.quota.headroom_bytes >> 18)
         if route.queue is Queue.COMMANDS:
             self._ask_log(call, route, body)
             return

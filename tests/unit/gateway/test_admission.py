@@ -23,6 +23,7 @@ from protocol.messages.gateway_raft import ProposeBatch
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Millis
+from storage.mvcc.key_count import headroom_for
 
 OK, REFUSED = ErrorCode.OK, ErrorCode.TOO_MANY_REQUESTS
 STEP_MS = 5
@@ -394,15 +395,20 @@ def test_call_whose_turn_before_the_batcher_comes_after_half_of_its_time_is_refu
     assert gateway.answers == [(1, REFUSED, b"")]
 
 
-def test_cheap_txns_that_compare_a_range_do_not_widen_the_window_for_the_next() -> None:
+@pytest.mark.parametrize(
+    ("compares", "keys", "window"),
+    [([{"range_end": b"b"}], 0, 50), ([{"range_end": b"b"}], 10**6, 5), ([{"target": "VALUE"}] * 7, 0, 200)],
+)
+def test_cheap_txns_that_can_read_much_do_not_widen_the_window(compares: list[dict], keys: int, window: int) -> None:
     gateway = Member().gateway
+    gateway.quota.headroom_bytes = headroom_for(keys, 0)
     operation = rpc.RequestOp(request_put=rpc.PutRequest(key=b"k"))
-    body = rpc.TxnRequest(compare=[rpc.Compare(key=b"a", range_end=b"b")], success=[operation]).SerializeToString()
-    for call_id in range(300):
+    body = rpc.TxnRequest(compare=[{"key": b"a"} | each for each in compares], success=[operation]).SerializeToString()
+    for call_id in range(900):
         gateway.submit(call_id, method("Txn"), body, Millis(0), None)
     for _ in range(3):
         counts = {batch.batch_number: len(decode_batch(batch.data).commands) for batch in turn(gateway)}
-        assert list(counts.values()) == [1] * 5
+        assert 0 < sum(counts.values()) <= window * 1.2
         for number, count in counts.items():
             tell(gateway, "applier", applied(number, *[0] * count))
 

@@ -34,7 +34,7 @@ from actors.gateway.core.streams import Pieces, StreamHead
 from actors.gateway.services.v2 import V2_WAIT, encode_v2_wait
 from protocol.commands import CommandKind, ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
-from protocol.types import ClusterId
+from protocol.types import KEY_LIMIT_BYTES_MIN, ClusterId
 from protocol.v2 import V2_REMOVALS, V2Command, V2Error, V2ErrorCode, V2Read, encode_v2_command, encode_v2_read
 from storage.spool import Body, part_of
 from storage.v2.apply import V2Response, unpack_v2_response
@@ -59,9 +59,11 @@ def store_call(request: V2Request) -> tuple[Method, bytes]:
     assert not isinstance(content, V2Wait), "a wait is a stream"
     if isinstance(content, V2Command):
         path = content.path
-        route = with_key(_WRITE_ROUTE, path, is_copied=content.refresh, repeated_bytes=path.count(b"/") * len(path))
-        write = _WRITE if route.lookup is None else internal(_WRITE.name, route)
-        return _DELETE if content.action in V2_REMOVALS else write, encode_v2_command(content)
+        above_bytes = (path.count(b"/") - 1) * len(path)  # also a removal keeps the directories above it
+        if content.action in V2_REMOVALS and above_bytes <= KEY_LIMIT_BYTES_MIN:
+            return _DELETE, encode_v2_command(content)
+        route = with_key(_WRITE_ROUTE, path, is_copied=content.refresh, repeated_bytes=above_bytes)
+        return _WRITE if route.lookup is None else internal(_WRITE.name, route), encode_v2_command(content)
     return _READ if request.linearizable else _READ_LOCAL, encode_v2_read(content)
 
 

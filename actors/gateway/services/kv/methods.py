@@ -73,9 +73,9 @@ def check_txn_in_steps(body: bytes, operations_max: int, total_max: int = COUNT_
     if result.read_only:
         return (serializable if is_serializable(request) else linearizable)(ReadKind.TXN)
     route = command(CommandKind.TXN, grows_store=result.has_put)
-    if result.lookup is None and not result.can_scan:
+    if result.lookup is None and not result.can_scan and result.reads < 2:
         return route
-    return route._replace(lookup=result.lookup, can_scan=result.can_scan)
+    return route._replace(lookup=result.lookup, can_scan=result.can_scan, reads=result.reads)
 
 
 def _check_txn(body: bytes, operations_max: int) -> Route | None:

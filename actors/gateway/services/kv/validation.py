@@ -24,7 +24,6 @@ from protocol.types import KEY_LIMIT_BYTES_MIN
 KeyRange = tuple[bytes, bytes]
 """First key and end, in the API's form: an empty end means the first key alone."""
 
-_MANY_VALUES: Final = 8
 OPERATIONS_PER_STEP: Final = 1000
 """Operations of a txn that are checked in one step, which takes one or two milliseconds."""
 T = TypeVar("T")
@@ -142,7 +141,9 @@ class TxnCheckResult(NamedTuple):
     """A branch has a put, so the quota applies."""
     lookup: Lookup | None = None
     can_scan: bool = False
-    """Its compares can read any amount: they have a range, or many values."""
+    """It compares a range."""
+    reads: int = 0
+    """Its ranges, and its compares of values."""
     operations: int = 0
     """Its compares and operations, with those of nested txns."""
 
@@ -160,10 +161,12 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
         return TxnCheckResult(refused.code)
     if check.writes_twice:
         return TxnCheckResult(ErrorCode.DUPLICATE_KEY)
-    lookup, can_scan = None, check.long_compares >= _MANY_VALUES
+    lookup = None
     if check.copied_keys or check.long_keys or check.deleted_ranges:
         lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys), tuple(check.deleted_ranges))
-    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, lookup, can_scan, check.total)
+    return TxnCheckResult(
+        ErrorCode.OK, not check.writes, check.has_put, lookup, check.can_scan, check.reads, check.total
+    )
 
 
 class _TxnCheck:
@@ -171,11 +174,12 @@ class _TxnCheck:
 
     __slots__ = (
         "_until_pause",
+        "can_scan",
         "copied_keys",
         "deleted_ranges",
         "has_put",
-        "long_compares",
         "long_keys",
+        "reads",
         "total",
         "writes",
         "writes_twice",
@@ -186,9 +190,8 @@ class _TxnCheck:
         """Each once, because only one branch can put it."""
         self.long_keys: list[bytes] = []
         self.deleted_ranges: dict[KeyRange, None] = {}
-        self.long_compares = 0
-        """Those of a value; one of a range counts as `_MANY_VALUES`."""
-        self.total = 0
+        self.can_scan = False
+        self.reads = self.total = 0
         self.has_put = False
         self.writes = False
         """Whether there is any operation but ranges; like etcd, count each nested txn as a write."""
@@ -206,7 +209,8 @@ class _TxnCheck:
         for compare in compares:
             if not compare.key:
                 raise ClientError(ErrorCode.EMPTY_KEY)
-            self.long_compares += _MANY_VALUES if compare.range_end else int(compare.target == rpc.Compare.VALUE)
+            self.can_scan |= bool(compare.range_end)
+            self.reads += compare.target == rpc.Compare.VALUE
         self._until_pause -= 1 + len(compares)
         if self._until_pause <= 0:
             self._until_pause = OPERATIONS_PER_STEP
@@ -226,6 +230,7 @@ class _TxnCheck:
             code = ErrorCode.OK
             if request_type == "request_range":
                 code = check_range(operation.request_range)
+                self.reads += 1
             elif request_type == "request_put":
                 code = self._put(operation.request_put, puts)
             elif request_type == "request_delete_range":
