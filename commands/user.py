@@ -99,6 +99,8 @@ def main(
         typer.echo(f"An earlier user had this name. Copies of its credentials work again, {UNLESS_ROTATED}.")
     credentials.path.mkdir(exist_ok=True, mode=0o700)
     node.renew()
+    if name in node.user_failures:
+        raise ConfigError(f"{node.user_failures[name]}; move that folder away, and repeat the command")
     node.remember(members)
     rights = "read" if read_only else "read and write"
     rights = rights if is_new else f"now {rights}"

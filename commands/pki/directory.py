@@ -12,6 +12,7 @@ the certificates that need them; one process at a time writes.
 
 import fcntl
 import json
+import os
 import re
 import shlex
 import shutil
@@ -86,9 +87,15 @@ peer-transport-security:
 """
 
 
+def _read(path: Path, bytes_max: int = 1 << 20) -> bytes:
+    """A user who was given its folder can put a pipe there, or a file without end."""
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        return file.read(bytes_max) or b""
+
+
 def write_if_changed(path: Path, content: bytes, mode: int = 0o644) -> None:
     """Leave an equal file alone, because its readers reload it when it is replaced."""
-    if not path.exists() or path.read_bytes() != content:
+    if not path.is_file() or _read(path, len(content) + 1) != content:
         replace_file(path, content, mode)
 
 
@@ -148,7 +155,7 @@ class _Holder(NamedTuple):
 
     def is_due(self, authorities: Authorities) -> bool:
         try:
-            old = load_pem_x509_certificate(self.path.read_bytes())
+            old = load_pem_x509_certificate(_read(self.path))
         except (FileNotFoundError, PermissionError, ValueError):
             return True
         is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
@@ -159,9 +166,8 @@ class _Holder(NamedTuple):
     def issue(self, authorities: Authorities) -> Path:
         signer, days = authorities.signer(self.side).pair, authorities.lifetime_s / DAY_S
         connects = self.side == "members" or not self.hosts
-        # This clock can be ahead, and the others would refuse a node that they have accepted so far.
-        is_renewal = bool(self.hosts) and self.path.exists()
-        age_s = max(0, authorities.lifetime_s * RENEWAL_LIFE_LEFT - CLOCK_SKEW.total_seconds()) * is_renewal
+        # This clock can be ahead, and the others would refuse somebody whom they have accepted so far.
+        age_s = max(0, authorities.lifetime_s * RENEWAL_LIFE_LEFT - CLOCK_SKEW.total_seconds()) * self.path.exists()
         new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects, age_s=age_s)
         replace_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
         return self.path
@@ -181,6 +187,7 @@ class NodeDirectory:
         self.authorities_file = self.pki / AUTHORITIES_FILE
         self.retired = self.path / "deleted-users"
         self.root = self.credentials(ROOT)
+        self.user_failures: dict[str, str] = {}
         self.running: Settings | None = None
         """The flags with which the node was started, if they are known. The file may be changed for the next start."""
 
@@ -211,8 +218,9 @@ class NodeDirectory:
                 retired = self.retired / folder.name
                 retired.parent.mkdir(exist_ok=True, mode=0o700)
                 shutil.rmtree(retired, ignore_errors=True)
-                folder.rename(retired)
-        return [folder.name for folder in gone]
+                with suppress(PermissionError):  # then it cannot be renewed either
+                    folder.rename(retired)
+        return [folder.name for folder in gone if not folder.exists()]
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -507,8 +515,8 @@ class NodeDirectory:
             return issued + self._renew_users(authorities)
 
     def _renew_users(self, authorities: Authorities) -> list[Path]:
-        """A folder that somebody has given to its user stops no other one; its error is raised at the end."""
-        issued, failures = [], []
+        """A folder that somebody has given to its user stops nothing else; its error goes to `user_failures`."""
+        issued, failures = [], {}
         for user in self._users():
             holder = _Holder(user.certificate, "clients", user.path.name, [])
             try:
@@ -516,9 +524,8 @@ class NodeDirectory:
                 if holder.is_due(authorities):
                     issued.append(holder.issue(authorities))
             except (OSError, DiskFailed) as error:
-                failures.append(error)
-        if failures:
-            raise failures[0]
+                failures[user.path.name] = str(error)
+        self.user_failures = failures
         return issued
 
     # --- forks --------------------------------------------------------------------------------------

@@ -78,6 +78,7 @@ class Keeper:
         with suppress(OSError, DiskFailed, ConfigError):  # the old certificates may do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
+        self._user_failures: dict[str, str] = {}
         self._callers: list[str] = []
         """The host of each open connection."""
         self._rotation, self._rotating_host = threading.Lock(), ""
@@ -133,6 +134,9 @@ class Keeper:
     def _renew(self) -> None:
         for path in self._node.renew():
             self._log.info("certificate_issued", file=str(path))
+        before, self._user_failures = self._user_failures, self._node.user_failures
+        for user, reason in self._user_failures.items() - before.items():
+            self._log.error("keeper_task_failed", task="_renew", user=user, reason=reason)
 
     def _follow_members(self) -> None:
         # The node itself reports why it does not answer.

@@ -1,6 +1,7 @@
 """Authorities, tokens, and the renewal of the files in a node's directory; no process runs."""
 
 import itertools
+import os
 import shutil
 import ssl
 import subprocess
@@ -31,7 +32,7 @@ from commands.pki.directory import NodeDirectory, new_member
 from commands.pki.keeper import Keeper
 from commands.pki.port import MESSAGE_BYTES_MAX, Renew, tls_context
 from config.tls import TlsConfig
-from protocol.errors import ConfigError, DiskFailed
+from protocol.errors import ConfigError
 from protocol.files import replace_file
 
 HOUR_S = 3600
@@ -431,7 +432,9 @@ def test_renewal_allows_for_a_clock_that_is_ahead_and_passes_a_folder_that_it_ca
     files = (node.certificate("members"), node.root.certificate)
     for file in files:
         file.write_text("damaged")
-    with pytest.raises((OSError, DiskFailed), match="alice"):
-        node.renew()
+    node.credentials("bob").path.mkdir()
+    os.mkfifo(node.credentials("bob").certificate)
+    node.renew()
+    assert list(node.user_failures) == ["alice"]
     member, _ = [load_pem_x509_certificate(file.read_bytes()) for file in files]
     assert member.not_valid_before_utc.timestamp() < time.time() - 7 * HOUR_S
