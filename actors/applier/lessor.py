@@ -63,6 +63,8 @@ ENTRIES_PER_SECOND: Final = 50
 """Upkeep entries per second during a mass expiry. Small entries delay puts less."""
 CHECKPOINTS_PER_EXPIRY: Final = 4
 """This many checkpoints cost the store as much as one expiry."""
+SLOW_CHECK_S: Final = 0.002
+OWED_S_MAX: Final = 2.0
 REFUSED_PAUSE_MS: Final = 100
 HEAP_SLACK: Final = 1000
 """A heap is rebuilt when it has more than twice as many items as there are leases, plus this number."""
@@ -435,8 +437,9 @@ class Lessor:
 class _RightsChecks:
     """The checks of one batch. They read a lease's keys, so a user can make them costly, and no window bounds them."""
 
-    def __init__(self, store: MvccStore) -> None:
-        self._store = store
+    def __init__(self, store: MvccStore, owes_until: dict[str, float]) -> None:
+        """`owes_until` outlives the batch: for each user, when its slow checks have been a quarter of the time."""
+        self._store, self._owes_until = store, owes_until
         self._passed: set[tuple[Identity, int, bytes]] = set()
         self._spent_s: dict[str, float] = {}
 
@@ -445,13 +448,17 @@ class _RightsChecks:
         if (identity, kind, body) in self._passed:
             return True
         store, spent_s = self._store, self._spent_s.get(identity.user, 0.0)
-        if spent_s > WAIT_S_MAX / 3:  # a batch is served up to three times
-            return False
         began = store.clock()
+        owed_s = max(0.0, self._owes_until.get(identity.user, 0.0) - began)
+        if spent_s > WAIT_S_MAX / 3 or owed_s > OWED_S_MAX:  # a batch is served up to three times
+            return False
         try:
             store.permissions.check_read(identity, kind, body, store.engine)
         finally:
-            self._spent_s[identity.user] = spent_s + store.clock() - began
+            took_s = store.clock() - began
+            self._spent_s[identity.user] = spent_s + took_s
+            if took_s > SLOW_CHECK_S:  # it can also be a pause of the process
+                self._owes_until[identity.user] = began + owed_s + min(4 * took_s, OWED_S_MAX)
         self._passed.add((identity, kind, body))
         return True
 
@@ -461,6 +468,7 @@ class LeaseRequests:
 
     def __init__(self, config: ClusterConfig, errors: InternalErrors) -> None:
         self._errors = errors
+        self._owes_until: dict[str, float] = {}
         self.lessor = Lessor(config.leases, config.raft.election_timeout_ms)
 
     @property
@@ -506,7 +514,7 @@ class LeaseRequests:
         requester, context, confirmed_at = message.requester, message.context, message.confirmed_at
         renewed_before = self.lessor.renewed
         results: list[Result] = []
-        checks = _RightsChecks(store)
+        checks = _RightsChecks(store, self._owes_until)
         for command_kind, command_body in commands:
             kind, body = command_kind, command_body
             try:

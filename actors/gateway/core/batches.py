@@ -27,11 +27,6 @@ GATEWAYS_MAX: Final = 8
 """So many gateways together stay within raft's limits of bytes, at which it refuses batches whoever is in them."""
 UNANSWERED_BATCHES_MAX: Final = 128
 """A stalled batcher sends no more than this many batches without an answer: the receiver may only be slow."""
-HEAVY_US: Final = 250_000.0
-"""One such call from each member is too much for the log. So after one that has queued there, the next waits here.
-
-That is a window of less than one call, as in Kumar et al., "Swift" (SIGCOMM 2020).
-"""
 URGENT_US: Final = 50.0
 RETRY_MS: Final = 20
 """Pause before a refused request is sent again."""
@@ -154,9 +149,7 @@ class Batcher:
         self.admission = Admission(calls.config)
         self._backlog = self.admission.backlog
         """The calls that did not fit into the last batch."""
-        self._progress_at = self._rests_until = Millis(0)
-        self._resting = Cost(0.0)
-        """While calls of this cost wait, the window counts as full until `_rests_until`."""
+        self._progress_at = Millis(0)
         self._scheduler = calls.scheduler
         self._hook = TurnHook(calls.scheduler, self._send_batches)
         self._timer = Timer(calls.scheduler)
@@ -224,8 +217,6 @@ class Batcher:
             can_grow = not self._backlog and self._queue_us < TURN_US
             stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
             stalls_at = Millis(self._progress_at + stall_ms)
-            if now < self._rests_until and self._resting.waiting:
-                is_full, stalls_at = True, self._rests_until
             if now < stalls_at and (
                 is_full or (can_grow and (is_delaying or len(self.inflight) >= self._inflight_max))
             ):
@@ -307,12 +298,6 @@ class Batcher:
             # A batch that took long says little about the others: it can be tiny, and have lost the core.
             inflight_us = took_us + batch.ahead_us * min(1.0, took_us / max(batch.cost_us, 1.0))
             self.admission.on_answer(inflight_us, took_us, waited_ms, now - batch.sent_at, now)
-            if self._is_for_log and batch.calls[0].cost.sure_us >= HEAVY_US:
-                queued_ms = now - batch.sent_at - took_us // 1000
-                self._resting, self._rests_until = (
-                    batch.calls[0].cost,
-                    Millis(now + min(3 * queued_ms, TIMEOUT_BASE_MS)),
-                )
 
     def answered(self, batch_number: int) -> Batch | None:
         """As `done`, for a batch whose answer has arrived."""

@@ -454,13 +454,3 @@ def test_denied_puts_do_not_add_up_to_the_quota() -> None:
         gateway.submit(call_id, method("Put"), put(b"k", bytes(30_000)), Millis(0), None)
         tell(gateway, "applier", applied(turn(gateway)[0].batch_number, int(ErrorCode.PERMISSION_DENIED)))
     assert [code for _, code, _ in gateway.answers] == [ErrorCode.PERMISSION_DENIED] * 10
-
-
-@pytest.mark.parametrize(("others_ms", "rests"), [(0, False), (600, True)])
-def test_heavy_calls_that_queue_in_the_log_leave_it_to_others_for_a_while(others_ms: int, *, rests: bool) -> None:
-    member, heavy, modest = Member(commit_ms=others_ms), Client("heavy", 5, 400_000, 7000), Client("modest", 5, 50)
-    member.run(10_000, heavy)
-    heavy.latencies_ms.clear()
-    member.run(10_000, heavy, modest)
-    assert set(modest.codes) == {OK}
-    assert 2 < heavy.codes[OK] < 6 if rests else heavy.codes[OK] > 20
