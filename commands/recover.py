@@ -14,7 +14,7 @@ import typer
 from commands.command import Command
 from commands.local_node import DataDir, Node, States, connected, table_of
 from config.flags.translation import parse_initial_cluster
-from protocol.damage import Damage
+from protocol.damage import LOST_DISK, Damage
 from protocol.errors import ConfigError, NodeError
 from protocol.messages.peer import DamagedLogState
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
@@ -118,12 +118,12 @@ def print_doubts(known: Circumstances, states: States) -> None:
     names = {member: record.name or f"{member:x}" for member, record in members.items()}
     running = [each for each in known.listening if each in names and each not in states and each not in causes]
     replaced = [each for each, cause in causes.items() if each in names and cause == Damage.REMOVED]
-    emptied = [each for each, cause in causes.items() if each in names and cause == Damage.EMPTY]
+    emptied = [each for each, cause in causes.items() if each in names and cause in LOST_DISK]
     doubts = []
     if emptied:
         doubts.append(
-            f"The directories of {_listed(emptied, names)} are empty. If their volumes are only not mounted, mount "
-            "them and restart these members instead: that loses nothing."
+            f"The directories of {_listed(emptied, names)} are empty, older or damaged. If their volumes are only not "
+            "mounted, mount them and restart these members instead: that loses nothing."
         )
     if known.is_copy:
         doubts.append("This directory is a copy. The original may have later writes, and may still run.")

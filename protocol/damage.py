@@ -1,7 +1,7 @@
 """What can be wrong with a member's data, and the story of its repair (docs/repair.md)."""
 
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from protocol.entries import validated_by_position
 from protocol.errors import StartRefused
@@ -24,6 +24,10 @@ class Damage(StrEnum):
     """The store's hash is not that of the other witnesses, or its tables contradict each other."""
     REMOVED = "removed"
     """The cluster has gone on without this identity, and lets the machine return."""
+
+
+LOST_DISK: Final = (Damage.EMPTY, Damage.OUTDATED, Damage.LOG)
+"""What a member can find below a mount point. An older log looks as if it had lost its end."""
 
 
 @validated_by_position

@@ -251,6 +251,10 @@ class Follower:
             state.send(sender, VotersChanged(term=state.term, voter_changes=committed.voter_changes))
             raise LeaderOutdated(f"{sender:x} leads as the only voter, and does not know that the voters have changed")
 
+    def is_known_to_leader(self) -> bool:
+        """Whether the leader of this term has shown that it knows of entries in this log."""
+        return self._last_commit[0] == self._state.term and self._last_commit[1] > 0
+
     def on_heartbeat(self, sender: MemberId, message: Heartbeat) -> None:
         """Answer a heartbeat, unless our disk is stuck: the leader then does not count this member as active.
 

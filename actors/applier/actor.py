@@ -18,7 +18,7 @@ from traceback import format_exception
 from typing import Final
 from zlib import crc32
 
-from actors.applier.damage import DIFFERS_FILE, UNREADABLE_FILE, OwnDamage
+from actors.applier.damage import DIFFERS_FILE, UNAGREED_FILE, UNREADABLE_FILE, OwnDamage
 from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.inbox import Inbox
 from actors.applier.lessor import LeaseRequests, Lessor
@@ -613,6 +613,8 @@ class ApplierActor:
             return self._lose_store(Damage.DIFFERS, reason)
         if message.result in ("doubted", "agreed"):
             self._damage.note_comparison(has_agreed=message.result == "agreed")
+            if message.result == "doubted":
+                self._damage.remember(UNAGREED_FILE, message.result)
             return []
         if message.result == "verified":
             store.verified()

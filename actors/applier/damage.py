@@ -18,6 +18,7 @@ from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, stage_path
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/UNREADABLE"
 UNAGREED_FILE: Final = f"{STORE_DIR}/UNAGREED"
+"""Empty while a complete check runs, and not empty once a check has shown a difference."""
 
 
 class OwnDamage:
@@ -39,7 +40,7 @@ class OwnDamage:
         return self.known
 
     def remember(self, file: str, reason: str) -> None:
-        """Write a reason into one of the two files, if the disk still takes that."""
+        """Write a reason into one of those files, if the disk still takes that."""
         with suppress(DiskFailed):
             write_file(self._disk, file, reason.encode())
 
@@ -49,7 +50,7 @@ class OwnDamage:
         return self._disk.exists(UNAGREED_FILE)
 
     def is_doubted(self, stage: str) -> bool:
-        """Whether that was so at the source of a staged snapshot."""
+        """Whether the source of a staged snapshot has differed from another member."""
         return self._disk.exists(f"{stage_path(stage)}/{DOUBTED_FILE}")
 
     def note_comparison(self, *, has_agreed: bool) -> None:

@@ -39,7 +39,7 @@ from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
 from protocol.protobuf.rpc_pb2 import AlarmType
 from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_4
-from storage.engine.disk import Disk, write_file
+from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import DEFRAGMENT, Engine
 from storage.hash import CheckWalk, HashCheck
 from storage.mvcc.records import TABLES
@@ -178,7 +178,7 @@ class Checkpoints:
             )
         if not name.startswith((BACKUP, EXPORT_PREFIX, SCRUB_PREFIX)):
             self.backlog.begin(name, LogPosition(store.term, store.applied))
-        is_doubted = store.version >= V0_4 and disk.exists(UNAGREED_FILE)
+        is_doubted = store.version >= V0_4 and bool(read_file(disk, UNAGREED_FILE))
         applied, attempted = store.applied, partial(CheckpointAttempted, name=name, attempt=attempt, term=store.term)
 
         def job() -> CheckpointAttempted:

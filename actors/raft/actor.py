@@ -63,6 +63,7 @@ from raft.pending_writes import NOTHING_READY, Ready
 from raft.roles import Role
 from raft.state import RecoveredState
 
+SUCCESSOR_HEARTBEATS: Final = 5
 REPLAY_LOG_INTERVAL_MS: Final = 5000
 """Time between two log lines about the progress."""
 
@@ -545,7 +546,13 @@ class RaftActor(ActorEffects):
     # --- the end of a turn -------------------------------------------------------------------------
 
     def _stop_when_ready(self, core: Raft, now: Millis) -> bool:
-        if (core.leading is None or now >= self._stopping_until) and self.backup.finish(now):
+        """A leader stays until its successor knows its log, or it could return with an older one unnoticed."""
+        self.backup.has_handed_over |= core.leading is None
+        soon = Millis(now + SUCCESSOR_HEARTBEATS * self.config.heartbeat_interval_ms)
+        if core.leading is None and soon < self._stopping_until:
+            self._stopping_until = soon
+            self._stop_timer.set(soon)
+        if (core.follower.is_known_to_leader() or now >= self._stopping_until) and self.backup.finish(now):
             self.halt(Halt("stopped"))
         return True
 

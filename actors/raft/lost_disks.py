@@ -13,7 +13,7 @@ member answers again, so neither applies to a later loss.
 
 from typing import Final, Literal
 
-from protocol.damage import Damage
+from protocol.damage import LOST_DISK, Damage
 from protocol.messages.peer import RepairRequest
 from protocol.types import MemberId, Millis
 from protocol.versions import V0_4
@@ -32,8 +32,6 @@ def disk_verdict(
 ) -> DiskVerdict:
     """Return what the rule says about a repair of `member`. `is_disposable` is the setting `disposable_disks`.
 
-    An older directory counts as an empty one: below a mount point there can be either. So does a damaged log, because
-    an older one looks as if it had lost its end.
     Only voters count, and spares, because a voter that waits becomes one, and another takes its place. No quorum rests
     on a learner, and an operator has asked for the return of an awaited member.
     But a recovery at another address holds all of those, because it can be a drill; and so does one
@@ -41,8 +39,8 @@ def disk_verdict(
     """
     damage = request.damage
     is_predecessor = damage == Damage.REMOVED.value and request.member in configuration.returning
-    is_lost = damage in (Damage.EMPTY.value, Damage.OUTDATED.value, Damage.LOG.value) or is_predecessor
-    if damage == Damage.EMPTY.value and member in configuration.returning and member in configuration.held():
+    is_lost = damage in LOST_DISK or is_predecessor
+    if damage in LOST_DISK and member in configuration.returning and member in configuration.held():
         return "hold"
     own = configuration.members.get(member)
     if not is_lost or is_disposable or own is None or not (configuration.is_voter(member) or own.spare or own.is_held):

@@ -20,7 +20,7 @@ from actors.raft.lost_disks import disk_verdict
 from actors.raft.peers import SILENT_ELECTION_TIMEOUTS, is_silent
 from actors.runtime.effects import DialPeer, SendPeer
 from protocol import codec
-from protocol.damage import Damage, RepairStory, removed_member
+from protocol.damage import LOST_DISK, Damage, RepairStory, removed_member
 from protocol.documents.status import Named, Repair, WaitingRepair
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVerdict
@@ -124,8 +124,8 @@ class Repairs:
             and moved_urls(own, self._actor.identity.peer_urls) != own.peer_urls
         ):
             return "wait", "a person: the only voter is not at its address, so it may be a drill (`member update`)"
-        is_empty_and_awaited = request.damage == Damage.EMPTY.value and member in committed.returning
-        if is_empty_and_awaited and not record.is_allowed and self._is_contested():
+        is_lost_and_awaited = request.damage in LOST_DISK and member in committed.returning
+        if is_lost_and_awaited and not record.is_allowed and self._is_contested():
             waits_for = "the other members of its timeline, which have not left it (`actd timeline show`)"
             return "wait", f"{waits_for}; if its data is really gone, run `actdctl repair allow {member:x}`"
         # Its settings can be older than the table, so they count only if it gets no answers.

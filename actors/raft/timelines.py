@@ -159,7 +159,8 @@ class Timelines:
         self._actor.is_mute = may_be_copy and self.is_elsewhere(core) and not is_alone
         # New settings show no new place: they can have been edited before the directory was copied.
         has_left = self._has_left(core) and not may_be_copy
-        claims_arrival = self.memory.has_moved and core.configuration.is_voter(core.member) and not self._actor.is_mute
+        has_moved = self.memory.has_moved and core.version >= V0_4  # release 0.3 has not noted where it ran
+        claims_arrival = has_moved and core.configuration.is_voter(core.member) and not self._actor.is_mute
         self._may_be_left = (has_left or claims_arrival) and len(core.configuration.voters) > 1
         if self._may_be_left:
             self._deaf_until = Millis(now + (ANNOUNCED_ELECTION_TIMEOUTS + 1) * core.config.election_timeout_ms)

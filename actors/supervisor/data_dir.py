@@ -57,6 +57,8 @@ from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR, LogReader
 from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
 
+LAST_START_FILE: Final = "last_start"
+"""In a log on another volume: the id of its data directory, and the last incarnation."""
 MEMBER_PATH: Final = "member"
 NESTED_DIR: Final = "actd"
 """The node's directory inside a data directory of etcd whose log is where a node has its own."""
@@ -711,6 +713,7 @@ class DataDirectory:
         except (ValueError, KeyError, TypeError) as error:
             raise Damaged(Damage.LOG, f"{identity}: not readable as an identity: {error}") from error
         check_links(self.path, last_path)
+        self._check_as_new_as_log()
         if self._incarnation > 0:
             # An older copy of the directory must not use a number again: its requests would pass for duplicates.
             by_clock = min(int(time.time()) - INCARNATION_EPOCH_S, INCARNATION_BY_CLOCK_MAX)
@@ -740,7 +743,21 @@ class DataDirectory:
         """Return a new incarnation number. It is on disk when this returns."""
         self._incarnation += 1
         self._write()
+        if (log := self.path / WAL_DIR).is_symlink():
+            with suppress(OSError):
+                (log / LAST_START_FILE).write_text(f"{self.store:x} {self._incarnation}")
         return Incarnation(self._incarnation)
+
+    def _check_as_new_as_log(self) -> None:
+        """Nobody else can tell, because a member with its whole log only looks slow."""
+        with suppress(OSError, ValueError):
+            log = self.path / WAL_DIR
+            store, incarnation = (log / LAST_START_FILE).read_text().split()
+            if log.is_symlink() and int(store, 16) == self.store and int(incarnation) > self._incarnation:
+                raise StartRefused(
+                    f"{self.path}: is older than its log; mount its volume, or if that is lost, remove "
+                    f"{log / LAST_START_FILE}"
+                )
 
     def remember_incarnation(self, used: Incarnation) -> None:
         """Let later incarnations be higher than `used`. If the disk is full, the next one stores that."""

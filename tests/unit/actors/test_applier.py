@@ -882,8 +882,7 @@ def test_store_whose_manifest_was_cut_keeps_the_tables_with_the_last_copy(tmp_pa
 @pytest.mark.parametrize("is_doubted", [False, True])
 def test_store_is_kept_if_the_source_of_its_snapshot_is_doubted(node: Node, *, is_doubted: bool) -> None:
     node.apply(node.puts(b"right"))
-    if is_doubted:
-        (node.root / UNAGREED_FILE).touch()
+    (node.root / UNAGREED_FILE).write_text("doubted" * is_doubted)
     node.actor.store.version = V0_4
     node.turn(BuildSnapshot(name="s"))
     node.run_background()

@@ -375,3 +375,21 @@ def test_deleted_lock_file_is_made_again(tmp_path: Path, *, is_replaced: bool) -
         assert sockets_directory(tmp_path) == running.sockets
         with pytest.raises(StartRefused, match="in use"):
             directory(tmp_path).open()
+
+
+def test_directory_that_is_older_than_its_log_on_another_volume_is_refused(tmp_path: Path) -> None:
+    node = config().nodes[0].model_copy(update={"wal_dir": str(tmp_path / "ssd")})
+    identity = tmp_path / "data" / "identity.json"
+
+    def start() -> bytes:
+        with closing(DataDirectory(identity.parent, config().model_copy(update={"nodes": (node,)}), "n1")) as member:
+            member.open()
+            member.next_incarnation()
+        return identity.read_bytes()
+
+    older, _ = start(), start()
+    identity.write_bytes(older)
+    with pytest.raises(StartRefused, match="older than its log"):
+        start()
+    (identity.parent / "wal" / "last_start").unlink()
+    start()
