@@ -74,8 +74,11 @@ def is_from_joining_node(header: PeerHeader) -> bool:
     return header.version == PEER_WIRE_VERSION and not (header.cluster or header.sender or header.receiver)
 
 
-def refusal(header: PeerHeader, cluster: ClusterId, member: MemberId) -> str:
-    """Return why a packet with this header is not for `member` of `cluster`, as a text for operators; "" if it is."""
+def refusal(header: PeerHeader, cluster: ClusterId, member: MemberId, *, hears_twin: bool = False) -> str:
+    """Return why a packet with this header is not for `member` of `cluster`, as a text for operators; "" if it is.
+
+    `hears_twin`: the node has moved, and must learn whether the one at its old address still runs.
+    """
     if header.version != PEER_WIRE_VERSION:
         return f"peer wire version {header.version}, this node speaks {PEER_WIRE_VERSION}"
     if header.cluster != cluster:
@@ -87,6 +90,6 @@ def refusal(header: PeerHeader, cluster: ClusterId, member: MemberId) -> str:
         return f"you look for member {header.receiver:x}, this is {member:x}: compare the peer addresses"
     if header.sender == NO_MEMBER:
         return "the packet names no sender"  # it would pass for a message of the node's own actors
-    if header.sender == member:
+    if header.sender == member and not hears_twin:
         return f"member {member:x} runs twice: two nodes have one id"
     return ""

@@ -435,7 +435,7 @@ class Lessor:
 
 
 class _RightsChecks:
-    """The checks of one batch. They read a lease's keys, so a user can make them costly, and no window bounds them."""
+    """The checks of one batch. They read a lease's keys, so a user can make them costly."""
 
     def __init__(self, store: MvccStore, owes_until: dict[str, float]) -> None:
         """`owes_until` outlives the batch: for each user, when its slow checks have been a quarter of the time."""

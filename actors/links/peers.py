@@ -411,7 +411,10 @@ class PeerListener:
         is_for_other = header.cluster == self._identity.cluster and header.receiver != self._identity.member
         if is_for_other and self._may_be_replaced(header.receiver):
             return None
-        problem = refusal(header, self._identity.cluster, self._identity.member)
+        own = self._identity
+        problem = refusal(
+            header, own.cluster, own.member, hears_twin=own.memory.has_moved and header.store == own.store
+        )
         if problem:
             self._metrics.count("actd_peer_refused_total")
             self.refused.append((header.sender, problem))

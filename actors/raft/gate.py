@@ -32,7 +32,7 @@ from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.message import Message
 from protocol.messages import peer
 from protocol.messages.raft_applier import EntriesDelayed
-from protocol.timeline import is_named
+from protocol.timeline import is_named, may_be_same
 from protocol.types import NO_MEMBER, NO_STORE, Millis
 from protocol.versions import OLDEST
 from raft.core import Raft
@@ -138,6 +138,9 @@ class PeerGate:
         """Pass a message that names its sender to its handler, or drop it."""
         sender, timelines, divergence = source.member, self._timelines, self._divergence
         route = self.routes.get(type(message), self._no_route)
+        if sender == core.member:
+            self._on_twin(message, source, core)
+            return
         if source.timeline != timelines.accepted and not timelines.admits(core, message, source, now):
             return
         if route.trust is Trust.LISTED:
@@ -161,6 +164,14 @@ class PeerGate:
             if isinstance(error, LogsDiverged) and divergence.note(core, sender, message, error, memory):
                 timelines.note_met(memory.timeline)
         except EntriesLost as lost:
+            self._actor.halt(halt_for_loss(core, lost))
+
+    def _on_twin(self, message: Message, source: Source, core: Raft) -> None:
+        """Two nodes of one member could each be in a quorum, so the new one halts if the old one has gone on."""
+        is_old_node = _is_bound(core, source) and may_be_same(source.timeline, self._timelines.own)
+        is_ahead = isinstance(message, peer.Announcement) and message.last > core.log.last
+        if is_old_node and is_ahead and self._actor.identity.memory.has_moved:
+            lost = EntriesLost("the node at its old address still runs, and has later entries; stop that one")
             self._actor.halt(halt_for_loss(core, lost))
 
     def _admits(self, trust: Trust, message: Message, source: Source, core: Raft, now: Millis) -> bool:
@@ -202,10 +213,6 @@ class PeerGate:
 
     def _on_announcement(self, message: peer.ConfirmMembership, source: Source, core: Raft, now: Millis) -> None:
         is_bound = _is_bound(core, source)
-        if source.member == core.member and is_bound and isinstance(message, peer.Announcement):
-            if self._actor.identity.memory.has_moved and message.last > core.log.last:
-                raise EntriesLost("the node at its old address still runs, and has later entries; stop that one")
-            return
         self._step(message, source, core, now)
         if is_bound:
             self._addresses.on_announced(core, source.member, message)

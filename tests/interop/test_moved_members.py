@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -100,6 +101,20 @@ def test_machine_that_a_member_has_left_makes_no_quorum(members: Members, knows_
     before = follower.log.count("election_started")
     wait_until(lambda: follower.log.count("election_started") > before + 6, START_S, "the follower finds no leader")
     assert "leader_elected" not in follower.log + old.log
+
+
+def test_copy_at_the_new_address_halts_while_the_old_node_runs(members: Members, tmp_path: Path) -> None:
+    at, member = members.follower()
+    old, (peer_port, client_port) = members.nodes[at], members.unused
+    assert old.stop() == 0
+    shutil.copytree(tmp_path / f"s{at}", tmp_path / "new" / f"s{at}")
+    old.start()
+    old.await_ready()
+    members.etcdctl(at, "member", "update", member, f"--peer-urls={url(peer_port)}")
+    members.client[at] = client_port
+    with contextlib.closing(FlagNode(tmp_path / "new", f"s{at}", members.arguments(at, peer_port))) as twin:
+        twin.start()
+        wait_until(lambda: "the node at its old address still runs" in twin.log, START_S, "the copy halts")
 
 
 def test_members_that_advertise_other_names_of_their_addresses_go_on(members: Members) -> None:

@@ -69,6 +69,7 @@ def test_calls_at_surviving_members_get_their_true_outcome(end: str) -> None:
             call for call in calls if call.code is None or (call.code and WIRE_ERRORS[ErrorCode(call.code)].retryable)
         ]
         assert max(call.end_us - call.begin_us for call in calls) < gap_us_max
+        world.run_until(world.now_us + 300_000)  # a stop ends with a heartbeat of the next leader
         leader.boot_if_off()
         converge(world, new_report(world, Options()))
         check_answers(world)
