@@ -116,7 +116,7 @@ def test_reserve_in_wal_dir_is_not_kept_with_the_old_log(tmp_path: Path) -> None
         (directory.path / "wal" / RESERVE_FILE).touch()
         directory.repair(granted(directory.store, None))
     (kept,) = (tmp_path / "ssd").rglob("damaged.1/wal")
-    assert {each.suffix for each in kept.iterdir()} == {".wal"}
+    assert {each.suffix for each in kept.iterdir() if each.name != "last_start"} == {".wal"}
 
 
 def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path: Path) -> None:

@@ -319,6 +319,6 @@ def test_checkpoints_are_spread_after_an_election() -> None:
 def test_user_with_costly_checks_takes_a_bounded_time_of_a_batch_and_others_pass() -> None:
     store = mock.Mock()
     store.clock = lambda: 0.02 * store.permissions.check_read.call_count
-    checks = _RightsChecks(store)
+    checks = _RightsChecks(store, {})
     calls = [("app", b"1"), ("app", b"1"), ("app", b"2"), ("app", b"3"), ("app", b"1"), ("root", b"3")]
     assert [checks.has_passed(Identity(user, 1), 0, lease) for user, lease in calls] == [1, 1, 1, 0, 1, 1]
