@@ -13,6 +13,8 @@ from backup import catalog as catalogs
 from backup import plans
 from backup.archive import Archive
 from backup.bucket import BucketFailed
+from backup.catalog import Catalog
+from backup.names import Generation, LogFile
 from protocol.entries import EntryKind
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.faults.plan import FaultPlan
@@ -92,7 +94,12 @@ def failed_upload_counts_as_done(patch: pytest.MonkeyPatch) -> None:
 
 def clean_up_takes_too_much(patch: pytest.MonkeyPatch) -> None:
     """Litestream #1084: a gap after its own clean-up."""
-    patch.setattr(plans, "deletions", lambda catalog, cluster, now, keep: deletions(catalog, cluster, now, keep // 50))
+
+    def planted(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> list:
+        logs = [file for each in catalog.histories.values() for file in each.files if isinstance(file, LogFile)]
+        return [*deletions(catalog, own, now_ms, keep_ms), *logs]
+
+    patch.setattr(plans, "deletions", planted)
 
 
 def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
