@@ -218,7 +218,7 @@ class NodeDirectory:
                 retired = self.retired / folder.name
                 retired.parent.mkdir(exist_ok=True, mode=0o700)
                 shutil.rmtree(retired, ignore_errors=True)
-                with suppress(PermissionError):  # then it cannot be renewed either
+                if os.access(folder, os.W_OK):  # otherwise it cannot be renewed either
                     folder.rename(retired)
         return [folder.name for folder in gone if not folder.exists()]
 
