@@ -55,7 +55,7 @@ def _read_end(file: _File) -> _End | None:
         # A replaced CA stays in its file for a while, and the other side may have a replacement for a part of a chain.
         certificate = max(found, key=lambda each: each.not_valid_after_utc) if file.use == "ca" else found[0]
         return _End(certificate.not_valid_after_utc.timestamp(), time_with_life_left(certificate, OVERDUE_LIFE_LEFT))
-    except (OSError, ValueError, x509.InvalidVersion):
+    except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return None
 
 

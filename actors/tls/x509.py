@@ -77,7 +77,7 @@ def issue(
     *,
     server: bool = False,
     client: bool = False,
-    age_s: float = 0,
+    is_backdated: bool = False,
 ) -> CertificateAndKey:
     """Return a new certificate, signed by `ca` or self-signed.
 
@@ -88,11 +88,13 @@ def issue(
         days: the validity; zero or less creates an expired certificate.
         server: whether servers can use it.
         client: whether clients can use it; the user is `common_name`.
-        age_s: how much of its validity has passed already.
+        is_backdated: it is also valid for `days` before now. A clock that is further ahead accepts no peer anyway.
     """
     key = make_key()
     issuer = _name(common_name) if ca is None else ca.certificate.subject
-    builder = _leaf(issuer, key.public_key(), common_name, days, server=server, client=client, age_s=age_s)
+    builder = _leaf(
+        issuer, key.public_key(), common_name, days, server=server, client=client, is_backdated=is_backdated
+    )
     if hosts:
         builder = builder.add_extension(alternative_names(hosts), critical=False)
     return CertificateAndKey(builder.sign(key, hashes.SHA256()) if ca is None else _signed_by(ca, builder), key)
@@ -142,8 +144,11 @@ def load_revocation_list(pem: bytes) -> list[int]:
 
 def time_with_life_left(certificate: x509.Certificate, part: float) -> float:
     """Return the Unix time at which `part` of a certificate's life is left: 1 is when it was issued, 0 its end."""
-    end = certificate.not_valid_after_utc
-    return end.timestamp() - part * (end - certificate.not_valid_before_utc - CLOCK_SKEW).total_seconds()
+    issued, end = certificate.not_valid_before_utc + CLOCK_SKEW, certificate.not_valid_after_utc
+    for each in certificate.extensions:
+        if isinstance(each.value, x509.PrivateKeyUsagePeriod) and each.value.not_before:
+            issued = each.value.not_before.replace(tzinfo=UTC)
+    return end.timestamp() - part * (end - issued).total_seconds()
 
 
 def load_pair(cert_file: Path, key_file: Path) -> CertificateAndKey:
@@ -193,9 +198,9 @@ def _leaf(
     *,
     server: bool,
     client: bool,
-    age_s: float = 0,
+    is_backdated: bool = False,
 ) -> x509.CertificateBuilder:
-    builder = _builder(_name(common_name), issuer, public, days, age_s)
+    builder = _builder(_name(common_name), issuer, public, days, is_backdated=is_backdated)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_usage(ca=False), critical=True)
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH] * server + [ExtendedKeyUsageOID.CLIENT_AUTH] * client
@@ -208,19 +213,22 @@ def _signed_by(ca: CertificateAndKey, builder: x509.CertificateBuilder) -> x509.
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, days: float | None, age_s: float = 0
+    subject: x509.Name,
+    issuer: x509.Name,
+    public: ec.EllipticCurvePublicKey,
+    days: float | None,
+    *,
+    is_backdated: bool = False,
 ) -> x509.CertificateBuilder:
-    begin, end = ALWAYS
+    builder, (begin, end) = x509.CertificateBuilder(issuer, subject, public, x509.random_serial_number()), ALWAYS
     if days is not None:
-        now = datetime.now(UTC) - timedelta(seconds=age_s)
+        now = datetime.now(UTC).replace(microsecond=0)
         end = now + timedelta(days=days)
-        begin = min(now, end) - CLOCK_SKEW
-    return (
-        x509.CertificateBuilder(issuer, subject, public, x509.random_serial_number())
-        .not_valid_before(begin)
-        .not_valid_after(end)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
-    )
+        begin = min(now, end) - CLOCK_SKEW - timedelta(days=days * is_backdated)
+        if is_backdated:
+            builder = builder.add_extension(x509.PrivateKeyUsagePeriod(now, None), critical=False)
+    builder = builder.not_valid_before(begin).not_valid_after(end)
+    return builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
 
 
 def _usage(*, ca: bool) -> x509.KeyUsage:

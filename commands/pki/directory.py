@@ -32,7 +32,7 @@ from actors.feeder.client import LocalClient
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.supervisor.ports import is_locked
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
-from actors.tls.x509 import CLOCK_SKEW, alternative_names, issue, time_with_life_left
+from actors.tls.x509 import alternative_names, issue, time_with_life_left
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
 from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
@@ -167,8 +167,15 @@ class _Holder(NamedTuple):
         signer, days = authorities.signer(self.side).pair, authorities.lifetime_s / DAY_S
         connects = self.side == "members" or not self.hosts
         # This clock can be ahead, and the others would refuse somebody whom they have accepted so far.
-        age_s = max(0, authorities.lifetime_s * RENEWAL_LIFE_LEFT - CLOCK_SKEW.total_seconds()) * self.path.exists()
-        new = issue(signer, self.name, self.hosts, days, server=bool(self.hosts), client=connects, age_s=age_s)
+        new = issue(
+            signer,
+            self.name,
+            self.hosts,
+            days,
+            server=bool(self.hosts),
+            client=connects,
+            is_backdated=self.path.exists(),
+        )
         replace_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
         return self.path
 

@@ -364,7 +364,7 @@ def test_renewal_and_rotation_fail_no_request(machines: Machines, tmp_path: Path
     with load(machines.nodes[0].root, stale) as seen:
         for node in machines.nodes:
             plant_certificates(node, -4 * DAY_S, DAY_S)
-        wait_until(lambda: all(days_left(node.certificate("clients")) > 200 for node in machines.nodes), WAIT_S)
+        wait_until(lambda: all(days_left(node.certificate("clients")) > 300 for node in machines.nodes), WAIT_S)
         wait_until(lambda: all(len(each) > 1 for each in seen.values()), WAIT_S)
         command(rotate.app, machines.recipients(), directory)
     old_key = renewing.certificate.read_bytes().partition(b"BEGIN PRIVATE")[2]

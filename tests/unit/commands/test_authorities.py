@@ -22,7 +22,7 @@ from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls.certificates import _shake_hands
 from actors.tls.contexts import Reloaded, RevocationLists, make_context
 from actors.tls.trust import cas_of, is_still_trusted, trusted_part
-from actors.tls.x509 import issue
+from actors.tls.x509 import issue, time_with_life_left
 from commands import init, join, start, user
 from commands.command import Command
 from commands.node import directory_of, erase_keys, keeper_of
@@ -437,4 +437,5 @@ def test_renewal_allows_for_a_clock_that_is_ahead_and_passes_a_folder_that_it_ca
     node.renew()
     assert list(node.user_failures) == ["alice"]
     member, _ = [load_pem_x509_certificate(file.read_bytes()) for file in files]
-    assert member.not_valid_before_utc.timestamp() < time.time() - 7 * HOUR_S
+    assert member.not_valid_before_utc.timestamp() < time.time() - 23 * HOUR_S
+    assert abs(time_with_life_left(member, 1) - time.time()) < HOUR_S
