@@ -174,7 +174,7 @@ def check_movable(data_dir: Path) -> None:
     Raises:
         StartRefused: it cannot.
     """
-    if (place := (data_dir / WAL_DIR).resolve()).is_mount():
+    if (place := (data_dir / WAL_DIR).resolve()).is_mount() or _is_mount(place):
         raise StartRefused(
             f"{place}: is a mount point, which a repair cannot move aside. Move its files into a folder on that "
             f"volume, and make {data_dir / WAL_DIR} a link to that folder"
