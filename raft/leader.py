@@ -25,7 +25,7 @@ from protocol.versions import V0_4
 from raft import check_quorum, lazy_followers
 from raft.election import Elections
 from raft.log import Log
-from raft.membership import MembershipChangeQueue
+from raft.membership import MembershipChangeQueue, has_quorum_without
 from raft.progress import Progress, ProgressState
 from raft.quorum import committed_index
 from raft.read_index import ReadIndexQueue
@@ -312,8 +312,7 @@ class Replication:
         if progress is None:
             return
         if message.rejected:
-            log = progress.log_for(message.conflict.index, state.log)
-            progress.rejected(message.matched, message.conflict, log, state.now)
+            self._on_rejected(progress, message)
             return
         if message.matched > state.log.last.index:
             raise LogsDiverged(f"{sender:x} acknowledges {message.matched}, our log ends at {state.log.last.index}")
@@ -325,6 +324,17 @@ class Replication:
                 # A quorum follower was slower than this one. (`leading` is None if the commit has removed this member.)
                 lazy_followers.choose_lazy_followers(state)
             self._transfer.send_timeout_now_when_caught_up()
+
+    def _on_rejected(self, progress: Progress, message: AppendEntriesReply) -> None:
+        state = self._state
+        durable = state.durable_of(progress.member)
+        has_lost = max(message.conflict.index, progress.matched) < durable <= message.matched
+        if has_lost and has_quorum_without(state, progress.member):
+            # It must not just catch up: the next heartbeat shows it what it has lost.
+            progress.acknowledged(durable, state.log.first_index, state.now, state.config.election_timeout_ms)
+        else:
+            log = progress.log_for(message.conflict.index, state.log)
+            progress.rejected(message.matched, message.conflict, log, state.now)
 
     def on_heartbeat_reply(self, sender: MemberId, message: HeartbeatReply) -> None:
         """Note that the follower is active and which read round it has confirmed."""

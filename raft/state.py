@@ -128,6 +128,8 @@ class MemberState:
         """Whether a member's store is damaged, also if it may not ask for another one; set by the owner."""
         self.is_unheard: Callable[[MemberId], bool] = lambda _member: False
         """Whether a member has answered no ping since this one's start, and no plan excuses that; set by the owner."""
+        self.durable_of: Callable[[MemberId], Index] = lambda _member: Index(0)
+        """A committed entry that a member has had on its disk, also under an earlier leader; set by the owner."""
         self.wants_store = self.lacks_store
         """The member asks for a snapshot although it has the log, because its store is gone or damaged."""
         self.is_unverified = False

@@ -421,6 +421,7 @@ class RaftActor(ActorEffects):
         core.log_event = self.log
         core.log.note_time(opened.unix_ms)
         core.reports_damage = self.probes.reports_damage
+        core.durable_of = self.probes.durable_of
         core.is_unheard = lambda member: self.probes.is_unheard(member) and not self.addresses.planned
         core.wall_clock = self._time_for_entry
         core.replication.observe_round_trip = self._observe_round_trip

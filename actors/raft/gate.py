@@ -86,7 +86,7 @@ class PeerGate:
 
     def _add_routes(self) -> None:
         self._add(Trust.LISTED, self._on_ping, peer.Ping, peer.DamagedPing)
-        self._add(Trust.LISTED, self._on_ping, peer.PingReply)
+        self._add(Trust.LISTED, self._on_ping, peer.PingReply, peer.DurablePingReply)
         self._add(Trust.LISTED, self._on_behind, peer.ApplierBehind)
         self._add(Trust.LISTED, self._on_full, peer.VolumeFull)
         self._add(Trust.ADMITTED, self._on_election, peer.RequestVote, peer.RequestVoteReply, peer.TimeoutNow)
@@ -217,8 +217,8 @@ class PeerGate:
         if is_bound:
             self._addresses.on_announced(core, source.member, message)
 
-    def _on_ping(self, message: peer.Ping | peer.PingReply, source: Source, _core: Raft, now: Millis) -> None:
-        self._probes.on_probe(source.member, message, now)
+    def _on_ping(self, message: peer.Ping | peer.PingReply, source: Source, core: Raft, now: Millis) -> None:
+        self._probes.on_probe(core, source.member, message, now)
 
     def _on_full(self, _message: peer.VolumeFull, source: Source, _core: Raft, now: Millis) -> None:
         self._probes.on_volume_full(source.member, now)

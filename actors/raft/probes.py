@@ -7,8 +7,8 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics, the time of new entries, and who counts as whole or as
-heard. They add an entry for a jump of that time if no write follows it within a second.
+Invariant: pings and their replies change nothing but metrics, the time of new entries, and who counts as whole, heard
+or outdated. They add an entry for a jump of that time if no write follows it within a second.
 """
 
 from collections import deque
@@ -22,7 +22,7 @@ from protocol.documents.status import Link
 from protocol.entries import STEP_MS_MAX, ZONES_MS
 from protocol.messages import peer
 from protocol.messages.gateway_raft import ListSilentMembers, SilentMembersListed, VolumeFilled, VolumeNeeded
-from protocol.types import MemberId, Millis
+from protocol.types import Index, MemberId, Millis
 from protocol.versions import V0_4
 from raft.core import Raft
 
@@ -40,6 +40,7 @@ class _Link:
         self.heard_at = self.replied_at = now
         self.is_damaged = self.has_replied = False
         self.full_until = 0
+        self.durable = Index(0)
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
         self.origins: deque[int] = deque(maxlen=SAMPLES)
@@ -142,6 +143,10 @@ class PeerProbes:
         link = self._links.get(member)
         return link is not None and not link.has_replied
 
+    def durable_of(self, member: MemberId) -> Index:
+        link = self._links.get(member)
+        return Index(0) if link is None else link.durable
+
     def reports_damage(self, member: MemberId) -> bool:
         link = self._links.get(member)
         return self._is_damaged() if member == self._actor.identity.member else link is not None and link.is_damaged
@@ -193,19 +198,30 @@ class PeerProbes:
                 link.origins.clear()
         self._actor.metrics.status.links = tuple(link.status(member, now) for member, link in self._links.items())
 
-    def on_probe(self, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
+    def on_probe(self, core: Raft, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
         link = self._links.get(sender)
         if link is not None:
             link.heard_at = now
             if isinstance(message, peer.Ping):
                 link.is_damaged = isinstance(message, peer.DamagedPing)
         if isinstance(message, peer.Ping):
-            self._actor.send_peer(sender, peer.PingReply(sent_at=message.sent_at, unix_ms=self.unix_ms()))
+            self._actor.send_peer(sender, self._reply(core, message))
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))
+            if isinstance(message, peer.DurablePingReply):
+                index = min(message.durable.index, core.commit)
+                if core.log.term_at(index) == message.durable.term:  # a copy in a drill has terms of its own
+                    link.durable = max(link.durable, index)
+
+    def _reply(self, core: Raft, ping: peer.Ping) -> peer.PingReply:
+        index = min(core.commit, core.log.durable)
+        if core.version < V0_4 or index <= core.log.mark.index:  # a snapshot's mark may not be on disk yet
+            return peer.PingReply(sent_at=ping.sent_at, unix_ms=self.unix_ms())
+        durable = core.log.between(index, index)[0].position
+        return peer.DurablePingReply(sent_at=ping.sent_at, unix_ms=self.unix_ms(), durable=durable)
 
 
 def _agreed(own: int, clocks: list[int]) -> int:

@@ -276,6 +276,12 @@ class PingReply(Message):
     unix_ms: Count
 
 
+class DurablePingReply(PingReply):
+    """Also names a committed entry on the member's disk, so that any later leader can tell if it has lost that."""
+
+    durable: LogPosition
+
+
 class ApplierBehind(Message):
     """Entries wait `behind_ms` in the sender's applier, so the others should slow down (`actors.applier.throttle`)."""
 
@@ -494,7 +500,7 @@ class ProbeSnapshotReply(Message):
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot", "VolumeFull"}
-    | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
+    | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen", "DurablePingReply"}
     | {"Announcement", "ApplierBehind", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""

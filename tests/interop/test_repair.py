@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from clusters import START_S, put_until_acknowledged, wait_until
+from command_line import ctl
 from flag_nodes import ACTD, READY, FlagNode, etcdctl, http_get
 from test_never_empty import Member, start
 
@@ -179,6 +180,24 @@ def test_older_copy_is_replaced_also_if_its_identity_was_replaced_since(members:
     for cause in ("outdated", "removed"):
         assert any(rolled_back_and_noticed() for _ in range(3))
         await_repair(member, members, cause)
+
+
+def test_older_copy_of_a_killed_leader_is_noticed_by_the_next_one(tmp_path: Path) -> None:
+    with cluster(tmp_path) as members:
+        member = a_follower(members)
+        others = [each for each in members if each is not member]
+        member.kill()
+        shutil.copytree(member.data, tmp_path / "copy")
+        start(member)
+        ctl("member", "lead", identity(member), "--endpoints", f"http://{member.endpoint}")
+        write(member, 3)
+        with Client(f"http://{member.endpoint}") as client:  # all have pinged it when its own samples are complete
+            wait_until(lambda: sum(at.round_trip_s is not None for at in client.member_status().links) == 2, START_S)
+        member.lose_disk()
+        shutil.copytree(tmp_path / "copy", member.data)
+        write(others[0], 1)
+        start(member)
+        await_repair(member, members, "outdated")
 
 
 @pytest.mark.long

@@ -78,7 +78,7 @@ def test_only_a_member_with_its_own_directory_gets_a_reply() -> None:
     driver.turn(peer.Ping(sent_at=7), sender=MemberId(99))
     assert not driver.effects
     driver.turn(peer.Ping(sent_at=7), sender=N3)
-    assert sent(driver, N3, peer.PingReply) == [peer.PingReply(sent_at=7, unix_ms=EPOCH_MS + driver.now)]
+    assert [(each.sent_at, each.unix_ms) for each in sent(driver, N3, peer.PingReply)] == [(7, EPOCH_MS + driver.now)]
     assert protected_state(driver) == before
 
 
