@@ -94,7 +94,7 @@ def main(
         if not client.auth.status().enabled:
             typer.echo(f"Authentication is OFF, so {name} can do EVERYTHING until it is on; see `actdctl doctor`.")
     credentials = node.credentials(name)
-    if is_new and (credentials.certificate.exists() or (node.retired / name).exists()):
+    if node.has_namesake(name) or (is_new and (credentials.certificate.exists() or (node.retired / name).exists())):
         credentials.certificate.unlink(missing_ok=True)  # the new user gets a key of its own
         typer.echo(f"An earlier user had this name. Copies of its credentials work again, {UNLESS_ROTATED}.")
     credentials.path.mkdir(exist_ok=True, mode=0o700)

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -20,6 +21,8 @@ ROTATING_FILE: Final = "rotating"
 """Exists beside `AUTHORITIES_FILE` between the two steps of a rotation, so that the gateway need not read the keys."""
 DAMAGED_FILE: Final = "damaged"
 """The same while that file is damaged."""
+UNRENEWED_FILE: Final = "unrenewed"
+"""The same with the users whose folders are not renewed, separated by slashes."""
 
 
 def renews_itself(cert_file: str) -> bool:
@@ -55,7 +58,7 @@ def _read_end(file: _File) -> _End | None:
         # A replaced CA stays in its file for a while, and the other side may have a replacement for a part of a chain.
         certificate = max(found, key=lambda each: each.not_valid_after_utc) if file.use == "ca" else found[0]
         return _End(certificate.not_valid_after_utc.timestamp(), time_with_life_left(certificate, OVERDUE_LIFE_LEFT))
-    except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except Exception:  # noqa: BLE001 - a damaged certificate fails with many types
         return None
 
 
@@ -93,6 +96,9 @@ class CertificateExpiry:
         if self._pki:
             status.is_rotating = (self._pki / ROTATING_FILE).exists()
             status.has_damaged_cas = (self._pki / DAMAGED_FILE).exists()
+            status.unrenewed_users = ()
+            with suppress(OSError):
+                status.unrenewed_users = tuple((self._pki / UNRENEWED_FILE).read_text(errors="replace").split("/"))
 
     def warn_daily(self, loop: asyncio.AbstractEventLoop) -> None:
         """Log the files that end soon, now and once a day."""

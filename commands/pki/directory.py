@@ -22,7 +22,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from cryptography.x509 import load_pem_x509_certificate
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography.x509 import load_pem_x509_certificate, load_pem_x509_certificates
 
 from actd import ActdError, Client, Member
 from actd._tls import TlsFiles
@@ -31,7 +32,7 @@ from actd.metrics import fetch_status
 from actors.feeder.client import LocalClient
 from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.supervisor.ports import is_locked
-from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE
+from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE, UNRENEWED_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
 from config.flags.sources import read_settings
@@ -89,7 +90,7 @@ peer-transport-security:
 
 def _read(path: Path, bytes_max: int = 1 << 20) -> bytes:
     """A user who was given its folder can put a pipe there, or a file without end."""
-    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         return file.read(bytes_max) or b""
 
 
@@ -154,14 +155,18 @@ class _Holder(NamedTuple):
     """Empty for a user."""
 
     def is_due(self, authorities: Authorities) -> bool:
-        try:
-            old = load_pem_x509_certificate(_read(self.path))
-        except (FileNotFoundError, PermissionError, ValueError):
-            return True
-        is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
-        fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]
         signer = load_pem_x509_certificate(authorities.signer(self.side).certificate)
-        return not (is_fresh and fits and old.issuer == signer.subject)
+        try:
+            pem = _read(self.path)
+        except (FileNotFoundError, PermissionError):
+            return True
+        with suppress(Exception):  # its parts are parsed when they are used, and fail with many types
+            old = load_pem_x509_certificate(pem)
+            old.verify_directly_issued_by(signer)
+            is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
+            fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]
+            return not (is_fresh and fits and load_pem_private_key(pem, None).public_key() == old.public_key())
+        return True
 
     def issue(self, authorities: Authorities) -> Path:
         signer, days = authorities.signer(self.side).pair, authorities.lifetime_s / DAY_S
@@ -193,6 +198,8 @@ class NodeDirectory:
         self.pki = self.path / "pki"
         self.authorities_file = self.pki / AUTHORITIES_FILE
         self.retired = self.path / "deleted-users"
+        self.unretired = self.pki / "unretired"
+        """Has a file for each folder that could not be moved there. It is not renewed."""
         self.root = self.credentials(ROOT)
         self.user_failures: dict[str, str] = {}
         self.running: Settings | None = None
@@ -208,12 +215,21 @@ class NodeDirectory:
         return self.pki / f"{side}-ca.pem"
 
     def _users(self) -> list[Credentials]:
-        return [Credentials(path) for path in sorted(self.path.glob("users/*")) if path.is_dir()]
+        paths = sorted(self.path.glob("users/*"))
+        return [Credentials(path) for path in paths if not os.path.isfile(path)]  # noqa: PTH113 - `Path` can raise
 
     @property
     def unnoted(self) -> Path:
         """Has a file for each name that got a certificate while the cluster followed, and so took no `note_names`."""
         return self.pki / "unnoted"
+
+    def has_namesake(self, user: str) -> bool:
+        """Return whether a deleted user of this name got a certificate here while the cluster followed, which works."""
+        with suppress(OSError, ValueError):
+            old = load_pem_x509_certificate(_read(Credentials(self.retired / user).certificate))
+            is_trusted = old.issuer in [each.subject for each in load_pem_x509_certificates(_read(self.ca("clients")))]
+            return (self.unnoted / user).exists() and is_trusted and time.time() < old.not_valid_after_utc.timestamp()
+        return False
 
     def retire_users(self, list_users: Callable[[], Collection[str]]) -> list[str]:
         """Move the credentials of deleted users aside, or a later user of the name gets them. Return the names."""
@@ -221,13 +237,18 @@ class NodeDirectory:
         existing = list_users() if folders else ()
         gone = [folder for folder in folders if folder.name not in existing]
         with self._locked():
-            for folder in filter(Path.exists, gone):
-                retired = self.retired / folder.name
-                retired.parent.mkdir(exist_ok=True, mode=0o700)
-                shutil.rmtree(retired, ignore_errors=True)
-                if os.access(folder, os.W_OK):  # otherwise it cannot be renewed either
-                    folder.rename(retired)
-        return [folder.name for folder in gone if not folder.exists()]
+            for folder in filter(os.path.lexists, gone):
+                try:
+                    self.retired.mkdir(exist_ok=True, mode=0o700)
+                    shutil.rmtree(self.retired / folder.name, ignore_errors=True)
+                    folder.rename(self.retired / folder.name)
+                except OSError:  # such as a mount point
+                    self.unretired.mkdir(exist_ok=True)
+                    write_if_changed(self.unretired / folder.name, b"")
+            for mark in self.unretired.glob("*"):
+                if not os.path.lexists(self.credentials(mark.name).path):
+                    mark.unlink()
+        return [folder.name for folder in gone if not os.path.lexists(folder)]
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -453,7 +474,8 @@ class NodeDirectory:
         with self._locked():
             replace_file(self.authorities_file, authorities.to_file(), 0o600)  # first: a start renews from it
             for path in (*map(self.certificate, SIDES), *(user.certificate for user in self._users())):
-                path.unlink(missing_ok=True)
+                with suppress(OSError):  # `renew` reports it
+                    path.unlink()
 
     def erase_authorities(self, data_dir: Path) -> bool:
         """Give up the keys if the removed member at `data_dir` is this node; return whether they were there.
@@ -527,12 +549,18 @@ class NodeDirectory:
         for user in self._users():
             holder = _Holder(user.certificate, "clients", user.path.name, [])
             try:
+                if (self.unretired / user.path.name).exists():
+                    raise DiskFailed(f"{user.path}: is that of a deleted user")
                 write_if_changed(user.ca, authorities.bundle("clients"))
                 if holder.is_due(authorities):
                     issued.append(holder.issue(authorities))
             except (OSError, DiskFailed) as error:
                 failures[user.path.name] = str(error)
         self.user_failures = failures
+        if failures:
+            write_if_changed(self.pki / UNRENEWED_FILE, b"/".join(map(os.fsencode, failures)))
+        else:
+            (self.pki / UNRENEWED_FILE).unlink(missing_ok=True)
         return issued
 
     # --- forks --------------------------------------------------------------------------------------

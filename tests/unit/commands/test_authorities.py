@@ -439,3 +439,25 @@ def test_renewal_allows_for_a_clock_that_is_ahead_and_passes_a_folder_that_it_ca
     member, _ = [load_pem_x509_certificate(file.read_bytes()) for file in files]
     assert member.not_valid_before_utc.timestamp() < time.time() - 23 * HOUR_S
     assert abs(time_with_life_left(member, 1) - time.time()) < HOUR_S
+
+
+def test_certificate_that_cannot_be_parsed_is_renewed(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(24 * HOUR_S))
+    whole = node.root.certificate.read_bytes()
+    for at in range(30, whole.index(b"-----END") - 10, 7):
+        node.root.certificate.write_bytes(whole[:at] + bytes([whole[at] ^ 2]) + whole[at + 1 :])
+        node.renew()
+        assert load_pem_x509_certificate(node.root.certificate.read_bytes()).extensions
+
+
+def test_folder_of_a_deleted_user_that_cannot_be_moved_is_not_renewed(tmp_path: Path) -> None:
+    node = make_node(tmp_path, Authorities.make(24 * HOUR_S))
+    (folder := node.credentials("alice").path).mkdir()
+    node.retired.touch()
+    for users in ([], ["alice"]):
+        assert node.retire_users(users.copy) == node.renew() == []
+        assert list(node.user_failures) == ["alice"]
+    folder.rmdir()
+    node.retire_users(tuple)
+    folder.mkdir()
+    assert node.renew() == [node.credentials("alice").certificate]
