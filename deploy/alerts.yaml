@@ -66,7 +66,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} knows of a repair that does not finish."}
       - alert: ActdDiskWasLost
-        expr: actd_repair_lost_disk_info > 0
+        expr: actd_repair_lost_disk_info > 0 or actd_rolled_back > 0
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} knows of a voter that has lost its disk."}

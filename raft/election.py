@@ -10,7 +10,7 @@ case the voters notice it together, so they campaign in an order instead of afte
 
 import random
 
-from protocol.entries import EntryKind, LogPosition
+from protocol.entries import LOG_START, EntryKind, LogPosition
 from protocol.messages.peer import ConfirmMembership, RequestVote, RequestVoteReply, TimeoutNow
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, Term
 from raft.lease_requests import LeaseRequestQueue
@@ -64,6 +64,10 @@ class Elections:
         """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
         self.is_barred = False
         """As `abstains`, because its history may not be the cluster's."""
+        self.has_twin = False
+        """As `abstains`, because another process with its id can be in a quorum."""
+        self.lost = LOG_START
+        """An entry that this member has had, and another one still has. It votes as if it had that."""
         self.terms_to_skip = 0
         """At the next campaign, unless a leader is known before. Copies of a cluster that start from the same state
         would otherwise elect the same terms, and nothing would tell their entries and requests apart."""
@@ -151,7 +155,11 @@ class Elections:
 
     def _is_unfit(self) -> bool:
         lacks_store = self._state.lacks_store and not self._has_longer_log
-        return self._state.disk_stuck or lacks_store or self.abstains or self.is_barred
+        lacks_entries = self._state.log.last < self.lost
+        return self._state.disk_stuck or lacks_store or lacks_entries or self._takes_no_part()
+
+    def _takes_no_part(self) -> bool:
+        return self.abstains or self.is_barred or self.has_twin
 
     def _lose_leader(self, *, is_gone: bool = False) -> None:
         state = self._state
@@ -314,13 +322,13 @@ class Elections:
         """Vote, once a term, for a candidate whose log is at least as up to date as ours."""
         state = self._state
         # The candidate need not be in our configuration: it may know a newer one (thesis, section 4.2.2).
-        if self.abstains or self.is_barred or (not message.transfer and self._has_live_leader()):
+        if self._takes_no_part() or (not message.transfer and self._has_live_leader()):
             if message.pre_vote:
                 self._ignored[sender] = (state.now, message)
             return
         if message.term > state.term and not message.pre_vote:
             self.become_follower(message.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
-        log_is_up_to_date = message.last >= state.log.last
+        log_is_up_to_date = message.last >= max(state.log.last, self.lost)
         self._has_longer_log = self._has_longer_log or not log_is_up_to_date
         if message.pre_vote:
             granted = log_is_up_to_date and message.term > state.term and not self._comes_before(sender, message.last)

@@ -329,7 +329,7 @@ class Replication:
         state = self._state
         durable = state.durable_of(progress.member)
         has_lost = max(message.conflict.index, progress.matched) < durable <= message.matched
-        if has_lost and has_quorum_without(state, progress.member):
+        if has_lost and state.log.term_at(state.commit) == state.term and has_quorum_without(state, progress.member):
             # It must not just catch up: the next heartbeat shows it what it has lost.
             progress.acknowledged(durable, state.log.first_index, state.now, state.config.election_timeout_ms)
         else:

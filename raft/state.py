@@ -151,6 +151,9 @@ class MemberState:
         self.role = Role.FOLLOWER
         self.leader = NO_MEMBER
         self.leading: LeaderState | None = None
+        self.last_at_start = self.log.last
+        self.is_rolled_back = False
+        """Another member knows that this one has had more than that; set by the owner."""
         self.last_at_contact = self.log.last
         """The end of the log when the leader was first heard, after a start or a silence."""
         self.serving_clients_until = now

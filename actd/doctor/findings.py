@@ -293,6 +293,10 @@ def _lost_disks(reading: Reading) -> Iterator[Finding]:
             "work. For an hour, the next such member waits for you; then this finding ends."
         )
         yield Finding("lost_disk", "warn", f"{each.name} has lost its disk", evidence, remedy)
+    for member in [each for each in reading.answering if each.state.is_rolled_back]:
+        evidence = "Another member knows of later entries that it has had. It serves, but is not ready."
+        remedy = "Start the members that are down. Then check that its volume is mounted, and restart only this one."
+        yield Finding("rolled_back", "bad", f"{member.name} has started on an older directory", evidence, remedy)
 
 
 def _deleted_log(member: MemberReading) -> Iterator[Finding]:
@@ -748,6 +752,10 @@ def _rotation(reading: Reading) -> Iterator[Finding]:
 
 
 def _certificates(member: MemberReading, now: float) -> Iterator[Finding]:
+    if users := ", ".join(member.state.unrenewed_users):
+        evidence = f"It cannot write, or move away, the folders of {users} in DIR/users; its log says why."
+        remedy = "Move them away, and run `actd user` again for those that are still needed."
+        yield Finding("unrenewed", "warn", f"{member.name} does not renew some users", evidence, remedy)
     for file in {each.file: each for each in member.state.certificates}.values():
         end, renews, is_overdue = file.expiry_time, file.renews, member.state.is_renewal_overdue
         if end > now and not (is_overdue if renews else end - now < CERTIFICATE_DAYS * DAY_S):

@@ -222,7 +222,7 @@ class RaftActor(ActorEffects):
         self._replay = LogReplay(self, started)
         self._leading_term: Term | None = None
         """The term that the applier knows as led by this member; None: it knows that this member does not lead."""
-        self._last_leadership: tuple[int, MemberId, Configuration, bool] | None = None
+        self._last_leadership: tuple[int, MemberId, Configuration, bool, bool] | None = None
         self._early_reply: BatchCommitted | None = None
         """To be sent if the next entry for the applier has this index and term."""
         self._previous_leader = NO_MEMBER
@@ -355,7 +355,7 @@ class RaftActor(ActorEffects):
         self.removal.check(core)
         self.timelines.check(core)
         self.health.check(core)
-        told = (core.term, core.leader, membership.committed_configuration(core), core.lacks_store)
+        told = (core.term, core.leader, membership.committed_configuration(core), core.lacks_store, core.is_rolled_back)
         assert self._last_leadership == told, "the gateway knows the leader and the committed members"
         assert not core.proposals.refused, "no refusal waits for another turn"
         assert self._stop_hook.is_planned or not self.backup.is_finishing, "peers are ignored only before a stop"
@@ -634,6 +634,7 @@ class RaftActor(ActorEffects):
         if (
             last_leadership is None
             or last_leadership[3] != core.lacks_store
+            or last_leadership[4] != core.is_rolled_back
             or last_leadership[0] != core.term
             or last_leadership[1] != core.leader
             or last_leadership[2] is not configuration
@@ -655,7 +656,7 @@ class RaftActor(ActorEffects):
             peer_urls = tuple(sorted([url for record in others for url in record.peer_urls]))
             voters = tuple([voter for voter in configuration.all_voters() if voter != core.member])
             self.emit(SendOperator(lifecycle.MembersChanged(peer_urls=peer_urls, voters=voters)))
-        self._last_leadership = (core.term, core.leader, configuration, core.lacks_store)
+        self._last_leadership = (core.term, core.leader, configuration, core.lacks_store, core.is_rolled_back)
         if core.leader not in (NO_MEMBER, self._previous_leader):
             self._previous_leader = core.leader
             self.metrics.count("etcd_server_leader_changes_seen_total")
@@ -665,7 +666,7 @@ class RaftActor(ActorEffects):
             members=configuration.views(),
             version=configuration.version,
             is_sudden=core.leader == NO_MEMBER and core.elections.has_heard_leader(),
-            is_joining=configuration.is_joining(core.member),
+            is_joining=configuration.is_joining(core.member) or core.is_rolled_back,
             alone_from=core.log.last.index if core.changes.stays_alone() and self.fence is None else None,
             lacks_store=core.lacks_store,
         )

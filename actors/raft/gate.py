@@ -28,6 +28,7 @@ from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.timelines import Timelines
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
+from protocol.entries import LOG_START
 from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.message import Message
 from protocol.messages import peer
@@ -167,11 +168,15 @@ class PeerGate:
             self._actor.halt(halt_for_loss(core, lost))
 
     def _on_twin(self, message: Message, source: Source, core: Raft) -> None:
-        """Two nodes of one member could each be in a quorum, so the new one halts if the old one has gone on."""
+        """Two nodes of one member could each be in a quorum, so the new one halts unless it has gone on."""
         is_old_node = _is_bound(core, source) and may_be_same(source.timeline, self._timelines.own)
-        is_ahead = isinstance(message, peer.Announcement) and message.last > core.log.last
-        if is_old_node and is_ahead and self._actor.identity.memory.has_moved:
-            lost = EntriesLost("the node at its old address still runs, and has later entries; stop that one")
+        last = message.last if isinstance(message, peer.Announcement) else LOG_START
+        if (
+            is_old_node
+            and (last > core.log.last or last.index >= core.log.last.index)
+            and self._actor.identity.memory.has_moved
+        ):
+            lost = EntriesLost("the node at its old address still runs; stop that one")
             self._actor.halt(halt_for_loss(core, lost))
 
     def _admits(self, trust: Trust, message: Message, source: Source, core: Raft, now: Millis) -> bool:

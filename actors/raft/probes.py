@@ -17,12 +17,14 @@ from typing import Final
 
 from actors.raft.effects import ActorEffects
 from actors.raft.outages import Outages
+from actors.raft.twins import Twin
+from actors.runtime.effects import Log
 from protocol.commands import EMPTY_BATCH
 from protocol.documents.status import Link
-from protocol.entries import STEP_MS_MAX, ZONES_MS
+from protocol.entries import LOG_START, STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.messages import peer
 from protocol.messages.gateway_raft import ListSilentMembers, SilentMembersListed, VolumeFilled, VolumeNeeded
-from protocol.types import Index, MemberId, Millis
+from protocol.types import NO_MEMBER, Index, MemberId, Millis
 from protocol.versions import V0_4
 from raft.core import Raft
 
@@ -40,7 +42,8 @@ class _Link:
         self.heard_at = self.replied_at = now
         self.is_damaged = self.has_replied = False
         self.full_until = 0
-        self.durable = Index(0)
+        self.durable = self.lost = LOG_START
+        """An entry that the other member has had; one that it knows this member to have lost."""
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
         self.origins: deque[int] = deque(maxlen=SAMPLES)
@@ -65,7 +68,10 @@ class PeerProbes:
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
         self._links: dict[MemberId, _Link] = {}
+        self._told: set[MemberId] = set()
+        """Those to whom this process has named an entry. What others know of is from before its start."""
         self.timer = actor.timer("probes", self._on_timer)
+        self._twin = Twin()
         self.outages = Outages()
         self._is_started = False
         self._own_origin_ms = 0
@@ -145,7 +151,7 @@ class PeerProbes:
 
     def durable_of(self, member: MemberId) -> Index:
         link = self._links.get(member)
-        return Index(0) if link is None else link.durable
+        return Index(0) if link is None else link.durable.index
 
     def reports_damage(self, member: MemberId) -> bool:
         link = self._links.get(member)
@@ -183,6 +189,7 @@ class PeerProbes:
     def _ping(self, core: Raft, now: Millis) -> None:
         """Ping the other members, and update the status of their links."""
         self.timer.set(Millis(now + PING_INTERVAL_MS))
+        self._twin.on_ping(core, now)
         self.read_clock(core, now)  # a jump is noticed also without writes
         is_up_to_another = core.leading is None and self._before_jump[0] != core.log.unix_ms
         core.has_time_jumped &= core.version >= V0_4 and not is_up_to_another
@@ -196,32 +203,50 @@ class PeerProbes:
             if link.is_silent(now):
                 link.samples.clear()
                 link.origins.clear()
+        core.elections.lost = max([LOG_START, *[link.lost for link in self._links.values() if not link.is_silent(now)]])
         self._actor.metrics.status.links = tuple(link.status(member, now) for member, link in self._links.items())
 
     def on_probe(self, core: Raft, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
         link = self._links.get(sender)
         if link is not None:
             link.heard_at = now
+            if isinstance(message, peer.DurablePingReply) and self._twin.on_reply(core, message, now):
+                self._actor.emit(Log("error", "member_runs_twice", {"remedy": "stop one of its two nodes"}))
             if isinstance(message, peer.Ping):
                 link.is_damaged = isinstance(message, peer.DamagedPing)
         if isinstance(message, peer.Ping):
-            self._actor.send_peer(sender, self._reply(core, message))
+            self._actor.send_peer(sender, self._reply(core, sender, message))
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
+            if isinstance(message, peer.DurablePingReply):
+                self._note_durable(core, sender, message)
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))
-            if isinstance(message, peer.DurablePingReply):
-                index = min(message.durable.index, core.commit)
-                if core.log.term_at(index) == message.durable.term:  # a copy in a drill has terms of its own
-                    link.durable = max(link.durable, index)
 
-    def _reply(self, core: Raft, ping: peer.Ping) -> peer.PingReply:
-        index = min(core.commit, core.log.durable)
-        if core.version < V0_4 or index <= core.log.mark.index:  # a snapshot's mark may not be on disk yet
+    def _note_durable(self, core: Raft, sender: MemberId, reply: peer.DurablePingReply) -> None:
+        link = self._links[sender]
+        position = LogPosition(reply.durable.term, min(reply.durable.index, core.commit))
+        if core.log.holds(position):  # a copy in a drill has terms of its own
+            link.durable = max(link.durable, position)
+        if sender not in self._told and reply.asker > max(core.last_at_start, link.lost):
+            link.lost, core.elections.lost = reply.asker, max(core.elections.lost, reply.asker)
+            self._actor.metrics.status.is_rolled_back = core.is_rolled_back = True
+            fields: dict[str, object] = {"had": reply.asker.index, "has": core.last_at_start.index}
+            self._actor.emit(Log("error", "directory_rolled_back", fields))
+
+    def _reply(self, core: Raft, sender: MemberId, ping: peer.Ping) -> peer.PingReply:
+        link = self._links.get(sender)
+        if core.version < V0_4 or link is None:
             return peer.PingReply(sent_at=ping.sent_at, unix_ms=self.unix_ms())
-        durable = core.log.between(index, index)[0].position
-        return peer.DurablePingReply(sent_at=ping.sent_at, unix_ms=self.unix_ms(), durable=durable)
+        index, durable = min(core.commit, core.log.durable), LOG_START
+        if link.has_replied and index > core.log.mark.index:  # a snapshot's mark may not be on disk yet
+            durable = core.log.between(index, index)[0].position
+            self._told.add(sender)
+        has_leader = core.leading is not None or (core.leader != NO_MEMBER and core.follower.is_known_to_leader())
+        return peer.DurablePingReply(
+            sent_at=ping.sent_at, unix_ms=self.unix_ms(), durable=durable, asker=link.durable, has_leader=has_leader
+        )
 
 
 def _agreed(own: int, clocks: list[int]) -> int:

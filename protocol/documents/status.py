@@ -252,6 +252,7 @@ class MemberStatus(EtcdStatus):
     is_renewal_overdue: Annotated[bool, Gauge("actd_tls_certificate_renewal_overdue")] = False
     is_rotating: Annotated[bool | None, Gauge("actd_tls_rotation_unfinished")] = None
     has_damaged_cas: Annotated[bool | None, Gauge("actd_tls_authorities_damaged")] = None
+    unrenewed_users: tuple[str, ...] = ()
 
     cluster_version: Annotated[ClusterVersion | None, Gauge("actd_cluster_version_info")] = None
     spares: Annotated[tuple[str, ...], Gauge("actd_spare_info", "member")] = ()
@@ -272,6 +273,7 @@ class MemberStatus(EtcdStatus):
     deleted_directory: Annotated[str | None, Gauge("actd_log_deleted_info", "directory")] = None
     unshared_folders: Annotated[tuple[str, ...], Gauge("actd_unshared_writes_info", "folder")] = ()
 
+    is_rolled_back: Annotated[bool, Gauge("actd_rolled_back")] = False
     repair: Repair | None = None
     waiting_repairs: Annotated[tuple[WaitingRepair, ...], Gauge("actd_repair_waiting_info")] = ()
     held_repairs: Annotated[tuple[Named, ...], Gauge("actd_repair_held_info")] = ()

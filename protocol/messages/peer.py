@@ -277,9 +277,11 @@ class PingReply(Message):
 
 
 class DurablePingReply(PingReply):
-    """Also names a committed entry on the member's disk, so that any later leader can tell if it has lost that."""
+    """Also names a committed entry on this member's disk, and the last one that the `asker` has named so."""
 
     durable: LogPosition
+    asker: LogPosition
+    has_leader: bool = False
 
 
 class ApplierBehind(Message):

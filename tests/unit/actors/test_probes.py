@@ -1,7 +1,7 @@
 """Pings between members give the gauges of silence, round trip and clock, and change nothing else."""
 
 import pytest
-from test_peer_admission import bound_driver, protected_state
+from test_peer_admission import bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, RaftDriver
 
 from actors.raft.probes import SAMPLES
@@ -9,7 +9,7 @@ from actors.runtime.effects import Send, SendPeer
 from protocol import codec
 from protocol.commands import Origin, encode_batch
 from protocol.documents.status import Link
-from protocol.entries import Entry, EntryKind, has_jumped_time, time_of, with_time
+from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, has_jumped_time, time_of, with_time
 from protocol.messages import peer, raft_wal
 from protocol.messages.gateway_raft import (
     ListSilentMembers,
@@ -153,3 +153,32 @@ def test_replies_from_before_a_suspension_are_no_witnesses() -> None:
     assert probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now, True)
     probes.unix_ms = lambda: EPOCH_MS + driver.now + 3_600_000
     assert probes.read_clock(core, driver.now) == (probes.unix_ms(), False)
+
+
+@pytest.mark.parametrize("has_told", [False, True])
+def test_member_that_has_lost_an_entry_elects_no_log_without_it_while_another_has_it(*, has_told: bool) -> None:
+    driver = pinging_driver()
+    core, had = raft_of(driver), LogPosition(Term(1), Index(9))
+    if has_told:  # so the entry can be from after its start
+        driver.turn(peer.PingReply(sent_at=driver.now, unix_ms=0), peer.Ping(sent_at=7), sender=N3)
+    driver.turn(peer.DurablePingReply(sent_at=driver.now, unix_ms=0, durable=had, asker=had), sender=N3)
+    assert driver.actor.metrics.status.is_rolled_back != has_told
+    driver.turn(peer.RequestVote(term=Term(5), last=core.log.last, pre_vote=False, transfer=True), sender=N2)
+    assert (core.voted_for == N2) == has_told
+    for _ in range(SAMPLES + 2):
+        driver.wait(driver.actor.probes.timer.due)
+    driver.turn(peer.RequestVote(term=Term(6), last=core.log.last, pre_vote=False, transfer=True), sender=N2)
+    assert core.voted_for == N2
+
+
+@pytest.mark.parametrize(("is_own", "has_leader"), [(True, True), (False, False), (False, True)])
+def test_member_abstains_while_its_twin_can_be_with_a_leader(*, is_own: bool, has_leader: bool) -> None:
+    driver = pinging_driver()
+    for _ in range(10):
+        driver.wait(driver.actor.probes.timer.due)
+        fields = {"sent_at": driver.now * is_own, "unix_ms": 0, "has_leader": has_leader}
+        driver.turn(peer.DurablePingReply.make(durable=LOG_START, asker=LOG_START, **fields), sender=N3)
+    assert raft_of(driver).elections.has_twin == (has_leader and not is_own)
+    for _ in range(10):
+        driver.wait(driver.actor.probes.timer.due)
+    assert not raft_of(driver).elections.has_twin

@@ -128,7 +128,7 @@ def test_readyz_reports_failed_checks(gateway: EchoGateway) -> None:
 
 def test_member_that_does_not_vote_yet_is_alive_but_neither_ready_nor_healthy(gateway: EchoGateway) -> None:
     gateway.core.is_joining = True
-    assert "[-]non_learner failed: this member does not vote yet\n" in get(gateway, "/readyz")[1]
+    assert "[-]non_learner failed: this member does not vote yet" in get(gateway, "/readyz")[1]
     assert get(gateway, "/health")[:2] == (503, '{"health":"false","reason":"RAFT NO VOTER YET"}')
     assert [get(gateway, path)[0] for path in ("/livez", "/health?serializable=true")] == [200, 200]
 
