@@ -24,7 +24,7 @@ from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span,
 from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
-from backup.replay import Replay, finish, store_hash_slices
+from backup.replay import Replay, finish, keys_hash_slices
 from backup.succession import BEAT_MS, BEAT_NAMES, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
@@ -50,7 +50,7 @@ from protocol.types import NO_STORE, ClusterId, MemberId, Millis
 from raft.configuration import Configuration
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
-from storage.hash import CheckWalk, HashCheck
+from storage.hash import CheckWalk, HashCheck, tables_hash_slices
 from storage.mvcc.records import AUTH_KEY, STATE_KEY, unpack_state
 from storage.mvcc.stamps import taken_back
 from storage.scrub import scrub_slices
@@ -109,6 +109,7 @@ class _Checkpoint(NamedTuple):
     taken_back: list[tuple[int, int]]
     skipped: int
     auth: bytes | None
+    keys_hash: tuple[int, int]
     is_compared: bool = False
 
 
@@ -777,7 +778,7 @@ class BackupActor:
         try:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
-            point, hashed, files, doubts, skipped, _, is_compared = store = yield from self._examine(path, built.index)
+            point, hashed, files, doubts, skipped, *_ = store = yield from self._examine(path, built.index)
             only = yield from self._compare_with_log(store, history)
             self._last = max(self._last, point)
             self._sent.add(point)
@@ -793,7 +794,8 @@ class BackupActor:
                 is_fresh=is_fresh,
                 taken_back=doubts,
                 skipped=skipped,
-                is_compared=is_compared,
+                is_compared=store.is_compared,
+                keys_hash=store.keys_hash,
                 only_witness=only,
             )
             yield from _step_by_step(steps, check_space)
@@ -911,9 +913,9 @@ class BackupActor:
         for _ in scrub_slices(self._open_engine, path):  # the hash alone would not read all blocks
             pass
         with closing(self._open_engine(path)) as engine:
-            point = Point.of(unpack_state(engine.get(STATE_KEY)))
-            hashed, skipped = finish(store_hash_slices(engine)), last_index_of(rows_to_skip(engine))
-            return _Checkpoint(point, hashed, engine.files(), taken_back(engine), skipped, engine.get(AUTH_KEY))
+            point, keys = Point.of(unpack_state(engine.get(STATE_KEY))), finish(keys_hash_slices(engine))
+            hashed, skipped = finish(tables_hash_slices(engine, keys[1])), last_index_of(rows_to_skip(engine))
+            return _Checkpoint(point, hashed, engine.files(), taken_back(engine), skipped, engine.get(AUTH_KEY), keys)
 
     def _space_check(self) -> Callable[..., None]:
         """Return a function that fails if half of the space that is free now is gone."""

@@ -263,6 +263,7 @@ class Archive:
         skipped: int = 0,
         is_compared: bool = False,
         only_witness: int = 0,
+        keys_hash: tuple[int, int] | None = None,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
@@ -296,6 +297,7 @@ class Archive:
             files.append(stored)
         manifest = Manifest(
             hash=hashed,
+            keys_hash=keys_hash,
             recipients=self.recipients,
             files=files,
             is_lasting=is_lasting,

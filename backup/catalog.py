@@ -53,6 +53,8 @@ class Manifest(BaseModel):
     """The content of a full copy, the result of etcd's `Hash` for it, and the public keys that it is encrypted for."""
 
     hash: int
+    keys_hash: tuple[Count, Count] | None = None
+    """The compacted revision and the result of HashKV, which a standby has too."""
     recipients: list[str] = Field([], fail_fast=True)
     files: list[StoreFile] = Field(fail_fast=True)
     is_lasting: bool = False
@@ -520,7 +522,7 @@ class Catalog:
         for generation, file in sorted(files, key=lambda each: (each[0].began_ms, each[1].name)):
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
-        self._has_newer = has_newer
+        self.has_newer = has_newer
         for history in reversed(self.with_data()):
             if parent := self.parent(history)[0]:
                 parent.learn_times(history)
@@ -668,7 +670,7 @@ class Catalog:
             ArchiveError: there is none, or a guess could restore the wrong data.
         """
         found = [each for each in self.with_data() if began_ms in (None, each.generation.began_ms)]
-        if self._has_newer and began_ms is None:
+        if self.has_newer and began_ms is None:
             raise ArchiveError("a newer release of actd has written to this backup; use that one, or --generation")
         if not found:
             missing = f"there is no generation {began_ms}; see `actd backup list`"

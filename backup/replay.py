@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged
 from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target
@@ -27,14 +27,13 @@ from protocol.entries import (
 )
 from protocol.errors import Corruption, DiskFailed, InvariantViolation
 from protocol.feed import Feed
-from protocol.protobuf.rpc_pb2 import HashRequest, HashResponse
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Revision, Term
 from protocol.versions import NEWEST, V0_4, require_readable
 from storage.alarms import ALARM_END, ALARM_PREFIX
 from storage.dedup import window_key
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine
-from storage.hash import hash_response_slices
+from storage.hash import hash_slices, tables_hash_slices
 from storage.mvcc.records import (
     AUTH_KEY,
     COUNTS_END,
@@ -58,18 +57,26 @@ WORK_DIR: Final = "verified"
 
 def store_hash_slices(engine: Engine) -> Generator[None, None, int]:
     """Return the hash that a manifest records: that of etcd's `Hash`, with history, leases, users and roles."""
-    slices = hash_response_slices(engine, unpack_state(engine.get(STATE_KEY)), HashRequest(), b"")
-    response = yield from cast("Generator[None, None, bytes]", slices)  # a hash comes in one part
-    return HashResponse.FromString(response).hash
+    _, crc = yield from keys_hash_slices(engine)
+    return (yield from tables_hash_slices(engine, crc))
 
 
-def finish(slices: Generator[None, None, int]) -> int:
+def keys_hash_slices(engine: Engine) -> Generator[None, None, tuple[int, int]]:
+    """Return `Manifest.keys_hash`."""
+    state = unpack_state(engine.get(STATE_KEY))
+    return max(state.compacted, 0), (yield from hash_slices(engine, state.revision, state.compacted, SLICE_ROWS))
+
+
+Outcome = TypeVar("Outcome")
+
+
+def finish(slices: Generator[None, None, Outcome]) -> Outcome:
     """Run all slices, and return their result."""
     while True:
         try:
             next(slices)
         except StopIteration as stop:
-            return int(stop.value)
+            return cast("Outcome", stop.value)
 
 
 class Replay:

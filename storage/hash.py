@@ -156,6 +156,13 @@ def hash_response_slices(engine: Engine, state: StoreState, _request: HashReques
     timings = engine.timings
     began = timings.clock()
     crc = yield from hash_slices(engine, state.revision, state.compacted, SLICE_ROWS)
+    crc = yield from tables_hash_slices(engine, crc)
+    timings.note(HASH, timings.clock() - began)
+    return header + HashResponse(hash=crc).SerializeToString()
+
+
+def tables_hash_slices(engine: Engine, crc: int) -> Generator[None, None, int]:
+    """Return the result of Hash, given that of HashKV."""
     budget = SliceBudget(engine.timings)
     for start, end in _COMMON_TABLES:
         for key, value in engine.scan(start, end):
@@ -163,8 +170,7 @@ def hash_response_slices(engine: Engine, state: StoreState, _request: HashReques
             crc = int(google_crc32c.extend(crc, row))
             if budget.is_spent_by(row):
                 yield None
-    timings.note(HASH, timings.clock() - began)
-    return header + HashResponse(hash=crc).SerializeToString()
+    return crc
 
 
 def hash_slices(engine: Engine, revision: int, compacted: int, rows: int) -> Generator[None, None, int]:
