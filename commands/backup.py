@@ -17,6 +17,7 @@ import typer
 
 from actd.moments import parse_moment
 from actd.units import size_text
+from actors.feeder.position import Position
 from actors.supervisor.data_dir import INCARNATION_EPOCH_S
 from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
@@ -168,6 +169,12 @@ class Source:
             if store.follows:
                 if self._is_unattended:
                     raise ArchiveError("this backup is of a read-only copy; make that again, or use `actd restore`")
+                if store.source.differs:
+                    position = Position.of(store.source.state(store.revision, store.compacted))
+                    raise ArchiveError(
+                        f"this backup is of a copy that differs from its source ({position.mismatch}); the last equal "
+                        f"hash was of revision {position.equal[0] if position.equal else 'none'}; give an earlier --to"
+                    )
                 typer.echo("warning: this backup is of a read-only copy, but the new cluster takes writes", err=True)
             self.has_authentication = store.auth.enabled
             revision = (

@@ -17,10 +17,11 @@ import msgpack
 import typer
 
 from actd.endpoints import default_directory
-from actd.units import size_text
+from actd.units import duration_text, size_text
 from actors.feeder.client import LocalClient
 from actors.feeder.peers import is_open
 from actors.feeder.position import Position
+from actors.feeder.settings import ENDED_SETTINGS, read_settings
 from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS, RESTORING_DIR, DataDirectory, has_identity
 from actors.supervisor.ports import check_ports, is_locked
@@ -29,15 +30,16 @@ from commands import init
 from commands.local_node import member_directory
 from commands.node import resolve, settings_of
 from commands.pki import console
-from commands.pki.directory import YEAR_S
+from commands.pki.directory import YEAR_S, NodeDirectory
 from commands.restore import NewNode, check_empty, with_log
 from config.flags.sources import CommandLineError, HelpRequested
 from config.flags.translation import plan
 from config.flags.values import data_dir_of
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import ConfigError, NodeError
+from protocol.feed import SourceState
 from protocol.node import InitialCluster
-from protocol.protobuf.rpc_pb2 import MemberListResponse, StatusResponse
+from protocol.protobuf.rpc_pb2 import AuthUserListResponse, MemberListResponse, StatusResponse
 from protocol.timeline import Origin, branched, unpack_lineage
 from protocol.types import ClusterId, Term
 from raft.configuration import founding_configuration
@@ -49,6 +51,7 @@ from storage.source import begin_following
 
 SPARE_BYTES: Final = 512 << 20
 QUOTA_SHARE_MAX: Final = 0.95
+REPEAT_S_MAX: Final = 3600
 TERM_MARGIN: Final = 10_000_000
 """For the source's later elections. Some clients take a lower term than before for that of a stale member."""
 
@@ -89,6 +92,22 @@ def exclusive(node: LocalClient) -> Iterator[None]:
         os.close(descriptor)
 
 
+def equal_text(position: Position) -> str:
+    revision, unix_s = position.equal or (0, 0)
+    return f"revision {revision}, {duration_text(max(time.time() - unix_s, 0))} ago" if revision else "none yet"
+
+
+def ended_text(node: LocalClient, state: SourceState) -> str:
+    """Return the answer to a repeated switch or promotion. Raises `NodeError` if the first can have been a drill."""
+    age_s, report = max(time.time() - Position.of(state).ended_s, 0), node.report()
+    text = f"took over {duration_text(age_s)} ago, and has no later writes of its source"
+    if report and report.problems:
+        raise NodeError(f"this cluster {text}: {report.problems[0]}")
+    if age_s > REPEAT_S_MAX:
+        raise NodeError(f"this cluster {text}; a new copy needs empty directories")
+    return f"It {text}."
+
+
 def obstacles(node: LocalClient) -> Iterator[str]:
     """Yield why the cluster is not fit to take writes, each with its remedy."""
     status = StatusResponse.FromString(node.call("Status"))
@@ -96,6 +115,9 @@ def obstacles(node: LocalClient) -> Iterator[str]:
         yield f"actd reports `{error.strip()}`; see `actdctl doctor`"
     if 0 < status.dbSizeQuota * QUOTA_SHARE_MAX < status.dbSize:
         yield f"the store has {size_text(status.dbSize)}; restart actd's members with a higher --quota-backend-bytes"
+    if (directory := NodeDirectory(node.data_dir.absolute().parent)).unnoted.exists():
+        for user in filter(directory.has_namesake, AuthUserListResponse.FromString(node.call("UserList")).users):
+            yield f"the certificate of a deleted user works for the new {user}; run `actd rotate --grace 0s`"
     for member in MemberListResponse.FromString(node.call("MemberList")).members:
         if not member.name:
             yield f"actd's member at {member.peerURLs[0]} is missing; start it with --initial-cluster-state=existing"
@@ -144,6 +166,23 @@ class Follower:
             if not flags and not host:
                 raise ConfigError("describe the new node: give --host as for `actd init`, or its flags after `--`")
             check_empty(self.data_dir)
+
+    def check_repeated(self, sources: list[str], *, no_run: bool) -> None:
+        """Raise `ConfigError` if the stopped node's data can be that of a rehearsal.
+
+        A unit can start the node by its first command, also when it follows nothing any more.
+        """
+        ended = read_settings(self.data_dir, ENDED_SETTINGS)
+        known, remedy = ended or read_settings(self.data_dir), "a new copy needs an empty directory"
+        if known and not set(sources) & set(known.sources):
+            raise ConfigError(f"{self.data_dir}: is a copy of {known.sources[0]}; {remedy}")
+        if ended and (no_run or self._systemd or sys.stdin.isatty()):
+            raise ConfigError(f"{self.data_dir}: has taken over, and follows nothing any more; {remedy}")
+        typer.echo(
+            f"{self.data_dir} has taken over, and FOLLOWS NOTHING any more; {remedy}."
+            if ended
+            else f"{self.data_dir} has its data and its settings. To change those, repeat this while it runs."
+        )
 
     def flag(self, name: str) -> str:
         """Return the text of one of the node's flags; a new one of `actd init` has none."""

@@ -120,7 +120,7 @@ def check_digest(data: mmap.mmap | memoryview, *, skip: bool) -> memoryview:
     if not has_digest(view):
         raise Corruption(
             "the snapshot has no SHA-256 digest at its end: it is truncated, or was copied from a data directory; "
-            "--skip-hash-check accepts it"
+            "`actd restore --skip-hash-check` accepts it"
         )
     if hashlib.sha256(body).digest() != bytes(view[-DIGEST_BYTES:]):
         raise Corruption("the SHA-256 digest of the snapshot does not match: the file is damaged")

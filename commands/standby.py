@@ -34,6 +34,8 @@ from commands.follower import (
     Yes,
     clear_feeder,
     confirm,
+    ended_text,
+    equal_text,
     exclusive,
     local_node,
     obstacles,
@@ -127,10 +129,11 @@ def _attach(node: LocalClient, settings: FeederSettings, generation: int | None,
         Source(
             settings.url, f"{ENTRY_PREFIX}{span.last.index}", list(settings.identities), position.generation
         ).check_keys()
-    ends = ends_of(feeds.histories, are_drills=True) if generation else position.ends
+    ends = ends_of(feeds.histories + feeds.unreadable, are_drills=True) if generation else position.ends
     for began_ms in dict(set(ends) - set(position.ends)).keys() - {position.generation}:
         typer.echo(f"Generation {began_ms} now counts as a drill: this standby will never have its writes.")
     node.note(is_paused=False, ends=ends, delay_s=position.delay_s if delay_s is None else delay_s)
+    settings = settings.succeeding(known)
     clear_feeder(node.data_dir)
     settings.write(node.data_dir)
     typer.echo("This member has a feeder. `actd standby status` shows how far it is.")
@@ -179,7 +182,7 @@ def start(
             settings,
         )
     else:
-        typer.echo(f"{follower.data_dir} has its data and its settings. To change those, repeat this while it runs.")
+        follower.check_repeated([url], no_run=no_run)
     typer.echo(f"When the node runs: actd standby status {follower.data_dir}")
     return follower.run(no_run=no_run)
 
@@ -195,6 +198,7 @@ def status(data_dir: DataDir = None) -> None:
         typer.echo(f"Standby of cluster {position.cluster:x}, generation {position.generation}{delay}.")
         lag = f"{report.lag_s:.1f} s" if report and report.current_at else "unknown"
         typer.echo(f"It has {_text(state)}. Lag behind the backup: {lag}.")
+        typer.echo(f"Last equal hash: {equal_text(position)}.")
     else:
         typer.echo(f"Promoted: it takes writes, and has revision {state.revision}.")
     problems = [*(report.problems if report else [NO_FEEDER] * state.is_following), *obstacles(node)]
@@ -278,7 +282,7 @@ class Promotion:
                     raise NodeError(f"the backup leads only to {_text(state)}; repeat this command")
                 typer.echo(f"It has {_text(state)}.")
                 highest = max([state.revision, *(each.end.revision for each in histories)])
-                changes = {"ended_s": int(time.time()), "ends": ends_of(histories)}
+                changes = {"ended_s": int(time.time()), "ends": ends_of(histories), "mismatch": ""}
                 feed = feed_after(state, changes, action="end", skip_to=revision_by_clock(highest, position.generation))
             state = node.feed(feed) or node.state()
         return state
@@ -300,6 +304,8 @@ def promote(
         if state.is_following:
             if position.delay_s and not to:
                 raise ConfigError("this standby is behind on purpose; give --to end, --to here, or --to with a time")
+            if position.mismatch and not force:
+                raise NodeError(f"{position.mismatch}; use `actd restore`, or add --force if the backup is lost")
             promotion = Promotion(node, to or END)
             if position.delay_s and to not in (END, READABLE):  # or the mistake could arrive meanwhile
                 state = node.note(is_paused=True)
@@ -314,6 +320,8 @@ def promote(
             ]
             confirm(plan, yes=yes)
             state = promotion.apply(Position.of(state), force=force)
+        else:
+            typer.echo(ended_text(node, state))
     typer.echo(f"The cluster takes writes, and has revision {state.revision}.")
 
 

@@ -60,6 +60,8 @@ class Feed(_Packed):
     """Where the source is after it. The store keeps this for the feeder, and does not read it."""
     action: Literal["continue", "begin", "end", "part"] = "continue"
     """A `part` does not count as a feed. A restore makes those, to stop between two entries."""
+    differs: bool = False
+    """The store is known to differ from its source, so it refuses reads of keys while it follows."""
     entries: list[SourceEntry] = []
     tables: Tables | None = None
     is_timely: bool = False
@@ -74,6 +76,7 @@ class SourceState(_Packed):
     """The response to a feed, and to `ReadKind.SOURCE`."""
 
     is_following: bool = False
+    differs: bool = False
     number: Count = 0
     position: bytes = b""
     revision: int = 0

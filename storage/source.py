@@ -31,6 +31,10 @@ class SourceStore:
     def has_followed(self) -> bool:
         return self._state.number > 0
 
+    @property
+    def differs(self) -> bool:
+        return self._state.differs
+
     def admit(self, feed: Feed, changes: dict[bytes, bytes | None]) -> bool:
         """Record the feed in `changes` and return True, or return False if it was made for another state."""
         if feed.number != self._state.number or self.is_following == (feed.action == "begin"):
@@ -38,7 +42,9 @@ class SourceStore:
         if feed.action == "part":
             return True
         self.is_following = feed.action != "end"
-        self._state = SourceState(is_following=self.is_following, number=feed.number + 1, position=feed.position)
+        self._state = SourceState(
+            is_following=self.is_following, number=feed.number + 1, position=feed.position, differs=feed.differs
+        )
         changes[SOURCE_PREFIX] = self._state.pack()
         return True
 

@@ -1,4 +1,4 @@
-"""Compares HashKV of the cluster with that of etcd, and records the result in the position.
+"""Compares HashKV of the cluster with that of its source, and records the result in the position.
 
 A member of etcd applies no write while it hashes: with 2 GB that can be half a minute. So only a small store is asked
 for a new hash. For a large one, etcd 3.5.5 and later keep those of their last compactions.
@@ -6,13 +6,15 @@ for a new hash. For a large one, etcd 3.5.5 and later keep those of their last c
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
 from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
+from backup.catalog import History
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import HashKVRequest, HashKVResponse, StatusResponse
 
@@ -28,6 +30,27 @@ PAUSE_S: Final = 1.0
 
 def is_small(node: LocalClient) -> bool:
     return StatusResponse.FromString(node.call("Status")).dbSize < SMALL_BYTES
+
+
+def settle(members: Sequence[EtcdMember], difference: Callable[[EtcdMember], str]) -> str:
+    """Return how the cluster differs from most voters, or "" if it equals most: the copy's source can be damaged.
+
+    They are asked in their order. `difference` raises `SourceProblem` if it has no result, and so does this.
+    """
+    voters, found = [each for each in members if not each.is_learner], dict[str, str]()
+    failure = SourceProblem("etcd has no voter")
+    for member in voters:
+        try:
+            found[member.title] = difference(member)
+        except SourceProblem as problem:
+            failure = problem
+        if 2 * list(found.values()).count("") > len(voters):
+            return ""
+    equal, others = [name for name in found if not found[name]], [name for name in found if found[name]]
+    split = f"etcd's {', '.join(equal)} differs from {', '.join(others)}"
+    if 2 * len(others) > len(voters):
+        return found[others[0]] + f" ({split} too, so replace that member first)" * bool(equal)
+    raise SourceProblem(f"{split}; start all members, or replace the wrong one") if equal and others else failure
 
 
 class CompactionHashes:
@@ -49,39 +72,66 @@ class CompactionHashes:
             self._own = HashKVResponse.FromString(self._node.call("HashKV", request))
         elif own is not None and compacted > own.hash_revision:
             self._own = None
-            answer = _ask(self._settings, members, own.hash_revision)
-            if max(answer.get("compact_revision", 0), 0) == max(own.compact_revision, 0):
-                _record(self._node, own.hash_revision, answer.get("hash", 0), f"{own.hash:x}")
+            _record(self._node, own.hash_revision, settle(members, partial(self._difference, own)))
+
+    def _difference(self, own: HashKVResponse, member: EtcdMember) -> str:
+        answer = _ask(self._settings, member, own.hash_revision)
+        if max(answer.get("compact_revision", 0), 0) != max(own.compact_revision, 0):
+            raise SourceProblem(f"etcd's {member.title} has not kept the hash of that compaction")
+        return _difference(own.hash_revision, answer, f"{own.hash:x}")
 
 
-def _ask(settings: FeederSettings, members: Sequence[EtcdMember], revision: int) -> Any:
-    return peers.ask(settings, members, "/members/hashkv", HASH_S_MAX, json.dumps({"revision": revision}))
+def _ask(settings: FeederSettings, member: EtcdMember, revision: int) -> Any:
+    return peers.ask(settings, [member], "/members/hashkv", HASH_S_MAX, json.dumps({"revision": revision}))
 
 
-def _record(node: LocalClient, revision: int, theirs: int, ours: str | None) -> Position:
-    if ours == f"{theirs:x}":
-        return Position.of(node.note(equal=(revision, int(time.time()))))
-    return Position.of(node.note(mismatch=f"at revision {revision} etcd has the hash {theirs:x}, and actd {ours}"))
+def _difference(revision: int, answer: Any, ours: str | None) -> str:
+    theirs = f"{answer.get('hash', 0):x}"
+    return "" if ours == theirs else f"at revision {revision} the source has the hash {theirs}, and this copy {ours}"
+
+
+def _record(node: LocalClient, revision: int, mismatch: str) -> Position:
+    return Position.of(node.note(mismatch=mismatch) if mismatch else node.note(equal=(revision, int(time.time()))))
 
 
 def compare(node: LocalClient, settings: FeederSettings, members: Sequence[EtcdMember]) -> Position:
-    """Return the position with a new `equal` or `mismatch`. It asks the first of `members` that answers.
+    """Return the position with a new `equal` or `mismatch`, as `settle` decides.
 
     Raises:
         NodeError: there is no result.
     """
-    differences = wanted = 0
-    for _ in range(ATTEMPTS_MAX):
-        answer = _ask(settings, members, wanted)
-        revision, theirs = wanted or answer["header"]["revision"], answer.get("hash", 0)
-        ours = _own_hash(node, revision, compacted := max(answer.get("compact_revision", 0), 0))
-        differences += ours is not None
-        if ours == f"{theirs:x}" or differences >= CONFIRMATIONS:
-            return _record(node, revision, theirs, ours)
-        # After `compact 0`, etcd 3.6 answers revision 0 with the hash of that compaction.
-        wanted = revision * (ours is not None and revision != compacted)
-        time.sleep(PAUSE_S)
-    raise SourceProblem("etcd has compacted during each comparison of the hashes; try again")
+    revisions = []
+
+    def difference(member: EtcdMember) -> str:
+        differences = wanted = 0
+        for _ in range(ATTEMPTS_MAX):
+            answer = _ask(settings, member, wanted)
+            revision = wanted or answer["header"]["revision"]
+            ours = _own_hash(node, revision, compacted := max(answer.get("compact_revision", 0), 0))
+            differences += ours is not None
+            if not (found := _difference(revision, answer, ours)) or differences >= CONFIRMATIONS:
+                revisions.append(revision)
+                return found
+            # After `compact 0`, etcd 3.6 answers revision 0 with the hash of that compaction.
+            wanted = revision * (ours is not None and revision != compacted)
+            time.sleep(PAUSE_S)
+        raise SourceProblem("etcd has compacted during each comparison of the hashes; try again")
+
+    mismatch = settle(members, difference)
+    return _record(node, min(revisions), mismatch)
+
+
+def compare_with_copy(node: LocalClient, history: History, *, after: int = 0) -> None:
+    """Compare a standby with its source's newest full copy `after` a revision, unless a compaction has come between."""
+    state = node.state()
+    passed = [each for each in history.copies if each.point.index <= Position.of(state).index]
+    for copy in [each for each in passed[-1:] if each.point.revision > after]:
+        revision, (compacted, theirs) = copy.point.revision, history.manifests[copy].keys_hash or (-1, 0)
+        is_comparable = compacted == state.compacted and (
+            revision == state.revision or compacted < revision < state.revision
+        )
+        if is_comparable and (ours := _own_hash(node, revision, compacted)):
+            _record(node, revision, _difference(revision, {"hash": theirs}, ours))
 
 
 def _own_hash(node: LocalClient, revision: int, compacted: int) -> str | None:

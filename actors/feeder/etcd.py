@@ -4,7 +4,7 @@ After an outage etcd no longer has the missed entries, and sends a snapshot. Tha
 has compacted them, so each becomes a txn, and watchers of the copy miss nothing.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
 from typing import Final
 
@@ -15,7 +15,8 @@ from actors.feeder.position import FEED_BYTES, FEED_COMMANDS, EtcdMember, Positi
 from protocol.commands import COMMAND_BYTES_MAX, Command, CommandKind
 from protocol.feed import Feed, SourceEntry, SourceState, Tables
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.protobuf.etcd_log_pb2 import LogEntry
+from protocol.protobuf.auth_pb2 import Role
+from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, RequestHeader
 from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.bbolt import BoltFile
@@ -26,7 +27,7 @@ TIMELY_S: Final = 1.0
 """The most by which the time of a revision is later than in etcd."""
 FENCE_STANDS: Final = "etcd refuses writes behind the fence of a switch; finish `actd migrate switch`, or --undo it"
 BLIND_S_MAX: Final = 8.0
-"""Nobody lifts the fence, writes and stops etcd so fast. A connection to a machine that is off lasts 5 s."""
+"""For an election while etcd stops. A connection to a machine that is off lasts 5 s."""
 
 
 def is_fenced(state: SourceState) -> bool:
@@ -41,7 +42,8 @@ class EtcdFeeds:
         self._learner, self._rules, self._open_file = learner, rules, open_file
         self.current_at = float("-inf")
         """The cluster has all that etcd had committed by then."""
-        self._watched_at = float("-inf")
+        self._watched_at = self._cut_off_at = self._lifted_at = float("-inf")
+        self._stopped: list[EtcdMember] = []
         self._missed: tuple[int, int, Iterator[SourceEntry]] | None = None
         """The index of a snapshot, a revision, and that snapshot's revisions after it."""
 
@@ -89,15 +91,16 @@ class EtcdFeeds:
 
     def _catch_up(self, state: SourceState, index: int) -> Feed:
         file = self._open_file(snapshot_file(index))
+        is_compacted = compacted_in(file) > state.revision
         if state.alarms or Position.of(state).partial != index:
             # Alarms would refuse the revisions, and a user that was deleted meanwhile must not see them.
             lifting = [_alarm(rpc.AlarmRequest.DEACTIVATE, *each) for each in state.alarms]
-            entries, users = (
-                [SourceEntry(index=index, commands=lifting)],
-                _tables(file).model_copy(update={"leases": None}),
+            users = _tables(file).model_copy(update={"leases": None})
+            entries = [SourceEntry(index=index, commands=lifting)]
+            return feed_after(
+                state, {"partial": index}, entries=entries, tables=_for_root(users) if is_compacted else users
             )
-            return feed_after(state, {"partial": index}, entries=entries, tables=users)
-        if compacted_in(file) > state.revision:
+        if is_compacted:
             raise SourceProblem(f"etcd has compacted revisions while the feeder was away; {COPY_ANEW}")
         known, self._missed = self._missed, None
         missed = known[2] if known and known[:2] == (index, state.revision) else _revisions(file, index, state.revision)
@@ -110,15 +113,30 @@ class EtcdFeeds:
         last = SourceEntry(index=index, commands=[as_node(CommandKind.COMPACT, compaction), *raising])
         return feed_after(state, {"index": index, "partial": 0}, entries=[last], tables=_tables(file))
 
-    def has_seen_end(self, state: SourceState, stopped: Collection[EtcdMember], now: float) -> bool:
-        """Return `FeederReport.has_seen_end`. Call it often while the fence stands, with the members found `stopped`.
+    def lift_late_fence(self, state: SourceState, now: float) -> None:
+        """Call it often with a new state while the fence stands. A member that has hung can raise it after an undo."""
+        position = Position.of(state)
+        if state.is_following and position.is_undone and self._lifted_at + TIMELY_S < now < self.current_at + TIMELY_S:
+            alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=position.learner, alarm=rpc.CORRUPT)
+            request = LoggedRequest(header=RequestHeader(), id=position.learner, alarm=alarm.SerializeToString())
+            self._learner.propose(request.SerializeToString())
+            self._lifted_at = now
+
+    def has_seen_end(self, state: SourceState, runs: Mapping[EtcdMember, bool | None], now: float) -> bool:
+        """Return `FeederReport.has_seen_end`. Call it often while the fence stands; None is for a silent member.
 
         Somebody can lift the fence or change roles at any time, so the fence in the cluster's state is not enough.
         """
         learner, position = self._learner, Position.of(state)
-        voters = [each for each in position.others if not each.is_learner]
+        voters = [runs[each] for each in position.others if not each.is_learner]
         self._watched_at = max([self._watched_at, self.current_at, *(at for at, _ in learner.readings)])
-        if 2 * sum(each in stopped for each in voters) < len(voters) or now - self._watched_at > BLIND_S_MAX:
+        if any(runs.get(each) for each in self._stopped):  # it can have been restored, and then sends nothing
+            self._cut_off_at = now
+        self._stopped = [each for each in runs if runs[each] is False or (runs[each] is None and each in self._stopped)]
+        if 2 * voters.count(False) < len(voters):
+            self._cut_off_at = now if None in voters else self._cut_off_at
+            return False
+        if self._watched_at < max(self._cut_off_at, now - BLIND_S_MAX):
             return False
         self._watched_at = now
         has_all = position.index >= learner.first and all(index <= learner.last for _, index in learner.readings)
@@ -186,6 +204,12 @@ def _tables(file: BoltFile) -> Tables:
         is_auth_enabled=is_enabled,
         auth_revision=revision,
     )
+
+
+def _for_root(tables: Tables) -> Tables | None:
+    """For a copy that stays behind: it has keys that etcd shows to nobody any more, so no grant is meant for them."""
+    roles = {name: Role(name=name.encode()).SerializeToString() for name in tables.roles}
+    return tables.model_copy(update={"roles": roles}) if tables.is_auth_enabled else None
 
 
 def _alarm(action: rpc.AlarmRequest.AlarmAction.ValueType, kind: int, member: int) -> Command:

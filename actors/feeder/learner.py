@@ -17,6 +17,7 @@ from storage.wal.writer import Wal, WalOwner
 
 APPEND, APPEND_REPLY, SNAPSHOT, HEARTBEAT, HEARTBEAT_REPLY, READ_INDEX, READ_INDEX_REPLY = 3, 4, 7, 8, 9, 15, 16
 """etcd's numbers for the kinds of messages."""
+PROPOSAL: Final = 2
 ASK_INTERVAL_S: Final = 0.2
 """Between two questions for etcd's commit index. Heartbeats do not tell a learner how far it is behind."""
 QUESTIONS_MAX: Final = 1000
@@ -151,6 +152,13 @@ class Learner:
             self.confirmed = max(self.confirmed, message.index)
             if message.index >= commit:
                 self.readings.append((asked_at, message.index))
+
+    def propose(self, data: bytes) -> None:
+        """Ask the leader to append a request. That can be lost."""
+        if self.leader and not self.problem:
+            self._replies.append(
+                PeerMessage(type=PROPOSAL, to=self.leader, sender=self.member, entries=[LogEntry(data=data)])
+            )
 
     def _reply(self, kind: int, **fields: object) -> None:
         self._replies.append(PeerMessage(type=kind, to=self.leader, sender=self.member, term=self.term, **fields))  # type: ignore[arg-type]

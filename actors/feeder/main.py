@@ -16,11 +16,11 @@ import structlog
 
 from actors.feeder import peers
 from actors.feeder.client import LocalClient, NodeUnreachable
-from actors.feeder.comparison import CompactionHashes, compare, is_small
+from actors.feeder.comparison import CompactionHashes, compare, compare_with_copy, is_small
 from actors.feeder.etcd import FENCE_STANDS, TIMELY_S, EtcdFeeds, is_fenced
-from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW, Learner
+from actors.feeder.learner import ASK_INTERVAL_S, ATTACH_AGAIN, COPY_ANEW, Learner
 from actors.feeder.position import Position, SourceProblem, feed_after
-from actors.feeder.settings import FeederSettings, read_settings
+from actors.feeder.settings import ENDED_SETTINGS, FeederSettings, read_settings
 from actors.feeder.standby import BackupFeeds, ends_of
 from actors.feeder.transport import EtcdTransport, listen
 from actors.runtime.process import LOCKED_DIR, ProcessContext
@@ -49,8 +49,8 @@ COMPARISON_SHARE: Final = 50
 AFTER_END_S: Final = 7 * 86_400
 AFTER_END_INTERVAL_S: Final = 5.0
 SOURCE_IS_BACK: Final = (
-    "the former source's backup has grown since the promotion, so clients can see two stores; stop that cluster, and "
-    f"then delete {FEEDER_SETTINGS} in this member's data directory"
+    "the former source's backup has grown since the promotion, so clients can see two stores; if this was a drill, "
+    f"make the standby again with empty directories. Otherwise stop that cluster, and delete {FEEDER_SETTINGS} here"
 )
 
 
@@ -206,12 +206,18 @@ class EtcdFeeder(Feeder):
                     peers.members_of(self.settings, [member])
                     raise NodeError(f"etcd's member {member.title} runs again, with old data; stop and disable it")
             return 0
-        # While a stream is open, the last entries can be unread.
-        silent = [each for each in members if each.id not in self._transport.dialled]
-        found, gone = peers.running(silent).items(), Position.of(state).gone
-        stopped = [each for each, runs in found if runs is False or (runs is None and each.title in gone)]
+        if Position.of(state).is_undone and is_fenced(fresh := self.node.state()):
+            with self._transport.lock:
+                self._feeds.lift_late_fence(fresh, time.monotonic())
+        # While a stream is open, the last entries can be unread. But its link can have failed.
+        streams, gone = self._transport.streams.copy(), Position.of(state).gone
+        is_late = time.monotonic() > self.current_at + 2 * ASK_INTERVAL_S
+        runs = dict.fromkeys(members, True) | peers.running([at for at in members if is_late or at.id not in streams])
+        for each in members:
+            if runs[each] is not None or each.title in gone:
+                runs[each] = runs[each] or each.id in streams
         with self._transport.lock:
-            self.has_seen_end = self._feeds.has_seen_end(state, stopped, time.monotonic()) and silent == members
+            self.has_seen_end = self._feeds.has_seen_end(state, runs, time.monotonic()) and not streams
         return TURN_S
 
     def problems(self) -> Iterator[str]:
@@ -223,17 +229,18 @@ class EtcdFeeder(Feeder):
         if transport.has_members and own and not own[0].is_learner:
             yield (
                 "somebody has promoted the feeder, so etcd counts on a vote that it never gives; restart no member, "
-                f"run `etcdctl member remove {learner.member:x}` while this node runs, and then {ATTACH_AGAIN}"
+                f"run `etcdctl member remove {learner.member:x}` while this node runs, and then {ATTACH_AGAIN}. If "
+                "etcd has lost its leader by that, start its newest member with --force-new-cluster"
             )
         if self.state is not None and (mismatch := Position.of(self.state).mismatch):
             yield f"{mismatch}; {COPY_ANEW}"
-        if self.current_at > self._unfenced_at + SILENT_S:  # a leader that has hung can raise it after an undo
+        if self.current_at > self._unfenced_at + SILENT_S:
             yield FENCE_STANDS
         if learner.problem:
             yield learner.problem
         elif learner.is_full:
             yield "the feeder takes no more entries; make room on its disk, and see `actdctl doctor`"
-        elif transport.has_members and not own and learner.leader not in transport.dialled:
+        elif transport.has_members and not own and learner.leader not in transport.streams:
             yield f"etcd has removed the feeder; {ATTACH_AGAIN}"
         elif self.lag_s > SILENT_S and not learner.readings and not self.has_seen_end:
             reason = transport.failure or f"it does not connect to {self.settings.learner_url}"
@@ -249,6 +256,12 @@ class BackupFeeder(Feeder):
         self._found: list[str] = []
         self._opened_at = time.monotonic()
         self.spawn(self._feed)
+        self.spawn(self._compare)
+
+    def _compare(self) -> float:
+        if self.state and self.state.is_following and not (position := Position.of(self.state)).mismatch:
+            compare_with_copy(self.node, self._feeds.history, after=(position.equal or (0, 0))[0])
+        return LISTING_S
 
     def _feed(self) -> float:
         if self._found and time.monotonic() > self._opened_at + REOPEN_S:
@@ -308,8 +321,9 @@ def run(context: ProcessContext) -> int:
         if feeder.is_needless:
             (LOCKED_DIR / FEEDER_SETTINGS).unlink()
             shutil.rmtree(LOCKED_DIR / FEEDER_DIR, ignore_errors=True)
-            if feeder.state and Position.of(feeder.state).ended_s:  # a unit can start the node by its first command
-                (LOCKED_DIR / FEEDER_DIR).mkdir(mode=0o700, exist_ok=True)
+        if feeder.state and Position.of(feeder.state).ended_s and not (LOCKED_DIR / ENDED_SETTINGS).exists():
+            (LOCKED_DIR / FEEDER_DIR).mkdir(mode=0o700, exist_ok=True)
+            settings.write(LOCKED_DIR, ENDED_SETTINGS)
         context.supervisor_link.progress.turned()
         time.sleep(REFRESH_S)
     return 0

@@ -111,6 +111,8 @@ def is_open(url: str) -> bool | None:
         address = parse_url(url)
         socket.create_connection((address.host, address.port), PROBE_S, all_errors=True).close()
     except ExceptionGroup as errors:
+        if errors.subgroup(ConnectionResetError):  # it is being closed
+            return True
         return False if errors.subgroup(ConnectionRefusedError) and not errors.subgroup(TimeoutError) else None
     except (OSError, ValueError):
         return None

@@ -50,9 +50,13 @@ class Position(Document):
     """etcd was once restored with --bump-revision. Its hashes cover a record of that, so only pairs can be compared."""
     equal: tuple[int, int] | None = None
     """The revision and the Unix time of the last equal hash."""
+    compared: int = 0
+    """The revision of a fence up to which a switch has compared everything."""
     mismatch: str = ""
     gone: tuple[str, ...] = ()
     """The members whose silence the operator takes for their end."""
+    is_undone: bool = False
+    """The last switch was taken back, so no fence is wanted."""
     is_going_back: bool = False
 
     generation: int = 0
@@ -82,4 +86,5 @@ class Position(Document):
 
 def feed_after(state: SourceState, changes: dict[str, Any], **fields: Any) -> Feed:
     """Return the feed that follows `state`, with these `changes` of the position and these `fields` of its own."""
-    return Feed(number=state.number, position=Position.of(state).model_copy(update=changes).pack(), **fields)
+    position = Position.of(state).model_copy(update=changes)
+    return Feed(number=state.number, position=position.pack(), differs=bool(position.mismatch), **fields)

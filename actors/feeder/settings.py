@@ -1,12 +1,16 @@
 """How a feeder reaches its source. The supervisor runs a feeder while its data directory has this file."""
 
 from pathlib import Path
+from typing import Final, Self
 
 from actors.feeder.position import EtcdMember
-from actors.supervisor.data_dir import FEEDER_SETTINGS
+from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS
 from protocol.documents.rpc import Document
 from protocol.errors import ConfigError
 from protocol.files import replace_file
+
+ENDED_SETTINGS: Final = f"{FEEDER_DIR}/ended.json"
+"""A copy that is made at the switch or the promotion, and outlasts the feeder."""
 
 
 class TlsFiles(Document):
@@ -34,13 +38,23 @@ class FeederSettings(Document):
     url: str = ""
     identities: tuple[Path, ...] = ()
 
-    def write(self, data_dir: Path) -> None:
-        replace_file(data_dir / FEEDER_SETTINGS, self.model_dump_json(indent=2, exclude_defaults=True).encode(), 0o600)
+    earlier: tuple[str, ...] = ()
+    """The `sources` of this member's earlier feeders: a unit can still have the first command."""
+
+    @property
+    def sources(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys([*(self.endpoints or [self.url]), *self.earlier]))
+
+    def succeeding(self, known: "FeederSettings | None") -> Self:
+        return self.model_copy(update={"earlier": known.sources if known else ()})
+
+    def write(self, data_dir: Path, name: str = FEEDER_SETTINGS) -> None:
+        replace_file(data_dir / name, self.model_dump_json(indent=2, exclude_defaults=True).encode(), 0o600)
 
 
-def read_settings(data_dir: Path) -> FeederSettings | None:
+def read_settings(data_dir: Path, name: str = FEEDER_SETTINGS) -> FeederSettings | None:
     """Return None if this member has no feeder. Raises `ConfigError` for a damaged file."""
-    file = data_dir / FEEDER_SETTINGS
+    file = data_dir / name
     try:
         return FeederSettings.model_validate_json(file.read_bytes())
     except FileNotFoundError:

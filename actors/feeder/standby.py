@@ -16,7 +16,7 @@ from backup.names import Generation, LogFile, Point
 from protocol.caller import decode_with_identity
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind, check_checksums, decode_upkeep, has_doubtful_time, time_of
-from protocol.errors import Corruption
+from protocol.errors import Corruption, NodeError
 from protocol.feed import Feed, SourceEntry, SourceState
 from protocol.types import COUNT_MAX
 from protocol.versions import NEWEST, cluster_version_of, require_readable
@@ -36,6 +36,9 @@ class BackupFeeds:
         self.history = History(Generation(0, 0), [])
         self.histories: list[History] = []
         """All generations that have data, also of other ids: a restore can give the source a new one."""
+        self.unreadable: list[History] = []
+        """Those that can have had later writes."""
+        self._has_newer = False
         self.held_ms = 0
         """The time of the entry for which the last `make` has been too early, if any."""
         self._stored_ms = 0
@@ -50,6 +53,8 @@ class BackupFeeds:
         catalog, own = self._archive.catalog(is_for_node=True), Generation(position.cluster, position.generation)
         self.history = catalog.histories.get(own) or History(own, [])
         self.histories = catalog.with_data()
+        self.unreadable = [*catalog.lost_after(self.history), *catalog.unread_beside(self.history)]
+        self._has_newer = catalog.has_newer
         if self._part is not None and self._part[3] not in self.history.stored_ms:  # merged, or rolled back
             self._part, self._parts = None, deque()
 
@@ -76,6 +81,8 @@ class BackupFeeds:
     def problems(self, state: SourceState) -> Iterator[str]:
         """Yield why the standby will not get all that the source has, as of the last `look`."""
         position, history = Position.of(state), self.history
+        if position.mismatch:
+            yield f"{position.mismatch}; {COPY_ANEW}"
         if history.end.index < position.index:
             yield f"the backup no longer has entry {position.index} of generation {position.generation}; check its URL"
         elif self._has_parted(position):
@@ -88,7 +95,10 @@ class BackupFeeds:
         except ArchiveError:
             yield "not all members of the source are known to write to this backup; see `actd backup list`"
         known = dict(position.ends) | {position.generation: COUNT_MAX}
-        for began_ms in [each for each, end in ends_of(self.histories) if end > known.get(each, 0)]:
+        ends = dict(ends_of(self.histories) + ends_of(self.unreadable, are_drills=True))
+        if self._has_newer:
+            yield "a newer release of actd writes to the backup; upgrade the standby"
+        for began_ms in [each for each, end in ends.items() if end > known.get(each, 0)]:
             yield (
                 f"the backup has writes in generation {began_ms}, where its cluster may go on; {COPY_ANEW}. If that "
                 f"is a drill, repeat `actd standby URL` with --generation {position.generation}"
@@ -121,7 +131,12 @@ class BackupFeeds:
                 )
             if self.held_ms or (fed and (size + len(entry.data) > FEED_BYTES or commands >= FEED_COMMANDS)):
                 break
-            fed.append(_translated(entry))
+            try:
+                fed.append(_translated(entry))
+            except NodeError:
+                if not fed:
+                    raise
+                break
             size, commands, unix_ms = size + len(entry.data), commands + len(fed[-1].commands), made_ms or unix_ms
         if not fed:
             return None

@@ -82,7 +82,9 @@ class EtcdTransport:
         self.version: dict[str, str] = {}
         self.outboxes: dict[int, queue.SimpleQueue[bytes]] = {}
         """For each member that has dialled its stream."""
-        self.dialled: set[int] = set()
+        self._dialled: set[int] = set()
+        self.streams: set[int] = set()
+        """The members whose stream is being read."""
         self.failure = ""
         """The last one of a connection."""
         self.crash: Exception | None = None
@@ -144,8 +146,8 @@ class EtcdTransport:
     def _dial(self) -> None:
         """Dial only those who have dialled here. The copy of a directory would take the stream from its original."""
         for member in self.members:
-            if member.id in self.outboxes and member.id not in self.dialled:
-                self.dialled.add(member.id)
+            if member.id in self.outboxes and member.id not in self._dialled:
+                self._dialled.add(member.id)
                 self._spawn(self._read_stream, member)
 
     def _read_stream(self, member: EtcdMember) -> None:
@@ -155,6 +157,7 @@ class EtcdTransport:
         for url in member.peer_urls:
             try:
                 with peers.opened(self.settings, url, f"/raft/stream/message/{own}", headers) as stream:
+                    self.streams.add(member.id)
                     while not self.is_closed and 0 < (size := int.from_bytes(stream.read(8))) <= MESSAGE_BYTES_MAX:
                         data = stream.read(size)
                         if len(data) == size and (message := PeerMessage.FromString(data)).type != SNAPSHOT:
@@ -162,7 +165,9 @@ class EtcdTransport:
                 break
             except (SourceProblem, DecodeError) as problem:
                 self.failure = str(problem)
-        self.dialled.remove(member.id)
+            finally:
+                self.streams.discard(member.id)
+        self._dialled.remove(member.id)
 
     def _accept(self, listener: socket.socket) -> None:
         self._places.acquire()

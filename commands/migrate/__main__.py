@@ -27,10 +27,10 @@ from actors.feeder.learner import COPY_ANEW
 from actors.feeder.position import EtcdMember, Position
 from actors.feeder.settings import FeederSettings, TlsFiles, read_settings
 from commands.command import Command
-from commands.follower import Flags, Follower, Host, NoRun, Yes, confirm, exclusive, local_node
+from commands.follower import Flags, Follower, Host, NoRun, Yes, confirm, ended_text, equal_text, exclusive, local_node
 from commands.init import BackupRecipients, BackupUrl
 from commands.local_node import DataDir, member_directory
-from commands.migrate.back import go_back, stay
+from commands.migrate.back import WHICH_IS_NEWER, go_back, stay
 from commands.migrate.etcd import Etcd
 from commands.migrate.start import LEARNER_PORT, Start, following_position
 from commands.migrate.switch import POLL_S, SWITCHED, UNDO, Switch, blockers
@@ -130,6 +130,8 @@ def start(
         first = Start(_etcd(settings, endpoints, user, cacert, cert, key))
         confirm(first.plan(follower.data_dir, is_new=True), yes=yes)
         first.copy(follower.prepare(backup_url, backup_recipients, "all"))  # etcd's clients may need it
+    else:
+        follower.check_repeated(split(endpoints), no_run=no_run)
     typer.echo(f"When the node runs: actd migrate status {follower.data_dir}")
     return follower.run(no_run=no_run)
 
@@ -146,19 +148,21 @@ def status(data_dir: DataDir = None) -> None:
     if not state.is_following and position.learner:
         typer.echo(f"Switched: actd takes writes, and has revision {state.revision}.")
         found, command = list(report.problems if report else ()), f"none; to return, actd migrate back{place} --to DIR"
+        own = {url for each in MemberListResponse.FromString(node.call("MemberList")).members for url in each.peerURLs}
+        others = peers.running([each for each in position.others if report is None and own.isdisjoint(each.peer_urls)])
+        found += [f"something runs at etcd's {at.peer_urls[0]}; {WHICH_IS_NEWER}" for at in others if others[at]]
     else:
         names = ", ".join(sorted(each.title for each in following_position(state).others))
         typer.echo(f"Following etcd's cluster {position.cluster:x} ({names}) as its learner {position.learner:x}.")
         lag = f"{report.lag_s:.1f} s" if report and report.current_at else "unknown"
         typer.echo(f"Revision {state.revision}, etcd's entry {position.index}, lag {lag}.")
-        revision, unix_s = position.equal or (0, 0)
-        equal = f"revision {revision}, {duration_text(max(time.time() - unix_s, 0))} ago" if revision else "none yet"
+        equal = equal_text(position)
         equal += "" if is_small(node) else " (a large store has only those of compactions; the switch compares pairs)"
         equal = "none, after etcd's --bump-revision (the switch compares pairs)" if position.is_bumped else equal
         typer.echo(f"Last equal hash: {equal}.")
         found, command = list(blockers(node, state)), f"actd migrate switch{place}"
         if is_fenced(state):
-            found = [f"a switch is unfinished, and neither side takes writes; repeat `{command}`, or run {UNDO}"]
+            found.insert(0, f"a switch is unfinished, and has stopped etcd's writes; repeat `{command}`, or run {UNDO}")
     for problem in found:
         typer.echo(f"Problem: {problem}.")
     if found:
@@ -186,7 +190,7 @@ def switch(
     with exclusive(node := local_node(data_dir)):
         state = node.state()
         if not state.is_following and Position.of(state).learner and not undo:
-            return typer.echo("actd takes writes.")
+            return typer.echo(f"actd takes writes. {ended_text(node, state)}")
         position = following_position(state)
         for name in set(gone or ()) - {each.title for each in position.others}:
             raise ConfigError(f"--gone {name}: etcd has no such member; see `actd migrate status`")
@@ -199,13 +203,18 @@ def switch(
             return steps.undo()
         if needs_fence := steps.needs_fence(state):
             etcd.check_is_other(node)
+            if position.learner not in [each.id for each in etcd.members()] and not list(blockers(node, state)):
+                raise ConfigError("this etcd does not have the feeder; give --endpoints of the one that actd follows")
             steps.check(state, gone or ())
+        elif stop and not force:
+            etcd.check_is_same(position.others)
+        off = [at.title for at, runs in peers.running(position.others).items() if not runs and at.title in (gone or ())]
         confirm(_switch_plan(node, position, stop or []), yes=yes)
         _clean_up_on_signals()
         if needs_fence:
             steps.fence(state)
-        is_awaited = partial(steps.not_stopped, position.others, gone or ())
-        return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, force=force)
+        is_awaited = partial(steps.not_stopped, position.others, off)
+        return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, off=off, force=force)
 
 
 def _check_feeder_is_here(node: LocalClient, members: Iterable[EtcdMember], learner: int) -> None:
@@ -226,20 +235,21 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
     voters = [each for each in MemberListResponse.FromString(node.call("MemberList")).members if not each.isLearner]
     theirs, urls = len(position.others), ", ".join(url for each in voters for url in each.clientURLs)
     return [
-        "Switch from etcd to actd:",
+        f"Switch from etcd at {', '.join(each.peer_urls[0] for each in position.others)} to actd:",
         "etcd gets the alarm CORRUPT, so its writes fail from then on, and no lease expires.",
         "Under any alarm, etcd 3.4 and 3.5 let every client change users. actd takes only the changes of root.",
         *([f"Run: {each}" for each in stop] or ["You stop every member of etcd. With --stop, the pause is shorter."]),
-        "If the address of a member ends with it, as in a container, name it with --gone now.",
+        "If the address of a member ends with it, as in a container, name it with --gone now, and use --stop.",
         "While etcd runs, Ctrl-C takes the switch back.",
         "Killing etcd loses nothing, and with open watches is about 10 s faster than a graceful stop.",
         f"When none of them runs, actd takes writes at {urls}, and at its --inherited-client-urls.",
+        *["If etcd has --enable-v2: the keys of API v2 are LOST."] * (position.version < "3.6"),
         *[f"Note that actd has fewer voters ({len(voters)}) than etcd ({theirs})."] * (len(voters) < theirs),
     ]
 
 
-def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object]) -> None:
-    """Only etcd's ports show whether they have worked: such a command can fail or hang because its etcd is gone."""
+def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object]) -> bool:
+    """Return whether all have succeeded. One can also fail or hang because its etcd is gone."""
     processes = [subprocess.Popen(each, shell=True) for each in commands]  # noqa: S602 - the operator's own
     until = time.monotonic() + wait_s
     try:
@@ -258,6 +268,7 @@ def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object
                     each.kill()
             _say(f"`{process.args!s}` was killed. What it has begun elsewhere can still stop etcd.")
         raise
+    return {each.returncode for each in processes} == {0}
 
 
 @app.command()

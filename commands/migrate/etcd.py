@@ -1,10 +1,10 @@
 """The running etcd, as the commands reach it: through its client API as root, and at its peer ports."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
-from itertools import zip_longest
+from functools import cached_property, partial
+from itertools import islice, zip_longest
 from typing import Any, Final
 
 import typer
@@ -15,19 +15,21 @@ from actd.endpoints import parse_endpoint
 from actd.range_stream import PAGE_BYTES, PAGE_KEYS_MAX
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
-from actors.feeder.comparison import compare, is_small
+from actors.feeder.comparison import compare, is_small, settle
 from actors.feeder.learner import COPY_ANEW
-from actors.feeder.position import EtcdMember, Position
+from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
 from protocol.caller import ROOT
 from protocol.errors import ClientError, ConfigError, ErrorCode, NodeError
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.protobuf.mvcc_pb2 import KeyValue
 
 CALL_S: Final = 10.0
 SETTLING_S: Final = 15.0
 """etcd changes no member within 5 s after a connection between two of them was made."""
 RETRY_S: Final = 0.5
 PROGRESS_S: Final = 5.0
+READS_PER_TXN: Final = 32
 
 
 class Etcd:
@@ -36,6 +38,8 @@ class Etcd:
     def __init__(self, settings: FeederSettings, user: str) -> None:
         """`user` is `NAME:PASSWORD`; without it, etcdctl's variables count."""
         self.settings, self._user = settings, user
+        self._compared = 0
+        """Later changes than this revision are still to be compared."""
 
     @cached_property
     def client(self) -> actd.Client:
@@ -59,6 +63,17 @@ class Etcd:
         own = {each.ID for each in rpc.MemberListResponse.FromString(node.call("MemberList")).members}
         if self.client.status().member_id in own:
             raise ConfigError("these endpoints lead to actd; give those of etcd with --endpoints")
+
+    def check_is_same(self, members: Sequence[EtcdMember]) -> None:
+        """Raise `NodeError` unless all that runs at these addresses is of the followed cluster."""
+        for member in [each for each, runs in peers.running(members).items() if runs]:
+            try:
+                if self.settings.learner not in [each.id for each in peers.members_of(self.settings, [member])]:
+                    raise SourceProblem("it does not know the feeder")
+            except SourceProblem as problem:
+                raise NodeError(
+                    f"etcd's {member.title} can be a restored one with later writes ({problem}); if so, {COPY_ANEW}"
+                ) from None
 
     def fences(self) -> list[int]:
         """Return the members that have the alarm CORRUPT."""
@@ -93,15 +108,59 @@ class Etcd:
 
     def compare(self, node: LocalClient, position: Position) -> None:
         """Compare the hashes or the pairs, and then users and roles. Raise `NodeError` if they differ."""
+        self._compared = node.state().revision
         if is_small(node) and not position.is_bumped:
             position = compare(node, self.settings, position.others)
-        elif mismatch := self._compare_pairs(node):
+        elif mismatch := self._settle(position, partial(self._compare_pairs, node)):
             position = Position.of(node.note(mismatch=mismatch))
         if position.mismatch:
             raise NodeError(f"there is no switch: {position.mismatch}; {COPY_ANEW}")
-        self.compare_users(node)
+        if differs := self._settle(position, partial(self.compare_users, node)):
+            raise NodeError(f"{differs}; if that lasts, check it, and make it anew")
 
-    def _compare_pairs(self, node: LocalClient) -> str:
+    def compare_changes(self, node: LocalClient) -> None:
+        """Raise `NodeError` unless the changes since `compare` are equal: a retry can even out the revisions."""
+        state = node.state()
+        self._compared = self._compared or Position.of(state).compared
+        try:
+            if self._compared < state.revision:
+                if mismatch := _first_difference(node, self._changes(self._compared, state.revision)):
+                    node.note(mismatch=mismatch)
+                    raise NodeError(f"there is no switch: {mismatch}; {COPY_ANEW}")
+                self._compared = state.revision
+        except (ClientError, actd.WatchCompacted) as error:
+            if not is_small(node):
+                raise NodeError(f"the last changes cannot be compared ({error}); try again, or compact less") from error
+            self.compare(node, Position.of(state))
+
+    def _changes(self, after: int, last: int) -> Iterator[actd.KeyValue]:
+        """Yield the outcome for each key and revision: one txn can change a key twice."""
+        pairs: dict[bytes, actd.KeyValue] = {}
+        with self.client.watch_prefix("", start_revision=after + 1) as watch:
+            while (event := watch.next(CALL_S * (after < last))) and event.pair.mod_revision <= last:
+                if event.pair.mod_revision > after:
+                    yield from pairs.values()
+                    after, pairs = event.pair.mod_revision, {}
+                pairs[event.key] = event.pair
+        yield from pairs.values()
+        if after < last:
+            raise NodeError(f"etcd does not send its changes after revision {after}; try again")
+
+    def _settle(self, position: Position, difference: Callable[[actd.Client], str]) -> str:
+        def ask(member: EtcdMember) -> str:
+            reason = "no endpoint leads to it"
+            for url in dict.fromkeys([*member.client_urls, *self.client.endpoints]):
+                try:
+                    with self.client.at(url) as client:
+                        if peers.is_open(url) and client.status().member_id == member.id:
+                            return difference(client)
+                except actd.ActdError as error:
+                    reason = str(error)
+            raise SourceProblem(f"etcd's {member.title} was not compared ({reason}); give --endpoints of most members")
+
+        return settle(position.others, ask)
+
+    def _compare_pairs(self, node: LocalClient, client: actd.Client) -> str:
         """Return the first difference, if any. Pages stop no write of etcd, and after a compaction it goes on."""
         start, limit, shown_at = b"\0", 1, time.monotonic()
         while True:
@@ -111,7 +170,7 @@ class Etcd:
                 ours = rpc.RangeResponse.FromString(node.call("Range", request.SerializeToString()))
                 end = ours.kvs[-1].key + b"\0" if ours.more else b"\0"  # etcd counts all keys up to there
                 call = calls.range_(start, end, revision=revision, limit=limit + 1)
-                theirs: Any = self.client.submit(call._replace(read=rpc.RangeResponse.FromString)).result()  # type: ignore[arg-type]
+                theirs: Any = client.submit(call._replace(read=rpc.RangeResponse.FromString)).result()  # type: ignore[arg-type]
             except (ClientError, actd.Compacted) as error:
                 time.sleep(RETRY_S)
                 if error.code != ErrorCode.COMPACTED or node.state().revision == revision:
@@ -126,9 +185,12 @@ class Etcd:
             if time.monotonic() > shown_at + PROGRESS_S:
                 shown_at = time.monotonic()
                 typer.echo(f"{ours.count:,} keys are left...", err=True)
+                if not is_small(node):
+                    self.compare_changes(node)  # before they are compacted
 
-    def compare_users(self, node: LocalClient) -> None:
-        auth = self.client.auth
+    def compare_users(self, node: LocalClient, client: actd.Client | None = None) -> str:
+        """Return the first difference, if any."""
+        auth = (client or self.client).auth
         theirs: dict[str, object] = {f"user {name}": sorted(auth.user_roles(name)) for name in auth.users()}
         ours: dict[str, object] = {}
         for name in rpc.AuthUserListResponse.FromString(node.call("UserList")).users:
@@ -142,7 +204,28 @@ class Etcd:
             ours[f"role {name}"] = {(at.key, at.range_end, at.Type.Name(at.permType).lower()) for at in granted}
         for name in sorted(ours.keys() | theirs.keys()):
             if ours.get(name) != theirs.get(name):
-                raise NodeError(f"the {name} differs between etcd and actd; if that lasts, check it, and make it anew")
+                return f"the {name} differs between etcd and actd"
+        return ""
+
+    def compare_auth_status(self, node: LocalClient) -> str:
+        """Return the difference, if any. Only this shows a change of a password, and etcd 3.4 does not have it."""
+        with suppress(actd.Unsupported):
+            theirs, ours = self.client.auth.status(), rpc.AuthStatusResponse.FromString(node.call("AuthStatus"))
+            if (theirs.enabled, theirs.auth_revision) != (ours.enabled, ours.authRevision):
+                return f"the users of etcd have revision {theirs.auth_revision}, and those of actd {ours.authRevision}"
+        return ""
 
     def revision_and_leases(self) -> tuple[int, set[int]]:
         return self.client.range(b"\0", keys_only=True).revision, set(self.client.leases())
+
+
+def _first_difference(node: LocalClient, changes: Iterator[actd.KeyValue]) -> str:
+    while pairs := list(islice(changes, READS_PER_TXN)):
+        txn = rpc.TxnRequest()
+        for each in pairs:
+            txn.success.add(request_range=rpc.RangeRequest(key=each.key, revision=each.mod_revision, serializable=True))
+        answers = rpc.TxnResponse.FromString(node.call("Txn", txn.SerializeToString())).responses
+        for each, answer in zip(pairs, answers, strict=True):
+            if list(answer.response_range.kvs) != [KeyValue(**each.model_dump())] * bool(each.version):
+                return f"at revision {each.mod_revision} the key {each.key[:200]!r} differs"
+    return ""

@@ -16,7 +16,7 @@ from actors.feeder import peers
 from actors.feeder.client import LocalClient
 from actors.feeder.learner import COPY_ANEW, Learner, snapshot_file
 from actors.feeder.position import EtcdMember, Position, SourceProblem
-from actors.feeder.settings import FeederSettings
+from actors.feeder.settings import FeederSettings, read_settings
 from actors.feeder.transport import EtcdTransport, listen
 from actors.supervisor.data_dir import RESTORING_DIR
 from commands.follower import check_room, clear_feeder, write_follower
@@ -172,10 +172,11 @@ class Start:
     def attach(self, node: LocalClient) -> None:
         """Give a running member of a following cluster the feeder, in the place of any earlier one."""
         with self._joined() as settings:
+            known = read_settings(node.data_dir)
             directory = clear_feeder(node.data_dir)  # not before: to remove a promoted one, etcd needs its answers
             position = following_position(node.note(learner=settings.learner, members=settings.members))
             Learner(PosixDisk(directory), settings.cluster, settings.learner, position.index).close()
-            settings.write(node.data_dir)
+            settings.succeeding(known).write(node.data_dir)
 
 
 def following_position(state: SourceState) -> Position:

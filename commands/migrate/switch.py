@@ -28,6 +28,8 @@ FENCE_S_MAX: Final = 10.0
 """For actd to get the fence."""
 WITNESS_S_MAX: Final = 10.0
 """For the feeder to see that etcd has ended. Its connection to a machine that is off lasts 5 s."""
+CATCH_UP_ROUNDS: Final = 3
+"""Each leaves fewer changes that must be compared behind the fence."""
 UNDO: Final = "`actd migrate switch --undo`"
 SWITCHED: Final = "actd has taken over, so etcd must stay stopped; `actd migrate back` returns to it"
 
@@ -68,13 +70,16 @@ class Switch:
         for member, runs in self._etcd.running(Position.of(state).others).items():
             if runs is None and member.title not in gone:
                 raise NodeError(f"a machine of etcd does not answer; if it is off, add --gone {member.title}")
-        if not is_fenced(state):
+        if Position.of(state).compared != state.revision or not is_fenced(state):
             self._say("Comparing keys, users and roles...")
             self._etcd.compare(self._node, Position.of(state))
 
     def fence(self, before: SourceState) -> None:
         """Stop etcd's writes, and wait until actd has them all. A fence of this run is lifted if that fails."""
         learner = Position.of(before).learner
+        for _ in range(CATCH_UP_ROUNDS):
+            self._etcd.compare_changes(self._node)
+        self._node.note(is_undone=False)
         self._fenced_at = began = self.now()
         try:
             self._etcd.set_fence(learner, is_raised=True)
@@ -87,21 +92,40 @@ class Switch:
             if revision != state.revision or not leases <= ours:
                 theirs = f"etcd has revision {revision} and {len(leases)} leases"
                 raise NodeError(f"there is no switch: {theirs}, and actd {state.revision} and {len(ours)}; try again")
+            self._etcd.compare_changes(self._node)
+            if differs := self._etcd.compare_auth_status(self._node):
+                raise NodeError(f"there is no switch: {differs}; if that lasts, {COPY_ANEW}")
+            self._node.note(compared=revision)
         except (Exception, KeyboardInterrupt):
             if not is_fenced(before):  # so no end of following can be on its way
                 self._try(lambda: self._lift(learner))
+                with suppress(NodeError):
+                    self._node.note(is_undone=True)
             raise
         self._say(f"etcd refuses writes, and actd has all of them up to revision {revision}.")
 
-    def finish(self, stop: Callable[[], None], gone: Collection[str], wait_s: float, *, force: bool) -> None:
-        """Call `stop`, wait until etcd has stopped, and let actd take writes. Lift the fence if etcd goes on."""
+    def finish(
+        self,
+        stop: Callable[[], object],
+        gone: Collection[str],
+        wait_s: float,
+        *,
+        off: Collection[str] = (),
+        force: bool,
+    ) -> None:
+        """Call `stop`, wait until etcd has stopped, and let actd take writes. Lift the fence if etcd goes on.
+
+        The silence of those in `gone` counts if they were `off` before this run, or if `stop` returns true.
+        """
         try:
-            self._node.note(gone=tuple(gone))
-            stop()
+            self._node.note(gone=tuple(gone), is_undone=False)
+            has_succeeded = stop()
             self._await_stop(gone, wait_s)
         except (Exception, KeyboardInterrupt):
             self._try(self.undo)
             raise
+        if gone and not has_succeeded and self.not_stopped(Position.of(self._node.state()).others, off):
+            raise NodeError("etcd has fallen silent, but can be only cut off; repeat this if it has stopped")
         until = self.now() + WITNESS_S_MAX
         while not self._end(gone, force=force):
             if self.now() > until:
@@ -139,7 +163,7 @@ class Switch:
         position = Position.of(state)
         if not state.is_following:
             return True
-        if position.source != "etcd" or not is_fenced(state) or position.mismatch:
+        if position.source != "etcd" or not is_fenced(state) or position.mismatch or position.is_undone:
             raise NodeError("etcd's fence was lifted, or its hash differs; start etcd, and see `actd migrate status`")
         if not (force or (report and report.has_seen_end)):
             return False
@@ -149,7 +173,7 @@ class Switch:
 
     def undo(self) -> None:
         """Lift the fence. The entry before that shows that actd follows, and ends any feed that is on its way."""
-        position = Position.of(self._node.note())
+        position = Position.of(self._node.note(is_undone=True))
         if position.ended_s:
             raise NodeError(SWITCHED)
         self._lift(position.learner)
@@ -164,9 +188,11 @@ class Switch:
         self._etcd.set_fence(learner, is_raised=False)
         self._say("etcd has no fence, and takes writes.")
         try:
-            self._etcd.compare_users(self._node)
+            doubt = self._etcd.compare_users(self._node)
         except (NodeError, actd.ActdError, ValueError) as error:
-            self._say(f"Somebody may have changed its users meanwhile: {error}.")
+            doubt = str(error)
+        if doubt:
+            self._say(f"Somebody may have changed its users meanwhile: {doubt}.")
 
     def _try(self, lift: Callable[[], object]) -> None:
         try:

@@ -28,6 +28,8 @@ NORMAL_ENTRY: Final = 0
 """The type of an entry that is not a member change."""
 
 _CHECKPOINT: Final = "lease_checkpoint"
+_LINE_BREAKS: Final = str.maketrans("", "", "\r\n")
+"""etcd skips them in base64."""
 _V2_METHODS: Final = frozenset((b"DELETE", b"GET", b"HEAD", b"POST", b"PUT", b"QGET", b"SYNC"))
 _KINDS: Final[Mapping[str, CommandKind]] = MappingProxyType(
     {
@@ -138,13 +140,13 @@ def _complete(name: str, body: bytes, rules: AppliedRules) -> bytes:
         user = rpc.AuthUserAddRequest.FromString(body)
         if not user.hashedPassword and not user.options.no_password:
             user.hashedPassword = b64encode(rules.hash_password(user.password)).decode()
-        user.password = ""
+        user.password, user.hashedPassword = "", user.hashedPassword.translate(_LINE_BREAKS)
         return user.SerializeToString()
     if name == "auth_user_change_password":
         change = rpc.AuthUserChangePasswordRequest.FromString(body)
         if change.password and not change.hashedPassword:  # with neither, etcd locks the user out
             change.hashedPassword = b64encode(rules.hash_password(change.password)).decode()
-        change.password = ""
+        change.password, change.hashedPassword = "", change.hashedPassword.translate(_LINE_BREAKS)
         return change.SerializeToString()
     return body
 

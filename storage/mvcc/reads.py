@@ -266,6 +266,8 @@ def begin_following_store_read(
         _, asked, request = decode_with_identity(body)
     if _needs_newest(asked, request):
         return int(ErrorCode.FOLLOWING), b""
+    if store.source.differs and asked in READS_REFUSED_IF_CORRUPT:
+        return int(ErrorCode.CORRUPT), b""
     if store.auth.enabled:
         return begin_authorized_read(store, kind, body, header, status)
     return begin_read(store, kind, body, header, status)

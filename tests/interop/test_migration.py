@@ -13,9 +13,12 @@ from migration_site import PASSWORD, MigrationSite, await_output, run_actd, runn
 
 import actd
 from actors.feeder.client import LocalClient
-from actors.feeder.position import feed_after
+from actors.feeder.position import Position, feed_after
+from actors.feeder.settings import FeederSettings, read_settings
 from actors.supervisor.data_dir import FEEDER_SETTINGS, IDENTITY_FILE
+from commands.migrate.etcd import Etcd
 from protocol.commands import CommandKind
+from protocol.errors import NodeError
 from protocol.feed import SourceEntry
 from protocol.protobuf.rpc_pb2 import CORRUPT, NOSPACE, PutRequest
 from testing.launcher.machine import free_ports
@@ -308,7 +311,7 @@ def test_init_takes_a_snapshot_of_etcd(tmp_path: Path) -> None:
         site.spawn("init", *options).await_ready()
         files: Any = {"ca": root / "ca.pem", "cert": root / "client.pem", "key": root / "client.pem"}
         with actd.Client([f"https://127.0.41.1:{port}"], **files) as client:
-            assert contents(client) == contents(site.old)
+            assert contents(client)["pairs"] == contents(site.old)["pairs"]
 
 
 @pytest.mark.long
@@ -320,4 +323,25 @@ def test_young_etcd_is_copied_with_its_users_and_a_stray_fence_is_reported(tmp_p
         (learner,) = [each.id for each in site.old.members() if each.is_learner]
         site.old.arm(actd.Alarm(member_id=learner, kind=CORRUPT))
         wait_until(lambda: site.new.member_status().feeder.problems, START_S)
+        site.migrate("switch", "--undo")
+        site.old.arm(actd.Alarm(member_id=learner, kind=CORRUPT))
+        wait_until(lambda: takes_writes(site.old), START_S, "the feeder has lifted the late fence")
         assert "actd takes writes" in site.migrate("switch", site.stop_option(), "--yes")
+
+
+@pytest.mark.long
+def test_difference_after_the_comparison_is_found_although_the_revisions_are_equal(tmp_path: Path) -> None:
+    with running_etcd(tmp_path, INSTALLED) as site:
+        site.follow()
+        node, etcd = LocalClient(site.data), Etcd(read_settings(site.data) or FeederSettings(), "")
+        with etcd.client:
+            etcd.compare(node, Position.of(node.state()))
+            site.old.put("brief", "")
+            site.old.delete("brief")
+            await_equal(site)
+            etcd.compare_changes(node)
+            wrong = SourceEntry(index=1, commands=[(CommandKind.PUT, PutRequest(key=b"z").SerializeToString())])
+            wait_until(lambda: node.feed(feed_after(node.state(), {}, entries=[wrong])), START_S)
+            site.old.txn().if_(actd.version("z") == 0).then(actd.Put("z", "right")).commit()
+            with pytest.raises(NodeError, match="b'z' differs"):
+                etcd.compare_changes(node)

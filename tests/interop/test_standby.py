@@ -12,6 +12,12 @@ from flag_nodes import ACTD, http_get
 from migration_site import await_output, run_actd, takes_writes
 
 import actd
+from actors.feeder.client import LocalClient
+from actors.feeder.position import feed_after
+from actors.feeder.settings import ENDED_SETTINGS
+from protocol.commands import CommandKind
+from protocol.feed import SourceEntry
+from protocol.protobuf.rpc_pb2 import PutRequest
 from testing.launcher.cluster import EtcdCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -134,3 +140,28 @@ def test_gap_in_the_backup_stops_the_standby_and_its_promotion(stack: ExitStack,
     assert "--to readable" in sites.promote("--yes", status=2)
     sites.promote("--to=readable", "--yes")
     assert [each.key for each in sites.standby.get_prefix("")] == [b"first"]
+
+
+@pytest.mark.long
+def test_standby_that_differs_is_promoted_only_by_force_and_is_then_no_standby(
+    stack: ExitStack, tmp_path: Path
+) -> None:
+    sites = Sites(stack, tmp_path, 1)
+    sites.follow()
+    await_output("Last equal hash: revision", "standby", "status", sites.data)
+    node = LocalClient(sites.data)
+    node.note(is_paused=True)
+    wrong = SourceEntry(index=1, commands=[(CommandKind.PUT, PutRequest(key=b"z").SerializeToString())])
+    assert node.feed(feed_after(node.state(), {"revision": None}, entries=[wrong]))
+    sites.await_backup(sites.source.txn().if_(actd.version("z") == 0).then(actd.Put("z", "right")).commit().revision)
+    node.note(is_paused=False)
+    ctl("backup", "copy", "--endpoints", sites.source.endpoints[0])
+    await_output("the source has the hash", "standby", "status", sites.data)
+    with pytest.raises(actd.ActdError, match="corrupt"):
+        sites.standby.get("z", serializable=True)
+    assert "--force" in sites.promote("--yes", "--to=here", status=2)
+    sites.promote("--yes", "--to=here", "--force")
+    wait_until((sites.data / ENDED_SETTINGS).exists, START_S)
+    sites.second.kill_everything()
+    for url, refusal in ((sites.bucket.as_uri(), "follows nothing"), (tmp_path.as_uri(), "is a copy of")):
+        assert refusal in run_actd("standby", url, "--no-run", "--", f"--data-dir={sites.data}", status=2)

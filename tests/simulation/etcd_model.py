@@ -84,6 +84,9 @@ class EtcdModel:
     def step(self, message: PeerMessage) -> None:
         """Take a message of the learner, and assert that it does no harm."""
         assert message.term <= self.term, "a higher term deposes the leader"
+        if message.type == learner.PROPOSAL:
+            self.propose(LoggedRequest(alarm=LoggedRequest.FromString(message.entries[0].data).alarm))
+            return
         assert message.type in (learner.APPEND_REPLY, learner.HEARTBEAT_REPLY, learner.READ_INDEX), "it never votes"
         if message.to != self.leader or message.term not in (0, self.term):
             return

@@ -147,8 +147,10 @@ class MigrationWorld(World):
             feed = None
             if not answer[0] and (state := SourceState.unpack(answer[1])).is_following:
                 feed = feeds.make(state, *feeds.take(state), self.now())
-                stopped = [each for each in MEMBERS if each.id not in self.etcd.running]
-                has_seen_end = is_fenced(state) and feeds.has_seen_end(state, stopped, self.now())
+                if is_fenced(state):
+                    feeds.lift_late_fence(state, self.now())
+                runs = {each: each.id in self.etcd.running for each in MEMBERS}
+                has_seen_end = is_fenced(state) and feeds.has_seen_end(state, runs, self.now())
                 current_at = max(feeds.current_at, 0)
                 report = FeederReport(
                     current_at=current_at,
@@ -225,8 +227,15 @@ class ModelledEtcd(Etcd):
     def compare(self, node: LocalClient, position: Position) -> None:
         self._commit(LoggedRequest(), "compare")
 
-    def compare_users(self, node: LocalClient) -> None:
+    def compare_changes(self, node: LocalClient) -> None:
         """The test compares them at its end."""
+
+    def compare_auth_status(self, node: LocalClient) -> str:
+        return ""
+
+    def compare_users(self, node: LocalClient, client: object = None) -> str:
+        """The test compares them at its end."""
+        return ""
 
     def revision_and_leases(self) -> tuple[int, set[int]]:
         self._commit(LoggedRequest(), "read")

@@ -16,6 +16,7 @@ from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.dispatcher import Dispatcher
 from actors.gateway.core.streams import Pieces, StreamHead
 from actors.gateway.services import source
+from actors.gateway.services.maintenance.corruption import CONFIRM
 from actors.gateway.services.maintenance.snapshot import SNAPSHOT
 from actors.gateway.services.table import METHODS
 from actors.supervisor.control import address_of, is_owner
@@ -23,7 +24,9 @@ from protocol.caller import ROOT
 from protocol.errors import ErrorCode
 from storage.spool import Body, whole
 
-LOCAL_METHODS: Final = {each.name: each for each in (*METHODS.values(), source.FEED, source.SOURCE, source.REPORT)}
+LOCAL_METHODS: Final = {
+    each.name: each for each in (*METHODS.values(), source.FEED, source.SOURCE, source.REPORT, CONFIRM)
+}
 _ROOT: Final = Credentials(common_name=ROOT)
 
 

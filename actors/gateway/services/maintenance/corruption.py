@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from actors.gateway.core.calls import Call
+from actors.gateway.core.methods import AtLearner, RequiredAccess, internal
 from actors.gateway.core.router import Core
 from actors.runtime.effects import Log
 from actors.runtime.scheduler import Timer
@@ -48,6 +50,7 @@ MISSED_CHECKS_MAX: Final = 3
 COMPUTING_MS_MAX: Final = 3_600_000
 COMPARISONS_MAX: Final = 64
 """Of each kind. The hash of a slow member comes when the others have ended later checks."""
+CONFIRM: Final = internal("Confirm", None, RequiredAccess.NOTHING, AtLearner.ALWAYS)
 
 
 class HashCheckSize:
@@ -175,6 +178,7 @@ class HashChecks:
         core.handlers.add(MemberHashLogged, self._on_logged)
         core.handlers.add(CompareStores, lambda _message: self._compare())
         core.handlers.add(StoreScrubbed, self._on_scrubbed)
+        core.serve(CONFIRM, self._confirm)
         core.on_progress.append(self._on_progress)
         core.on_restart.append(lambda _message: self._on_copy(self._copied_at))
 
@@ -311,6 +315,18 @@ class HashChecks:
                 self._tell_applier(comparison, "verified")
             if not is_undecided:
                 self._tell_applier(comparison, "agreed")
+
+    def _confirm(self, call: Call) -> None:
+        """Answer the last complete check in which most voters had this member's hash. A body begins one."""
+        core, voters, number = self._core, set(self._voters()), 0
+        for comparison in self._complete.values():
+            for side in comparison.sides():
+                members = {each.member for each in side}
+                if core.identity.member in members and 2 * len(members & voters) > len(voters):
+                    number = max(number, comparison.number * comparison.verifies(core.identity.member, list(voters)))
+        if call.body and core.version >= V0_4:
+            core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), _ignore)
+        core.calls.finish(call, 0, str(number).encode())
 
     def _voters(self) -> list[MemberId]:
         """Return those with a store: a member that was added and has never started has none, and no name."""
