@@ -64,6 +64,8 @@ class Elections:
         """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
         self.is_barred = False
         """As `abstains`, because its history may not be the cluster's."""
+        self.is_stopping = False
+        """It votes, but does not campaign: its backup would get no entries of that term."""
         self.has_twin = False
         """As `abstains`, because another process with its id can be in a quorum."""
         self.lost = LOG_START
@@ -156,7 +158,7 @@ class Elections:
     def _is_unfit(self) -> bool:
         lacks_store = self._state.lacks_store and not self._has_longer_log
         lacks_entries = self._state.log.last < self.lost
-        return self._state.disk_stuck or lacks_store or lacks_entries or self._takes_no_part()
+        return self._state.disk_stuck or lacks_store or lacks_entries or self.is_stopping or self._takes_no_part()
 
     def _takes_no_part(self) -> bool:
         return self.abstains or self.is_barred or self.has_twin
@@ -401,5 +403,6 @@ class Elections:
         """Start an election immediately, without a pre-vote, if our leader asks for it (thesis, section 3.10)."""
         state = self._state
         from_leader = message.term == state.term and sender == state.leader and state.role is Role.FOLLOWER
-        if from_leader and state.configuration.is_voter(state.member) and not (state.disk_stuck or state.lacks_store):
+        is_fit = not (state.disk_stuck or state.lacks_store or self.is_stopping)
+        if from_leader and state.configuration.is_voter(state.member) and is_fit:
             self._campaign(Cause.TIMEOUT_NOW_RECEIVED)

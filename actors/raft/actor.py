@@ -34,6 +34,7 @@ from actors.raft.snapshots import SnapshotScheduler, needs_snapshot_or_cut
 from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
 from actors.raft.trace import RaftTrace
+from actors.raft.twins import Twin
 from actors.runtime.actor import Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendOperator, SendPeer
@@ -63,7 +64,6 @@ from raft.pending_writes import NOTHING_READY, Ready
 from raft.roles import Role
 from raft.state import RecoveredState
 
-SUCCESSOR_HEARTBEATS: Final = 5
 REPLAY_LOG_INTERVAL_MS: Final = 5000
 """Time between two log lines about the progress."""
 
@@ -189,7 +189,8 @@ class RaftActor(ActorEffects):
         self.config = config
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.addresses = PeerAddresses(self)
-        self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None, LostDisks().wake)
+        twin = Twin(self, self.addresses.is_left)
+        self.probes = PeerProbes(self, twin, lambda: self.store_repair.damage is not None, LostDisks().wake)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
         self.removal = OwnRemoval(self, self.timelines.on_replaced)
         self.repairs = Repairs(self, self.timelines.is_contested)
@@ -539,6 +540,7 @@ class RaftActor(ActorEffects):
             self._end_transfer(code)
 
     def _on_stop(self, _message: lifecycle.StopActor, core: Raft, now: Millis) -> None:
+        core.elections.is_stopping = True
         transfers = core.leading is not None and core.transfer.start_to_best()
         self._stopping_until = Millis(now + self.config.election_timeout_ms * transfers)
         self._stop_timer.set(self._stopping_until)
@@ -547,13 +549,7 @@ class RaftActor(ActorEffects):
     # --- the end of a turn -------------------------------------------------------------------------
 
     def _stop_when_ready(self, core: Raft, now: Millis) -> bool:
-        """A leader stays until its successor knows its log, or it could return with an older one unnoticed."""
-        self.backup.has_handed_over |= core.leading is None
-        soon = Millis(now + SUCCESSOR_HEARTBEATS * self.config.heartbeat_interval_ms)
-        if core.leading is None and soon < self._stopping_until:
-            self._stopping_until = soon
-            self._stop_timer.set(soon)
-        if (core.follower.is_known_to_leader() or now >= self._stopping_until) and self.backup.finish(now):
+        if (core.leading is None or now >= self._stopping_until) and self.backup.finish(now):
             self.halt(Halt("stopped"))
         return True
 

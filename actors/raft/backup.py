@@ -86,8 +86,6 @@ class BackupFeed:
         self._report = BackupReported(restorable=0, progress={})
         self._awaited: deque[tuple[int, Millis]] = deque()
         """Indexes that the backup lacks, each with the time since which it does."""
-        self.has_handed_over = False
-        """`finish` comes soon, and must still know what this member owes as a leader."""
         self._is_check = False
         """The running actor only checks."""
         self._checked = self._checked_term = 0
@@ -110,7 +108,7 @@ class BackupFeed:
         handlers.add(DropSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
 
     def _end_turn(self, core: Raft, now: Millis) -> bool:
-        if self.is_finishing or self.has_handed_over:
+        if self.is_finishing:
             return False
         self._follow_leadership(core, now)
         return True

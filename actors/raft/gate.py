@@ -28,7 +28,6 @@ from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.timelines import Timelines
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
-from protocol.entries import LOG_START
 from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.message import Message
 from protocol.messages import peer
@@ -168,14 +167,12 @@ class PeerGate:
             self._actor.halt(halt_for_loss(core, lost))
 
     def _on_twin(self, message: Message, source: Source, core: Raft) -> None:
-        """Two nodes of one member could each be in a quorum, so the new one halts unless it has gone on."""
+        """Two nodes of one member could each be in a quorum, so the new one halts: at its start, or if it is behind."""
         is_old_node = _is_bound(core, source) and may_be_same(source.timeline, self._timelines.own)
-        last = message.last if isinstance(message, peer.Announcement) else LOG_START
-        if (
-            is_old_node
-            and (last > core.log.last or last.index >= core.log.last.index)
-            and self._actor.identity.memory.has_moved
-        ):
+        if not (is_old_node and isinstance(message, peer.Announcement) and self._actor.identity.memory.has_moved):
+            return
+        is_ahead = message.last > core.log.last or message.last.index > core.log.last.index
+        if is_ahead or core.now < self._divergence.starting_until:
             lost = EntriesLost("the node at its old address still runs; stop that one")
             self._actor.halt(halt_for_loss(core, lost))
 

@@ -70,10 +70,10 @@ class Divergence:
         """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
         self._reported: dict[MemberId, str] = {}
         """The reasons of those that have gone on for an election timeout."""
-        self._starting_until = Millis(0)
+        self.starting_until = Millis(0)
 
     def on_start(self, core: Raft, now: Millis) -> None:
-        self._starting_until = Millis(now + STARTING_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self.starting_until = Millis(now + STARTING_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
 
     def ignores(self, core: Raft, sender: MemberId, message: Message, now: Millis) -> bool:
         """Return whether a message of a member in `reasons` is dropped."""
@@ -107,7 +107,7 @@ class Divergence:
         voters = [view.member for view in views if not view.is_learner]
         has_other_voters = not isinstance(message, AppendEntriesReply) and voters != [core.member]
         is_beside_voters = has_other_voters and core.configuration.all_voters() == (core.member,)
-        is_outgrown = is_beside_voters and core.now < self._starting_until and memory.timeline not in memory.met
+        is_outgrown = is_beside_voters and core.now < self.starting_until and memory.timeline not in memory.met
         if decide(Evidence(has_quorum=True, is_outgrown=is_outgrown)) is Verdict.LEAVE:
             # Nothing tells at which of its starts the directory was rolled back, so all its writes are marked.
             departure = Departure(memory.timeline, tuple([url for view in views for url in view.peer_urls]), 0)

@@ -62,7 +62,11 @@ class PeerProbes:
     """The pings of one member, and the status that comes from them."""
 
     def __init__(
-        self, actor: ActorEffects, is_damaged: Callable[[], bool], after_round: Callable[[Raft, Millis], None]
+        self,
+        actor: ActorEffects,
+        twin: Twin,
+        is_damaged: Callable[[], bool],
+        after_round: Callable[[Raft, Millis], None],
     ) -> None:
         """`after_round` shares the timer of the pings."""
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
@@ -71,7 +75,7 @@ class PeerProbes:
         self._told: set[MemberId] = set()
         """Those to whom this process has named an entry. What others know of is from before its start."""
         self.timer = actor.timer("probes", self._on_timer)
-        self._twin = Twin()
+        self._twin = twin
         self.outages = Outages()
         self._is_started = False
         self._own_origin_ms = 0
@@ -210,8 +214,8 @@ class PeerProbes:
         link = self._links.get(sender)
         if link is not None:
             link.heard_at = now
-            if isinstance(message, peer.DurablePingReply) and self._twin.on_reply(core, message, now):
-                self._actor.emit(Log("error", "member_runs_twice", {"remedy": "stop one of its two nodes"}))
+            if isinstance(message, peer.DurablePingReply):
+                self._twin.on_reply(core, message, now)
             if isinstance(message, peer.Ping):
                 link.is_damaged = isinstance(message, peer.DamagedPing)
         if isinstance(message, peer.Ping):

@@ -430,7 +430,7 @@ def test_only_voter_that_has_served_beside_other_voters_remembers_that() -> None
     late, restarted = RaftDriver(), RaftDriver()
     for driver in (late, restarted):
         driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
-    late.actor.divergence._starting_until = Millis(0)
+    late.actor.divergence.starting_until = Millis(0)
     late.turn(described, sender=STRANGER)
     restarted.actor.timelines.memory = late.actor.timelines.memory
     restarted.turn(described, sender=STRANGER)
@@ -664,8 +664,8 @@ def test_leader_at_its_old_address_hands_over_if_a_member_is_silent(answering: t
     assert events.count("transfer_started") == (N3 not in answering)
 
 
-@pytest.mark.parametrize(("has_moved", "ahead", "halts"), [(True, 1, True), (True, 0, False), (False, 1, False)])
-def test_moved_node_halts_if_the_old_one_has_gone_on(*, has_moved: bool, ahead: int, halts: bool) -> None:
+@pytest.mark.parametrize(("has_moved", "ahead", "halts"), [(True, 1, True), (True, 0, True), (False, 1, False)])
+def test_moved_node_halts_if_the_old_one_still_runs(*, has_moved: bool, ahead: int, halts: bool) -> None:
     driver = bound_driver()
     core, identity = raft_of(driver), driver.actor.identity
     driver.actor.identity = identity._replace(memory=identity.memory._replace(has_moved=has_moved))

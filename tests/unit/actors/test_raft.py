@@ -475,9 +475,8 @@ def test_stopping_leader_transfers_leadership_first(driver: RaftDriver) -> None:
     driver.acknowledge_all()
     driver.turn(lifecycle.StopActor())
     driver.acknowledge_all()
+    assert not driver.halts()
     driver.lose_leadership_to(N3)
-    assert not driver.halts(), "its successor would not notice if it came back with an older log"
-    driver.turn(peer.Heartbeat(term=driver.actor.core.term, commit=Index(1), round=0), sender=N3)
     assert [halt.failed for halt in driver.halts()] == [False]
 
 
@@ -491,7 +490,6 @@ def test_stopping_leader_takes_no_part_any_more_while_its_backup_finishes(driver
     driver.acknowledge_all()
     driver.lose_leadership_to(N3)
     term = core.term
-    driver.turn(peer.Heartbeat(term=term, commit=Index(1), round=0), sender=N3)
     driver.lose_leadership_to(N2)
     assert (driver.halts(), driver.actor.deadline, core.term) == ([], None, term)
     driver.turn(lifecycle.HelperEnded(helper="backup", failure=""))
