@@ -252,7 +252,7 @@ class MemberStatus(EtcdStatus):
     is_renewal_overdue: Annotated[bool, Gauge("actd_tls_certificate_renewal_overdue")] = False
     is_rotating: Annotated[bool | None, Gauge("actd_tls_rotation_unfinished")] = None
     has_damaged_cas: Annotated[bool | None, Gauge("actd_tls_authorities_damaged")] = None
-    unrenewed_users: tuple[str, ...] = ()
+    unrenewed_users: Annotated[tuple[str, ...], Gauge("actd_tls_unrenewed_info", "user")] = ()
 
     cluster_version: Annotated[ClusterVersion | None, Gauge("actd_cluster_version_info")] = None
     spares: Annotated[tuple[str, ...], Gauge("actd_spare_info", "member")] = ()

@@ -204,6 +204,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_tls_authorities_damaged": Description(
         _G, "Whether this member's file with the keys of the CAs is damaged: 1 is yes.", from_start=False
     ),
+    "actd_tls_unrenewed_info": Description(_G, "1 for each user's folder that is not renewed.", from_start=False),
     "actd_tls_crl_next_update_timestamp_seconds": Description(
         _G, "Unix time at which a revocation list is past its date, by listener.", from_start=False
     ),
