@@ -172,8 +172,8 @@ class Source:
                 if store.source.differs:
                     position = Position.of(store.source.state(store.revision, store.compacted))
                     raise ArchiveError(
-                        f"this backup is of a copy that differs from its source ({position.mismatch}); the last equal "
-                        f"hash was of revision {position.equal[0] if position.equal else 'none'}; give an earlier --to"
+                        f"this backup is of a copy that differs from its source ({position.mismatch}); give a revision "
+                        f"as --to. The last one with an equal hash: {position.equal[0] if position.equal else 'none'}"
                     )
                 typer.echo("warning: this backup is of a read-only copy, but the new cluster takes writes", err=True)
             self.has_authentication = store.auth.enabled

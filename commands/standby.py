@@ -17,6 +17,7 @@ import typer
 from actd.moments import parse_moment
 from actd.units import duration_text
 from actors.feeder.client import LocalClient
+from actors.feeder.comparison import compare_with_copy
 from actors.feeder.position import Position, feed_after
 from actors.feeder.settings import FeederSettings, read_settings
 from actors.feeder.standby import BackupFeeds, ends_of
@@ -207,6 +208,11 @@ def status(data_dir: DataDir = None) -> None:
     raise typer.Exit(EXIT_PROBLEM if problems else 0)
 
 
+def _check_equal(position: Position, *, force: bool) -> None:
+    if position.mismatch and not force:
+        raise NodeError(f"{position.mismatch}; use `actd restore`, or add --force if the backup is lost")
+
+
 class Promotion:
     """One run of `actd standby promote`. It feeds the cluster by itself, so it needs no running feeder."""
 
@@ -268,7 +274,9 @@ class Promotion:
         node, feeds = self._node, self._feeds
         self._check_quiet(state := node.state(), force=force)
         while state.is_following:
+            state = compare_with_copy(node, state, feeds.history) if feeds else state
             position, histories = Position.of(state), feeds.histories if feeds else []
+            _check_equal(position, force=force)
             has_moved = planned.is_paused and self._to == HERE and position.index != planned.index
             if has_moved or position.unix_ms > self._until_ms:
                 raise NodeError(f"the standby has gone on to {_text(state)}; `actd restore` gives an earlier moment")
@@ -304,8 +312,7 @@ def promote(
         if state.is_following:
             if position.delay_s and not to:
                 raise ConfigError("this standby is behind on purpose; give --to end, --to here, or --to with a time")
-            if position.mismatch and not force:
-                raise NodeError(f"{position.mismatch}; use `actd restore`, or add --force if the backup is lost")
+            _check_equal(position, force=force)
             promotion = Promotion(node, to or END)
             if position.delay_s and to not in (END, READABLE):  # or the mistake could arrive meanwhile
                 state = node.note(is_paused=True)

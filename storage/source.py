@@ -23,7 +23,7 @@ class SourceStore:
     def __init__(self, engine: Engine) -> None:
         stored = engine.get(SOURCE_PREFIX)
         self._state = SourceState() if stored is None else SourceState.unpack(stored)
-        self.is_following = self._state.is_following
+        self.is_following, self.differs = self._state.is_following, self._state.differs
         self.alarms = AlarmStore(engine, SOURCE_PREFIX)
         self.batches = AppliedBatches(engine, SOURCE_PREFIX)
 
@@ -32,8 +32,9 @@ class SourceStore:
         return self._state.number > 0
 
     @property
-    def differs(self) -> bool:
-        return self._state.differs
+    def mode(self) -> tuple[bool, bool]:
+        """What the gateway must learn at once."""
+        return self.is_following, self.differs
 
     def admit(self, feed: Feed, changes: dict[bytes, bytes | None]) -> bool:
         """Record the feed in `changes` and return True, or return False if it was made for another state."""
@@ -41,7 +42,7 @@ class SourceStore:
             return False
         if feed.action == "part":
             return True
-        self.is_following = feed.action != "end"
+        self.is_following, self.differs = feed.action != "end", feed.differs
         self._state = SourceState(
             is_following=self.is_following, number=feed.number + 1, position=feed.position, differs=feed.differs
         )

@@ -652,7 +652,7 @@ class ApplierActor:
         scheduler, reports = self._scheduler, self._reports
         effects, began = scheduler.effects, scheduler.clock()
         reports.unreported_bytes += len(entry.data)
-        compacted, followed = store.compacted, store.follows
+        compacted, followed = store.compacted, store.source.mode
         try:
             applied = store.apply(entry)
         except (Corruption, InvariantViolation) as error:
@@ -662,7 +662,7 @@ class ApplierActor:
             failed = Log("critical", "entry_failed", _story(error))
             self._emit([failed, *self._lose_store(Damage.STORE, str(error), is_lasting=False)])
             return
-        if store.follows != followed:
+        if store.source.mode != followed:
             effects.append(reports.update_gateway(store, scheduler.now))
             # A promotion skips revisions, and no watcher that waits for one of them may be carried over it.
             effects += [Send("gateway", message) for message in self._event_publisher.skip(store)]

@@ -121,6 +121,7 @@ class AppliedReports:
             last_batch=store.last_batch,
             has_followed=store.source.has_followed,
             is_following=store.follows,
+            differs=store.source.differs,
             ages=self._ages(store) if is_first and self._age_step_ms else (),
         )
         return Send("gateway", progressed)

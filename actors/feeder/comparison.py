@@ -16,6 +16,7 @@ from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
 from backup.catalog import History
 from protocol.errors import ClientError, ErrorCode
+from protocol.feed import SourceState
 from protocol.protobuf.rpc_pb2 import HashKVRequest, HashKVResponse, StatusResponse
 
 SMALL_BYTES: Final = 32 << 20
@@ -121,10 +122,11 @@ def compare(node: LocalClient, settings: FeederSettings, members: Sequence[EtcdM
     return _record(node, min(revisions), mismatch)
 
 
-def compare_with_copy(node: LocalClient, history: History, *, after: int = 0) -> None:
-    """Compare a standby with its source's newest full copy `after` a revision, unless a compaction has come between."""
-    state = node.state()
-    passed = [each for each in history.copies if each.point.index <= Position.of(state).index]
+def compare_with_copy(node: LocalClient, state: SourceState, history: History) -> SourceState:
+    """Compare a standby once with its source's newest full copy, unless a compaction has come between."""
+    position = Position.of(state)
+    after = position.equal[0] if position.equal else 0
+    passed = [each for each in history.copies if each.point.index <= position.index and not position.mismatch]
     for copy in [each for each in passed[-1:] if each.point.revision > after]:
         revision, (compacted, theirs) = copy.point.revision, history.manifests[copy].keys_hash or (-1, 0)
         is_comparable = compacted == state.compacted and (
@@ -132,6 +134,8 @@ def compare_with_copy(node: LocalClient, history: History, *, after: int = 0) ->
         )
         if is_comparable and (ours := _own_hash(node, revision, compacted)):
             _record(node, revision, _difference(revision, {"hash": theirs}, ours))
+            return node.state()
+    return state
 
 
 def _own_hash(node: LocalClient, revision: int, compacted: int) -> str | None:

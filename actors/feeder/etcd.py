@@ -15,7 +15,6 @@ from actors.feeder.position import FEED_BYTES, FEED_COMMANDS, EtcdMember, Positi
 from protocol.commands import COMMAND_BYTES_MAX, Command, CommandKind
 from protocol.feed import Feed, SourceEntry, SourceState, Tables
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.protobuf.auth_pb2 import Role
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, RequestHeader
 from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
@@ -42,7 +41,9 @@ class EtcdFeeds:
         self._learner, self._rules, self._open_file = learner, rules, open_file
         self.current_at = float("-inf")
         """The cluster has all that etcd had committed by then."""
-        self._watched_at = self._cut_off_at = self._lifted_at = float("-inf")
+        self.cut_off_at = float("-inf")
+        """When etcd can last have run without being heard."""
+        self._watched_at = self._lifted_at = float("-inf")
         self._stopped: list[EtcdMember] = []
         self._missed: tuple[int, int, Iterator[SourceEntry]] | None = None
         """The index of a snapshot, a revision, and that snapshot's revisions after it."""
@@ -70,7 +71,7 @@ class EtcdFeeds:
         if position.index < first:
             if not disk.exists(snapshot_file(first)):
                 raise SourceProblem(f"the cluster lacks entries that it has had before; {ATTACH_AGAIN}")
-            return self._catch_up(state, first)
+            return None if position.mismatch else self._catch_up(state, first)
         if entries and position.partial:
             raise SourceProblem(f"the feeder was replaced in the middle of a snapshot; {COPY_ANEW}")
         fed = _some(self._translated(entry) for entry in entries)
@@ -91,17 +92,14 @@ class EtcdFeeds:
 
     def _catch_up(self, state: SourceState, index: int) -> Feed:
         file = self._open_file(snapshot_file(index))
-        is_compacted = compacted_in(file) > state.revision
+        if compacted_in(file) > state.revision:  # neither the old rights nor the new ones are meant for its keys
+            return feed_after(state, {"mismatch": "etcd has compacted revisions while the feeder was away"})
         if state.alarms or Position.of(state).partial != index:
             # Alarms would refuse the revisions, and a user that was deleted meanwhile must not see them.
             lifting = [_alarm(rpc.AlarmRequest.DEACTIVATE, *each) for each in state.alarms]
             users = _tables(file).model_copy(update={"leases": None})
             entries = [SourceEntry(index=index, commands=lifting)]
-            return feed_after(
-                state, {"partial": index}, entries=entries, tables=_for_root(users) if is_compacted else users
-            )
-        if is_compacted:
-            raise SourceProblem(f"etcd has compacted revisions while the feeder was away; {COPY_ANEW}")
+            return feed_after(state, {"partial": index}, entries=entries, tables=users)
         known, self._missed = self._missed, None
         missed = known[2] if known and known[:2] == (index, state.revision) else _revisions(file, index, state.revision)
         if fed := _some(missed):
@@ -131,12 +129,12 @@ class EtcdFeeds:
         voters = [runs[each] for each in position.others if not each.is_learner]
         self._watched_at = max([self._watched_at, self.current_at, *(at for at, _ in learner.readings)])
         if any(runs.get(each) for each in self._stopped):  # it can have been restored, and then sends nothing
-            self._cut_off_at = now
+            self.cut_off_at = now
         self._stopped = [each for each in runs if runs[each] is False or (runs[each] is None and each in self._stopped)]
         if 2 * voters.count(False) < len(voters):
-            self._cut_off_at = now if None in voters else self._cut_off_at
+            self.cut_off_at = now if None in voters else self.cut_off_at
             return False
-        if self._watched_at < max(self._cut_off_at, now - BLIND_S_MAX):
+        if self._watched_at < max(self.cut_off_at, now - BLIND_S_MAX):
             return False
         self._watched_at = now
         has_all = position.index >= learner.first and all(index <= learner.last for _, index in learner.readings)
@@ -204,12 +202,6 @@ def _tables(file: BoltFile) -> Tables:
         is_auth_enabled=is_enabled,
         auth_revision=revision,
     )
-
-
-def _for_root(tables: Tables) -> Tables | None:
-    """For a copy that stays behind: it has keys that etcd shows to nobody any more, so no grant is meant for them."""
-    roles = {name: Role(name=name.encode()).SerializeToString() for name in tables.roles}
-    return tables.model_copy(update={"roles": roles}) if tables.is_auth_enabled else None
 
 
 def _alarm(action: rpc.AlarmRequest.AlarmAction.ValueType, kind: int, member: int) -> Command:

@@ -217,6 +217,7 @@ class EtcdFeeder(Feeder):
             if runs[each] is not None or each.title in gone:
                 runs[each] = runs[each] or each.id in streams
         with self._transport.lock:
+            self._feeds.cut_off_at = max(self._feeds.cut_off_at, self._transport.timed_out_at)
             self.has_seen_end = self._feeds.has_seen_end(state, runs, time.monotonic()) and not streams
         return TURN_S
 
@@ -259,8 +260,8 @@ class BackupFeeder(Feeder):
         self.spawn(self._compare)
 
     def _compare(self) -> float:
-        if self.state and self.state.is_following and not (position := Position.of(self.state)).mismatch:
-            compare_with_copy(self.node, self._feeds.history, after=(position.equal or (0, 0))[0])
+        if self.state and self.state.is_following:
+            compare_with_copy(self.node, self.state, self._feeds.history)
         return LISTING_S
 
     def _feed(self) -> float:
@@ -294,7 +295,8 @@ class BackupFeeder(Feeder):
 
     def problems(self) -> Iterator[str]:
         yield from super().problems()
-        if not (self.current_at and 0 < self.lag_s < SILENT_S):  # a full copy can arrive before the log up to it
+        may_pass = self.current_at and 0 < self.lag_s < SILENT_S  # a full copy can arrive before the log up to it
+        if not may_pass or (self.state and self.state.differs):
             yield from self._found
         if self.state is not None and self.state.is_following and Position.of(self.state).is_paused:
             yield "a promotion has paused the standby; finish it, or go on with `actd standby URL`"

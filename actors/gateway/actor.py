@@ -44,6 +44,7 @@ class Gateway(Core):
         AutoCompaction(self)
         AlarmWatch(self)
         HashChecks(self, self.watch.hub.cancel_all)
+        self.on_progress.append(lambda message: self.watch.hub.cancel_all() if message.differs else None)
         AuthService(self, authenticator)
         self.flows = Flows(self, self.watch.hub)
         lock.register(self.flows)

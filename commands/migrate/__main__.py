@@ -208,13 +208,12 @@ def switch(
             steps.check(state, gone or ())
         elif stop and not force:
             etcd.check_is_same(position.others)
-        off = [at.title for at, runs in peers.running(position.others).items() if not runs and at.title in (gone or ())]
         confirm(_switch_plan(node, position, stop or []), yes=yes)
         _clean_up_on_signals()
         if needs_fence:
             steps.fence(state)
-        is_awaited = partial(steps.not_stopped, position.others, off)
-        return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, off=off, force=force)
+        is_awaited = partial(steps.not_stopped, position.others, gone or ())
+        return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, force=force)
 
 
 def _check_feeder_is_here(node: LocalClient, members: Iterable[EtcdMember], learner: int) -> None:
@@ -239,7 +238,7 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
         "etcd gets the alarm CORRUPT, so its writes fail from then on, and no lease expires.",
         "Under any alarm, etcd 3.4 and 3.5 let every client change users. actd takes only the changes of root.",
         *([f"Run: {each}" for each in stop] or ["You stop every member of etcd. With --stop, the pause is shorter."]),
-        "If the address of a member ends with it, as in a container, name it with --gone now, and use --stop.",
+        "If the address of a member ends with it, as in a container, name it with --gone now.",
         "While etcd runs, Ctrl-C takes the switch back.",
         "Killing etcd loses nothing, and with open watches is about 10 s faster than a graceful stop.",
         f"When none of them runs, actd takes writes at {urls}, and at its --inherited-client-urls.",
@@ -248,8 +247,8 @@ def _switch_plan(node: LocalClient, position: Position, stop: list[str]) -> list
     ]
 
 
-def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object]) -> bool:
-    """Return whether all have succeeded. One can also fail or hang because its etcd is gone."""
+def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object]) -> None:
+    """Only etcd's ports show whether they have worked: such a command can fail or hang because its etcd is gone."""
     processes = [subprocess.Popen(each, shell=True) for each in commands]  # noqa: S602 - the operator's own
     until = time.monotonic() + wait_s
     try:
@@ -268,7 +267,6 @@ def _run_all(commands: list[str], wait_s: float, is_awaited: Callable[[], object
                     each.kill()
             _say(f"`{process.args!s}` was killed. What it has begun elsewhere can still stop etcd.")
         raise
-    return {each.returncode for each in processes} == {0}
 
 
 @app.command()
@@ -317,7 +315,9 @@ def cancel(
             etcd.check_is_other(node)
             Switch(node, etcd, _say).cancel()
         if learner not in nameless or own.mismatch:  # etcd can have been wiped, restored or rolled back
-            return typer.echo("Cancelled. actd can have data that etcd has LOST: keep it with `actdctl snapshot FILE`.")
+            return typer.echo(
+                "Cancelled. actd can have data that etcd has LOST: stop it, and keep that with `actd snapshot`."
+            )
         return typer.echo("etcd is as it was. Stop the nodes of actd, and delete their directories.")
     if is_fence_raised:
         etcd.set_fence(learner, is_raised=False)

@@ -11,7 +11,7 @@ import typer
 
 import actd
 from actd import calls
-from actd.endpoints import parse_endpoint
+from actd.endpoints import is_local, parse_endpoint
 from actd.range_stream import PAGE_BYTES, PAGE_KEYS_MAX
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
@@ -23,6 +23,7 @@ from protocol.caller import ROOT
 from protocol.errors import ClientError, ConfigError, ErrorCode, NodeError
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.mvcc_pb2 import KeyValue
+from protocol.urls import parse_url
 
 CALL_S: Final = 10.0
 SETTLING_S: Final = 15.0
@@ -100,11 +101,18 @@ class Etcd:
         """As `peers.running`. A firewall can refuse connections as a stopped member does, so it tries clients' too."""
         found = peers.running(members)
         for member in members if True not in found.values() else ():
-            for url in filter(peers.is_open, member.client_urls if found[member] is False else ()):
+            for url in filter(peers.is_open, self._urls_of(member) if found[member] is False else ()):
                 with suppress(actd.ActdError), self.client.at(url) as client:
                     if client.status(timeout_s=peers.PROBE_S).member_id == member.id:
                         found[member] = True
         return found
+
+    def _urls_of(self, member: EtcdMember) -> list[str]:
+        """Return those that may get root's password: not weaker than the endpoints, and not of the wrong machine."""
+        is_here = any(is_local(parse_url(url).host) for url in member.peer_urls)
+        is_secure = any(url.startswith("https") for url in self.client.endpoints)
+        urls = [url for url in member.client_urls if url.startswith("https" if is_secure else "http")]
+        return [url for url in urls if is_here or not is_local(parse_url(url).host)]
 
     def compare(self, node: LocalClient, position: Position) -> None:
         """Compare the hashes or the pairs, and then users and roles. Raise `NodeError` if they differ."""
@@ -117,8 +125,12 @@ class Etcd:
             raise NodeError(f"there is no switch: {position.mismatch}; {COPY_ANEW}")
         if differs := self._settle(position, partial(self.compare_users, node)):
             raise NodeError(f"{differs}; if that lasts, check it, and make it anew")
+        if self.compare_auth_status(node):
+            time.sleep(RETRY_S)  # a change can be on its way
+            if differs := self.compare_auth_status(node):
+                raise NodeError(f"there is no switch: {differs}; if that lasts, {COPY_ANEW}")
 
-    def compare_changes(self, node: LocalClient) -> None:
+    def compare_changes(self, node: LocalClient, *, has_time: bool = False) -> None:
         """Raise `NodeError` unless the changes since `compare` are equal: a retry can even out the revisions."""
         state = node.state()
         self._compared = self._compared or Position.of(state).compared
@@ -129,7 +141,7 @@ class Etcd:
                     raise NodeError(f"there is no switch: {mismatch}; {COPY_ANEW}")
                 self._compared = state.revision
         except (ClientError, actd.WatchCompacted) as error:
-            if not is_small(node):
+            if not has_time and not is_small(node):
                 raise NodeError(f"the last changes cannot be compared ({error}); try again, or compact less") from error
             self.compare(node, Position.of(state))
 
@@ -149,7 +161,7 @@ class Etcd:
     def _settle(self, position: Position, difference: Callable[[actd.Client], str]) -> str:
         def ask(member: EtcdMember) -> str:
             reason = "no endpoint leads to it"
-            for url in dict.fromkeys([*member.client_urls, *self.client.endpoints]):
+            for url in dict.fromkeys([*self.client.endpoints, *self._urls_of(member)]):
                 try:
                     with self.client.at(url) as client:
                         if peers.is_open(url) and client.status().member_id == member.id:

@@ -68,6 +68,8 @@ class Switch:
         if found := list(blockers(self._node, state)):
             raise NodeError(f"there is no switch: {found[0]}")
         for member, runs in self._etcd.running(Position.of(state).others).items():
+            if runs and not member.name:
+                raise NodeError(f"another copy follows etcd at {member.peer_urls[0]}; cancel that one first")
             if runs is None and member.title not in gone:
                 raise NodeError(f"a machine of etcd does not answer; if it is off, add --gone {member.title}")
         if Position.of(state).compared != state.revision or not is_fenced(state):
@@ -78,8 +80,8 @@ class Switch:
         """Stop etcd's writes, and wait until actd has them all. A fence of this run is lifted if that fails."""
         learner = Position.of(before).learner
         for _ in range(CATCH_UP_ROUNDS):
-            self._etcd.compare_changes(self._node)
-        self._node.note(is_undone=False)
+            self._etcd.compare_changes(self._node, has_time=True)
+        self._node.note(is_undone=False, compared=0)
         self._fenced_at = began = self.now()
         try:
             self._etcd.set_fence(learner, is_raised=True)
@@ -104,35 +106,22 @@ class Switch:
             raise
         self._say(f"etcd refuses writes, and actd has all of them up to revision {revision}.")
 
-    def finish(
-        self,
-        stop: Callable[[], object],
-        gone: Collection[str],
-        wait_s: float,
-        *,
-        off: Collection[str] = (),
-        force: bool,
-    ) -> None:
-        """Call `stop`, wait until etcd has stopped, and let actd take writes. Lift the fence if etcd goes on.
-
-        The silence of those in `gone` counts if they were `off` before this run, or if `stop` returns true.
-        """
+    def finish(self, stop: Callable[[], None], gone: Collection[str], wait_s: float, *, force: bool) -> None:
+        """Call `stop`, wait until etcd has stopped, and let actd take writes. Lift the fence if etcd goes on."""
         try:
             self._node.note(gone=tuple(gone), is_undone=False)
-            has_succeeded = stop()
+            stop()
             self._await_stop(gone, wait_s)
         except (Exception, KeyboardInterrupt):
             self._try(self.undo)
             raise
-        if gone and not has_succeeded and self.not_stopped(Position.of(self._node.state()).others, off):
-            raise NodeError("etcd has fallen silent, but can be only cut off; repeat this if it has stopped")
         until = self.now() + WITNESS_S_MAX
         while not self._end(gone, force=force):
             if self.now() > until:
                 raise NodeError(
-                    "the feeder has not seen etcd stop behind the fence, so actd can lack its last changes. Start "
-                    "etcd, which stays read-only, and repeat this. Or add --force, if you know that nobody has "
-                    "disarmed its alarm or changed its users"
+                    "the feeder has not seen etcd stop behind a checked fence, so actd can lack its last changes. "
+                    "Start etcd, which stays read-only, and repeat this. Or add --force, if you know that it has "
+                    "stopped, and that nobody has disarmed its alarm or changed its users"
                 )
             self.pause(POLL_S)
         took = "" if self._fenced_at is None else f", {self.now() - self._fenced_at:.1f} s after the fence"
@@ -165,7 +154,7 @@ class Switch:
             return True
         if position.source != "etcd" or not is_fenced(state) or position.mismatch or position.is_undone:
             raise NodeError("etcd's fence was lifted, or its hash differs; start etcd, and see `actd migrate status`")
-        if not (force or (report and report.has_seen_end)):
+        if not (force or (report and report.has_seen_end and position.compared == state.revision)):
             return False
         if names := self.not_stopped(position.others, gone):
             raise NodeError(f"etcd runs again on {', '.join(names)}; disable its restart, and repeat this")

@@ -103,6 +103,7 @@ class StoreProgressed(LocalMessage):
     last_batch: tuple[int, int] = (0, 0)
     has_followed: bool = False
     is_following: bool = False
+    differs: bool = False
     ages: tuple[tuple[int, int], ...] = ()
 
 

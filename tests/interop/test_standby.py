@@ -159,6 +159,10 @@ def test_standby_that_differs_is_promoted_only_by_force_and_is_then_no_standby(
     await_output("the source has the hash", "standby", "status", sites.data)
     with pytest.raises(actd.ActdError, match="corrupt"):
         sites.standby.get("z", serializable=True)
+    with pytest.raises(actd.ActdError, match="corrupt"), sites.standby.watch("z") as watch:
+        watch.next(START_S)
+    with pytest.raises(actd.ActdError, match="corrupt"):
+        sites.standby.snapshot(tmp_path / "wrong.db")
     assert "--force" in sites.promote("--yes", "--to=here", status=2)
     sites.promote("--yes", "--to=here", "--force")
     wait_until((sites.data / ENDED_SETTINGS).exists, START_S)

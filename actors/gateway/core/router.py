@@ -95,7 +95,7 @@ class Core:
         """The newest table that raft has sent; it is committed, but can be older than that of other members."""
         self.is_joining = False
         """Whether this member is to vote, but the change is not complete: the quorum cannot count on it yet."""
-        self.has_followed = False
+        self.has_followed = self.differs = False
         self.is_following: bool | None = None
         """Whether the cluster follows a source; None until the store has said. The store refuses the requests."""
         self.has_added_member = False
@@ -472,6 +472,7 @@ class Core:
         if message.applied == self.watermark.applied:
             self.watermark.advance(message.applied, message.revision)  # only checks an early reply
         self.is_following, self.has_followed = message.is_following, message.has_followed
+        self.differs = message.differs
         self._early.takes_puts = not message.alarms and not message.is_following
         self.batch_numbers.skip(*message.last_batch)
         voters = [view.member for view in self.members if not view.is_learner]

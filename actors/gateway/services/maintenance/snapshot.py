@@ -109,6 +109,9 @@ class _SnapshotStream(ServerStream):
         """Request an export; ignore further messages."""
         if self._name is not None:
             return
+        if self._service.core.differs:
+            self.stream.end(ErrorCode.CORRUPT)
+            return
         self._name = self._service.begin(self)
         if self._name is None:
             self.stream.end(ErrorCode.TOO_MANY_REQUESTS)

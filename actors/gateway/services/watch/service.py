@@ -333,6 +333,8 @@ class WatchStream:
         key = request.key or b"\x00"
         end: bytes | None = None if request.range_end == b"\x00" else request.range_end
         reason = WIRE_ERRORS[ErrorCode.COMPACTED].text if request.start_revision < 0 else ""
+        if self._service.core.differs:
+            reason = WIRE_ERRORS[ErrorCode.CORRUPT].text
         if not reason:
             permitted = self._check_permission(key, request.range_end)
             if permitted is None:
