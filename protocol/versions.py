@@ -55,7 +55,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         "command": "ASSIGN_HASHED_TOKEN FEED",
         "message": (
             "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement "
-            "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull DurablePingReply"
+            "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull DurablePingReply LedPing"
         ),
         "change": "ALLOW_REPAIR",
         "format": "hash-check/2 store-origin/1 entry-time/2",

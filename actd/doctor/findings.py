@@ -339,6 +339,10 @@ def _awaited(reading: Reading) -> Iterator[Finding]:
 
 
 def _second_cluster(reading: Reading) -> Iterator[Finding]:
+    for each in [each for each in reading.answering if each.state.has_twin]:
+        evidence = "It gets the answers to another node with a copy of its data. That can cost the cluster its vote."
+        remedy = "After a move, stop the old node. Stop a drill, or make it a cluster of its own with `actd fork`."
+        yield Finding("runs_twice", "bad", f"{each.name} runs twice", evidence, remedy)
     for each in reading.strangers:
         if each.state.has_leader and each.id not in [member.id for member in reading.members]:
             evidence = f"It is member {each.id}, which has a leader and is not in the member list of the others."

@@ -34,7 +34,6 @@ from actors.raft.snapshots import SnapshotScheduler, needs_snapshot_or_cut
 from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
 from actors.raft.trace import RaftTrace
-from actors.raft.twins import Twin
 from actors.runtime.actor import Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendOperator, SendPeer
@@ -189,8 +188,7 @@ class RaftActor(ActorEffects):
         self.config = config
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.addresses = PeerAddresses(self)
-        twin = Twin(self, self.addresses.is_left)
-        self.probes = PeerProbes(self, twin, lambda: self.store_repair.damage is not None, LostDisks().wake)
+        self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None, LostDisks().wake)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
         self.removal = OwnRemoval(self, self.timelines.on_replaced)
         self.repairs = Repairs(self, self.timelines.is_contested)

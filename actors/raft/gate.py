@@ -85,7 +85,7 @@ class PeerGate:
         self._add_routes()
 
     def _add_routes(self) -> None:
-        self._add(Trust.LISTED, self._on_ping, peer.Ping, peer.DamagedPing)
+        self._add(Trust.LISTED, self._on_ping, peer.Ping, peer.DamagedPing, peer.LedPing)
         self._add(Trust.LISTED, self._on_ping, peer.PingReply, peer.DurablePingReply)
         self._add(Trust.LISTED, self._on_behind, peer.ApplierBehind)
         self._add(Trust.LISTED, self._on_full, peer.VolumeFull)
@@ -173,7 +173,7 @@ class PeerGate:
             return
         is_ahead = message.last > core.log.last or message.last.index > core.log.last.index
         if is_ahead or core.now < self._divergence.starting_until:
-            lost = EntriesLost("the node at its old address still runs; stop that one")
+            lost = EntriesLost("the node at its old address still runs; stop that one, and copy its data again")
             self._actor.halt(halt_for_loss(core, lost))
 
     def _admits(self, trust: Trust, message: Message, source: Source, core: Raft, now: Millis) -> bool:

@@ -263,13 +263,6 @@ class PeerAddresses:
             self._has_handed_over = True
             self._actor.log("moving_leader_transfers", {"target": f"{core.transfer.target:x}"})
 
-    def is_left(self, core: Raft) -> bool:
-        """Return whether a committed `member update` has taken all URLs of this node since its start."""
-        own = membership.committed_configuration(core).members.get(core.member)
-        is_elsewhere = own is not None and set(own.peer_urls).isdisjoint(self._actor.identity.peer_urls)
-        is_listed_before = not self._own_urls.isdisjoint(self._actor.identity.peer_urls)
-        return is_elsewhere and is_listed_before and not self.has_plan(core)
-
     def _announce(self, core: Raft, to: MemberId) -> None:
         members = core.configuration.members
         if core.member not in members:

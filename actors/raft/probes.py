@@ -64,7 +64,6 @@ class PeerProbes:
     def __init__(
         self,
         actor: ActorEffects,
-        twin: Twin,
         is_damaged: Callable[[], bool],
         after_round: Callable[[Raft, Millis], None],
     ) -> None:
@@ -75,7 +74,7 @@ class PeerProbes:
         self._told: set[MemberId] = set()
         """Those to whom this process has named an entry. What others know of is from before its start."""
         self.timer = actor.timer("probes", self._on_timer)
-        self._twin = twin
+        self._twin = Twin(actor)
         self.outages = Outages()
         self._is_started = False
         self._own_origin_ms = 0
@@ -200,6 +199,8 @@ class PeerProbes:
         if core.has_time_jumped:
             core.propose_here(EMPTY_BATCH, now)
         ping = (peer.DamagedPing if self._is_damaged() and core.version >= V0_4 else peer.Ping)(sent_at=now)
+        if core.version >= V0_4 and _is_led(core) and not self._is_damaged():
+            ping = peer.LedPing(sent_at=now, term=core.term)
         others = sorted(core.configuration.members.keys() - {core.member}) if core.can_send(ping) else []
         self._links = {member: self._links.get(member) or _Link(now) for member in others}
         for member, link in self._links.items():
@@ -247,10 +248,18 @@ class PeerProbes:
         if link.has_replied and index > core.log.mark.index:  # a snapshot's mark may not be on disk yet
             durable = core.log.between(index, index)[0].position
             self._told.add(sender)
-        has_leader = core.leading is not None or (core.leader != NO_MEMBER and core.follower.is_known_to_leader())
         return peer.DurablePingReply(
-            sent_at=ping.sent_at, unix_ms=self.unix_ms(), durable=durable, asker=link.durable, has_leader=has_leader
+            sent_at=ping.sent_at,
+            unix_ms=self.unix_ms(),
+            durable=durable,
+            asker=link.durable,
+            has_leader=_is_led(core),
+            shares_leader=isinstance(ping, peer.LedPing) and ping.term == core.term,
         )
+
+
+def _is_led(core: Raft) -> bool:
+    return core.leading is not None or (core.leader != NO_MEMBER and core.follower.is_known_to_leader())
 
 
 def _agreed(own: int, clocks: list[int]) -> int:

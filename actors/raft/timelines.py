@@ -162,6 +162,8 @@ class Timelines:
         has_moved = self.memory.has_moved and core.version >= V0_4  # release 0.3 has not noted where it ran
         claims_arrival = has_moved and core.configuration.is_voter(core.member) and not self._actor.is_mute
         self._may_be_left = (has_left or claims_arrival) and len(core.configuration.voters) > 1
+        if claims_arrival and len(core.configuration.voters) == 1 and not self.is_elsewhere(core):
+            core.elections.due = Millis(now + 2 * core.config.election_timeout_ms)  # its old node can still speak
         if self._may_be_left:
             self._deaf_until = Millis(now + (ANNOUNCED_ELECTION_TIMEOUTS + 1) * core.config.election_timeout_ms)
         if self._actor.is_mute:

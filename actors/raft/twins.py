@@ -1,16 +1,15 @@
 """Notices that a second process runs as this member, such as the old pod after a name has moved to its copy.
 
-If some members reach one and some the other, each could be in a quorum. The one without a leader abstains.
-The copy in a drill also sends pings, but its original has a leader whenever the others have one.
-A node from which `member update` has moved its member away stops for the other one.
+If some members reach one and some the other, each could be in a quorum. So the one without a leader abstains.
+The copy in a drill also sends pings, but it has no leader of this cluster, and all voters have answered its original.
 """
 
 from collections import deque
-from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from actors.runtime.effects import Halt, Log
+from actors.raft.peers import is_silent
+from actors.runtime.effects import Log
 from protocol.messages.peer import DurablePingReply
 from protocol.types import NO_MEMBER, Millis
 from raft.core import Raft
@@ -23,16 +22,18 @@ SILENCE_MS: Final = 5000
 class Twin:
     """The evidence: replies to pings that this process has not sent."""
 
-    def __init__(self, actor: ActorEffects, is_left: Callable[[Raft], bool]) -> None:
-        self._actor, self._is_left = actor, is_left
+    def __init__(self, actor: ActorEffects) -> None:
+        self._actor = actor
         self._own: deque[int] = deque(maxlen=PINGS_MAX)
         self._led_at = self._heard_since = self._heard_at = Millis(0)
+        self._has_handed_over = False
 
     def on_ping(self, core: Raft, now: Millis) -> None:
         if core.leader != NO_MEMBER or not self._own:
             self._led_at = now
         if core.leader != NO_MEMBER or now - self._heard_at > SILENCE_MS:
             core.elections.has_twin = False
+        self._actor.metrics.status.has_twin &= now - self._heard_at <= SILENCE_MS
         self._own.append(now)
 
     def on_reply(self, core: Raft, reply: DurablePingReply, now: Millis) -> None:
@@ -40,12 +41,14 @@ class Twin:
             return
         if now - self._heard_at > SILENCE_MS:
             self._heard_since = now
-        self._heard_at = now
-        if now - self._heard_since > SILENCE_MS and self._is_left(core):
-            reason = "its member has moved, and a second node runs as that member; leave this one stopped"
-            self._actor.halt(Halt(reason, failed=True, fatal=True))
+        self._heard_at, status, voters = now, self._actor.metrics.status, core.configuration.voters
+        if now - self._heard_since > SILENCE_MS and not status.has_twin:  # a few can be for its last start
+            status.has_twin = True
+            self._actor.emit(Log("error", "member_runs_twice", {"remedy": "stop its old node, or fork the drill"}))
+        if core.leading is not None and status.has_twin and not self._has_handed_over:
+            is_missed = any(is_silent(core, each) for each in voters)  # that one may answer the twin
+            self._has_handed_over = is_missed and core.transfer.target == NO_MEMBER and core.transfer.start_to_whole()
         led_at = max(self._led_at, core.elections.last_leader_message_at or 0)
         is_left_out = now - led_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
-        if is_left_out and core.leader == NO_MEMBER and reply.has_leader and not core.elections.has_twin:
-            core.elections.has_twin = True
-            self._actor.emit(Log("error", "member_runs_twice", {"remedy": "stop one of its two nodes"}))
+        if is_left_out and core.leader == NO_MEMBER and reply.has_leader:
+            core.elections.has_twin |= reply.shares_leader or any(map(core.is_unheard, voters))

@@ -273,6 +273,7 @@ class MemberStatus(EtcdStatus):
     deleted_directory: Annotated[str | None, Gauge("actd_log_deleted_info", "directory")] = None
     unshared_folders: Annotated[tuple[str, ...], Gauge("actd_unshared_writes_info", "folder")] = ()
 
+    has_twin: Annotated[bool, Gauge("actd_member_runs_twice")] = False
     is_rolled_back: Annotated[bool, Gauge("actd_rolled_back")] = False
     repair: Repair | None = None
     waiting_repairs: Annotated[tuple[WaitingRepair, ...], Gauge("actd_repair_waiting_info")] = ()

@@ -269,6 +269,12 @@ class DamagedPing(Ping):
     """The `Ping` of a member whose store is damaged, so that no copy waits for its hash."""
 
 
+class LedPing(Ping):
+    """The `Ping` of a member that leads this term, or that its leader hears."""
+
+    term: Count
+
+
 class PingReply(Message):
     """Answers the `Ping` with this `sent_at`. `unix_ms` is the wall clock of the member that answers."""
 
@@ -282,6 +288,7 @@ class DurablePingReply(PingReply):
     durable: LogPosition
     asker: LogPosition
     has_leader: bool = False
+    shares_leader: bool = False
 
 
 class ApplierBehind(Message):
@@ -502,7 +509,15 @@ class ProbeSnapshotReply(Message):
 PEER_KINDS: Final = frozenset(
     {kind.__name__ for kind in PeerMessage.__subclasses__()}
     | {"ClusterDescription", "OfferSnapshot", "PeerRefused", "Ping", "PingReply", "ProbeSnapshot", "VolumeFull"}
-    | {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen", "DurablePingReply"}
+    | {
+        "RequestLogState",
+        "LogState",
+        "DamagedLogState",
+        "ContinueAlone",
+        "TimelineChosen",
+        "DurablePingReply",
+        "LedPing",
+    }
     | {"Announcement", "ApplierBehind", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )
 """The kinds that the raft actor accepts from other members."""

@@ -171,14 +171,17 @@ def test_member_that_has_lost_an_entry_elects_no_log_without_it_while_another_ha
     assert core.voted_for == N2
 
 
-@pytest.mark.parametrize(("is_own", "has_leader"), [(True, True), (False, False), (False, True)])
-def test_member_abstains_while_its_twin_can_be_with_a_leader(*, is_own: bool, has_leader: bool) -> None:
+@pytest.mark.parametrize("case", ["new node", "old node", "drill", "no leader"])
+def test_member_abstains_while_its_twin_can_be_with_a_leader(case: str) -> None:
     driver = pinging_driver()
+    for sender in (N2, N3) if case in ("old node", "drill") else (N3,):
+        driver.turn(peer.PingReply(sent_at=driver.now, unix_ms=0), sender=sender)
+    facts = {"has_leader": case != "no leader", "shares_leader": case == "old node"}
     for _ in range(10):
         driver.wait(driver.actor.probes.timer.due)
-        fields = {"sent_at": driver.now * is_own, "unix_ms": 0, "has_leader": has_leader}
-        driver.turn(peer.DurablePingReply.make(durable=LOG_START, asker=LOG_START, **fields), sender=N3)
-    assert raft_of(driver).elections.has_twin == (has_leader and not is_own)
+        driver.turn(peer.DurablePingReply(sent_at=1, unix_ms=0, durable=LOG_START, asker=LOG_START, **facts), sender=N3)
+    status, elections = driver.actor.metrics.status, raft_of(driver).elections
+    assert (status.has_twin, elections.has_twin) == (True, case.endswith("node"))
     for _ in range(10):
         driver.wait(driver.actor.probes.timer.due)
-    assert not raft_of(driver).elections.has_twin
+    assert (status.has_twin, elections.has_twin) == (False, False)

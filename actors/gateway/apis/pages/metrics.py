@@ -140,6 +140,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_repair_lost_disk_info": Description(
         _G, "1 for each voter that was repaired from an empty directory within the last hour.", from_start=False
     ),
+    "actd_member_runs_twice": Description(_G, "1 while another node speaks to the cluster as this member."),
     "actd_rolled_back": Description(_G, "1 if this member has started on an older copy of its data directory."),
     "actd_repair_held_info": Description(
         _G, "1 for each member whose repair waits for `actdctl repair allow`. Alert if there is one.", from_start=False
