@@ -167,17 +167,15 @@ class Follower:
                 raise ConfigError("describe the new node: give --host as for `actd init`, or its flags after `--`")
             check_empty(self.data_dir)
 
-    def check_repeated(self, sources: list[str], *, no_run: bool) -> None:
-        """Raise `ConfigError` if the stopped node's data can be that of a rehearsal.
+    def check_repeated(self, sources: list[str]) -> None:
+        """Raise `ConfigError` if the stopped node's data is of another source, as after a rehearsal.
 
         A unit can start the node by its first command, also when it follows nothing any more.
         """
         ended = read_settings(self.data_dir, ENDED_SETTINGS)
         known, remedy = ended or read_settings(self.data_dir), "a new copy needs an empty directory"
         if known and not set(sources) & set(known.sources):
-            raise ConfigError(f"{self.data_dir}: is a copy of {known.sources[0]}; {remedy}")
-        if ended and (no_run or self._systemd or sys.stdin.isatty()):
-            raise ConfigError(f"{self.data_dir}: has taken over, and follows nothing any more; {remedy}")
+            raise ConfigError(f"{self.data_dir}: is a copy of {known.sources[0]}; name that to start it, but {remedy}")
         typer.echo(
             f"{self.data_dir} has taken over, and FOLLOWS NOTHING any more; {remedy}."
             if ended

@@ -20,7 +20,7 @@ from actors.feeder.client import LocalClient
 from actors.feeder.comparison import compare_with_copy
 from actors.feeder.position import Position, feed_after
 from actors.feeder.settings import FeederSettings, read_settings
-from actors.feeder.standby import BackupFeeds, ends_of
+from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, ends_of
 from actors.supervisor.data_dir import RESTORING_DIR
 from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
 from backup.names import Point
@@ -183,7 +183,7 @@ def start(
             settings,
         )
     else:
-        follower.check_repeated([url], no_run=no_run)
+        follower.check_repeated([url])
     typer.echo(f"When the node runs: actd standby status {follower.data_dir}")
     return follower.run(no_run=no_run)
 
@@ -210,7 +210,7 @@ def status(data_dir: DataDir = None) -> None:
 
 def _check_equal(position: Position, *, force: bool) -> None:
     if position.mismatch and not force:
-        raise NodeError(f"{position.mismatch}; use `actd restore`, or add --force if the backup is lost")
+        raise NodeError(f"{position.mismatch}; {WHICH_IS_RIGHT}. Then add --force, or use `actd restore`")
 
 
 class Promotion:
@@ -274,7 +274,7 @@ class Promotion:
         node, feeds = self._node, self._feeds
         self._check_quiet(state := node.state(), force=force)
         while state.is_following:
-            state = compare_with_copy(node, state, feeds.history) if feeds else state
+            state = compare_with_copy(node, state, feeds.history) if feeds and not force else state
             position, histories = Position.of(state), feeds.histories if feeds else []
             _check_equal(position, force=force)
             has_moved = planned.is_paused and self._to == HERE and position.index != planned.index

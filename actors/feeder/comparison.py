@@ -15,13 +15,14 @@ from actors.feeder.client import LocalClient
 from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
 from backup.catalog import History
-from protocol.errors import ClientError, ErrorCode
+from protocol.errors import ClientError, ErrorCode, NodeError
 from protocol.feed import SourceState
 from protocol.protobuf.rpc_pb2 import HashKVRequest, HashKVResponse, StatusResponse
 
 SMALL_BYTES: Final = 32 << 20
 HASH_S_MAX: Final = 60.0
 CATCH_UP_S_MAX: Final = 30.0
+HASHED_BYTES_PER_S: Final = 1 << 20
 POLL_S: Final = 0.05
 ATTEMPTS_MAX: Final = 8
 CONFIRMATIONS: Final = 2
@@ -31,6 +32,23 @@ PAUSE_S: Final = 1.0
 
 def is_small(node: LocalClient) -> bool:
     return StatusResponse.FromString(node.call("Status")).dbSize < SMALL_BYTES
+
+
+def check_confirmed(node: LocalClient) -> None:
+    """Raise `NodeError` unless most voters of the cluster have this member's store."""
+    status, answer = StatusResponse.FromString(node.call("Status")), node.call("Confirm")
+    until = time.monotonic() + CATCH_UP_S_MAX + status.dbSize / HASHED_BYTES_PER_S
+    while not answer and not any("CORRUPT" in each for each in status.errors) and time.monotonic() < until:
+        time.sleep(POLL_S)
+        answer = node.call("Confirm", b"%d" % status.raftAppliedIndex)
+    if answer != b"yes":
+        raise NodeError("this member's store is in doubt; see `actdctl doctor`, and try again when it is repaired")
+
+
+def note_mismatch(node: LocalClient, mismatch: str, *, is_undecided: bool = False) -> Position:
+    """Record a difference for good, unless it can be only that of this member: then raise `NodeError`."""
+    check_confirmed(node)
+    return Position.of(node.note(mismatch=mismatch, is_undecided=is_undecided))
 
 
 def settle(members: Sequence[EtcdMember], difference: Callable[[EtcdMember], str]) -> str:
@@ -92,7 +110,7 @@ def _difference(revision: int, answer: Any, ours: str | None) -> str:
 
 
 def _record(node: LocalClient, revision: int, mismatch: str) -> Position:
-    return Position.of(node.note(mismatch=mismatch) if mismatch else node.note(equal=(revision, int(time.time()))))
+    return note_mismatch(node, mismatch) if mismatch else Position.of(node.note(equal=(revision, int(time.time()))))
 
 
 def compare(node: LocalClient, settings: FeederSettings, members: Sequence[EtcdMember]) -> Position:
@@ -133,7 +151,10 @@ def compare_with_copy(node: LocalClient, state: SourceState, history: History) -
             revision == state.revision or compacted < revision < state.revision
         )
         if is_comparable and (ours := _own_hash(node, revision, compacted)):
-            _record(node, revision, _difference(revision, {"hash": theirs}, ours))
+            if (mismatch := _difference(revision, {"hash": theirs}, ours)) and not history.manifests[copy].is_compared:
+                note_mismatch(node, mismatch, is_undecided=True)
+            else:
+                _record(node, revision, mismatch)
             return node.state()
     return state
 

@@ -44,7 +44,7 @@ class EtcdFeeds:
         self.cut_off_at = float("-inf")
         """When etcd can last have run without being heard."""
         self._watched_at = self._lifted_at = float("-inf")
-        self._stopped: list[EtcdMember] = []
+        self.stopped: list[EtcdMember] = []
         self._missed: tuple[int, int, Iterator[SourceEntry]] | None = None
         """The index of a snapshot, a revision, and that snapshot's revisions after it."""
 
@@ -128,9 +128,9 @@ class EtcdFeeds:
         learner, position = self._learner, Position.of(state)
         voters = [runs[each] for each in position.others if not each.is_learner]
         self._watched_at = max([self._watched_at, self.current_at, *(at for at, _ in learner.readings)])
-        if any(runs.get(each) for each in self._stopped):  # it can have been restored, and then sends nothing
+        if any(runs.get(each) for each in self.stopped):  # it can have been restored, and then sends nothing
             self.cut_off_at = now
-        self._stopped = [each for each in runs if runs[each] is False or (runs[each] is None and each in self._stopped)]
+        self.stopped = [each for each in runs if runs[each] is False or (runs[each] is None and each in self.stopped)]
         if 2 * voters.count(False) < len(voters):
             self.cut_off_at = now if None in voters else self.cut_off_at
             return False

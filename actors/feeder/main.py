@@ -21,7 +21,7 @@ from actors.feeder.etcd import FENCE_STANDS, TIMELY_S, EtcdFeeds, is_fenced
 from actors.feeder.learner import ASK_INTERVAL_S, ATTACH_AGAIN, COPY_ANEW, Learner
 from actors.feeder.position import Position, SourceProblem, feed_after
 from actors.feeder.settings import ENDED_SETTINGS, FeederSettings, read_settings
-from actors.feeder.standby import BackupFeeds, ends_of
+from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, ends_of
 from actors.feeder.transport import EtcdTransport, listen
 from actors.runtime.process import LOCKED_DIR, ProcessContext
 from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS
@@ -196,7 +196,7 @@ class EtcdFeeder(Feeder):
     def _watch(self) -> float:
         state = self.state
         if state is None or not is_fenced(state):
-            self.has_seen_end, self._unfenced_at = False, time.monotonic()
+            self.has_seen_end, self._unfenced_at, self._feeds.stopped = False, time.monotonic(), []
             return TURN_S
         members = Position.of(state).others
         if not state.is_following:
@@ -295,8 +295,9 @@ class BackupFeeder(Feeder):
 
     def problems(self) -> Iterator[str]:
         yield from super().problems()
-        may_pass = self.current_at and 0 < self.lag_s < SILENT_S  # a full copy can arrive before the log up to it
-        if not may_pass or (self.state and self.state.differs):
+        if self.state is not None and (mismatch := Position.of(self.state).mismatch):
+            yield f"{mismatch}; {WHICH_IS_RIGHT}"
+        if not (self.current_at and 0 < self.lag_s < SILENT_S):  # a full copy can arrive before the log up to it
             yield from self._found
         if self.state is not None and self.state.is_following and Position.of(self.state).is_paused:
             yield "a promotion has paused the standby; finish it, or go on with `actd standby URL`"

@@ -53,6 +53,8 @@ class Position(Document):
     compared: int = 0
     """The revision of a fence up to which a switch has compared everything."""
     mismatch: str = ""
+    is_undecided: bool = False
+    """That is with a single store, which can be the wrong one."""
     gone: tuple[str, ...] = ()
     """The members whose silence the operator takes for their end."""
     is_undone: bool = False
@@ -87,4 +89,5 @@ class Position(Document):
 def feed_after(state: SourceState, changes: dict[str, Any], **fields: Any) -> Feed:
     """Return the feed that follows `state`, with these `changes` of the position and these `fields` of its own."""
     position = Position.of(state).model_copy(update=changes)
-    return Feed(number=state.number, position=position.pack(), differs=bool(position.mismatch), **fields)
+    differs = bool(position.mismatch) and not position.is_undecided
+    return Feed(number=state.number, position=position.pack(), differs=differs, **fields)

@@ -22,6 +22,7 @@ from protocol.types import COUNT_MAX
 from protocol.versions import NEWEST, cluster_version_of, require_readable
 
 COPY_ANEW: Final = "make the standby again with empty directories"
+WHICH_IS_RIGHT: Final = "either can be wrong: the source's store if `actd backup verify` fails, otherwise the standby"
 _OF_MEMBERS: Final = (
     CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.ASSIGN_TOKEN, CommandKind.ASSIGN_HASHED_TOKEN
 )  # fmt: skip
@@ -81,8 +82,6 @@ class BackupFeeds:
     def problems(self, state: SourceState) -> Iterator[str]:
         """Yield why the standby will not get all that the source has, as of the last `look`."""
         position, history = Position.of(state), self.history
-        if position.mismatch:
-            yield f"{position.mismatch}; {COPY_ANEW}"
         if history.end.index < position.index:
             yield f"the backup no longer has entry {position.index} of generation {position.generation}; check its URL"
         elif self._has_parted(position):

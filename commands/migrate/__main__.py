@@ -131,7 +131,7 @@ def start(
         confirm(first.plan(follower.data_dir, is_new=True), yes=yes)
         first.copy(follower.prepare(backup_url, backup_recipients, "all"))  # etcd's clients may need it
     else:
-        follower.check_repeated(split(endpoints), no_run=no_run)
+        follower.check_repeated(split(endpoints))
     typer.echo(f"When the node runs: actd migrate status {follower.data_dir}")
     return follower.run(no_run=no_run)
 
@@ -176,7 +176,7 @@ def switch(
     stop: Annotated[list[str] | None, typer.Option(help="shell command that stops etcd; all run at once")] = None,
     gone: Gone = None,
     wait: Annotated[str, typer.Option(help="take the switch back if etcd has not stopped after so long")] = "5m",
-    force: Annotated[bool, typer.Option("--force", help="go on although the feeder has not seen etcd stop")] = False,
+    force: Annotated[bool, typer.Option("--force", help="go on although etcd's last changes are not proved")] = False,
     undo: Annotated[bool, typer.Option("--undo", help="let etcd take writes again; actd goes on following")] = False,
     endpoints: Endpoints = "",
     cacert: ClientFile = None,
@@ -195,7 +195,7 @@ def switch(
         for name in set(gone or ()) - {each.title for each in position.others}:
             raise ConfigError(f"--gone {name}: etcd has no such member; see `actd migrate status`")
         etcd = _etcd(read_settings(node.data_dir), endpoints, user, cacert, cert, key, cluster=position.cluster)
-        steps = Switch(node, etcd, _say)
+        steps, etcd.compares_changes = Switch(node, etcd, _say), not force
         if undo:
             if not force:
                 _check_feeder_is_here(node, position.members, position.learner)
@@ -211,7 +211,7 @@ def switch(
         confirm(_switch_plan(node, position, stop or []), yes=yes)
         _clean_up_on_signals()
         if needs_fence:
-            steps.fence(state)
+            steps.fence(state, gone or ())
         is_awaited = partial(steps.not_stopped, position.others, gone or ())
         return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, force=force)
 

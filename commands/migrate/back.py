@@ -14,9 +14,9 @@ import typer
 
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
+from actors.feeder.comparison import check_confirmed
 from actors.feeder.position import EtcdMember, Position, feed_after
 from commands.follower import check_room, confirm
-from commands.migrate.switch import POLL_S
 from config.flags.translation import parse_initial_cluster
 from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
@@ -24,8 +24,6 @@ from protocol.protobuf.rpc_pb2 import SnapshotResponse, StatusResponse
 from storage.engine.disk import PosixDisk
 
 WAL_BYTES: Final = 128 << 20
-COMPARISON_S: Final = 30
-HASHED_BYTES_PER_S: Final = 1 << 20
 WAL_DIR: Final = "If etcd has --wal-dir, REMOVE that flag: it would apply its old log to the new data."
 WHICH_IS_NEWER: Final = "on a directory of `back` it can have newer data, and on its old one it must be stopped"
 NOTE_FILE: Final = "made-by-actd"
@@ -47,7 +45,8 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
         program = shutil.which(tool) if tool else _find_tool(position.version)
         if program is None:
             raise ConfigError("give --etcdutl with the path of etcdutl, or for 3.4 of etcdctl, in your etcd's version")
-        _check_confirmed(node)
+        typer.echo("Comparing the stores of actd's members...")
+        check_confirmed(node)
         try:
             if not state.is_following:
                 typer.echo("Rehearsing, while actd goes on...")
@@ -91,19 +90,6 @@ def stay(node: LocalClient, gone: Sequence[str], *, yes: bool) -> None:
         if node.feed(feed_after(state, {"is_going_back": False}, action="end")) is None:
             raise NodeError("another command has changed the cluster meanwhile; see `actd migrate status`")
     typer.echo("actd takes writes.")
-
-
-def _check_confirmed(node: LocalClient) -> None:
-    """Raise `NodeError` unless most voters have the store from which all members of etcd are to be made."""
-    typer.echo("Comparing the stores of actd's members...")
-    status = StatusResponse.FromString(node.call("Status"))
-    until = time.monotonic() + COMPARISON_S + status.dbSize / HASHED_BYTES_PER_S
-    node.call("Confirm", b"begin")
-    while not any("CORRUPT" in each for each in status.errors) and time.monotonic() < until:
-        if int(node.call("Confirm")) > status.raftAppliedIndex:
-            return
-        time.sleep(POLL_S)
-    raise NodeError("this member's store is in doubt; repair what `actdctl doctor` finds, and repeat this")
 
 
 def _find_tool(version: str) -> str | None:

@@ -1,5 +1,6 @@
 """The running etcd, as the commands reach it: through its client API as root, and at its peer ports."""
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -15,10 +16,11 @@ from actd.endpoints import is_local, parse_endpoint
 from actd.range_stream import PAGE_BYTES, PAGE_KEYS_MAX
 from actors.feeder import peers
 from actors.feeder.client import LocalClient
-from actors.feeder.comparison import compare, is_small, settle
+from actors.feeder.comparison import compare, is_small, note_mismatch, settle
 from actors.feeder.learner import COPY_ANEW
 from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
+from protocol import rpcs
 from protocol.caller import ROOT
 from protocol.errors import ClientError, ConfigError, ErrorCode, NodeError
 from protocol.protobuf import rpc_pb2 as rpc
@@ -31,6 +33,8 @@ SETTLING_S: Final = 15.0
 RETRY_S: Final = 0.5
 PROGRESS_S: Final = 5.0
 READS_PER_TXN: Final = 32
+KEYS_PER_REVISION: Final = 4
+TOO_BUSY: Final = "etcd changes or compacts too fast to compare its last changes; try at a quieter time, or add --force"
 
 
 class Etcd:
@@ -39,6 +43,7 @@ class Etcd:
     def __init__(self, settings: FeederSettings, user: str) -> None:
         """`user` is `NAME:PASSWORD`; without it, etcdctl's variables count."""
         self.settings, self._user = settings, user
+        self.compares_changes = True
         self._compared = 0
         """Later changes than this revision are still to be compared."""
 
@@ -120,40 +125,38 @@ class Etcd:
         if is_small(node) and not position.is_bumped:
             position = compare(node, self.settings, position.others)
         elif mismatch := self._settle(position, partial(self._compare_pairs, node)):
-            position = Position.of(node.note(mismatch=mismatch))
+            position = note_mismatch(node, mismatch)
         if position.mismatch:
             raise NodeError(f"there is no switch: {position.mismatch}; {COPY_ANEW}")
         if differs := self._settle(position, partial(self.compare_users, node)):
-            raise NodeError(f"{differs}; if that lasts, check it, and make it anew")
-        if self.compare_auth_status(node):
-            time.sleep(RETRY_S)  # a change can be on its way
-            if differs := self.compare_auth_status(node):
-                raise NodeError(f"there is no switch: {differs}; if that lasts, {COPY_ANEW}")
+            raise NodeError(f"{differs}; if that lasts, check it, and make it or the copy anew")
 
-    def compare_changes(self, node: LocalClient, *, has_time: bool = False) -> None:
+    def compare_changes(self, node: LocalClient, *, within_s: float = math.inf) -> None:
         """Raise `NodeError` unless the changes since `compare` are equal: a retry can even out the revisions."""
         state = node.state()
         self._compared = self._compared or Position.of(state).compared
         try:
-            if self._compared < state.revision:
-                if mismatch := _first_difference(node, self._changes(self._compared, state.revision)):
-                    node.note(mismatch=mismatch)
-                    raise NodeError(f"there is no switch: {mismatch}; {COPY_ANEW}")
+            if self.compares_changes and self._compared < state.revision:
+                if mismatch := _first_difference(node, self._changes(self._compared, state.revision, within_s)):
+                    raise NodeError(f"there is no switch: {mismatch}; repeat this, which compares everything")
                 self._compared = state.revision
         except (ClientError, actd.WatchCompacted) as error:
-            if not has_time and not is_small(node):
-                raise NodeError(f"the last changes cannot be compared ({error}); try again, or compact less") from error
+            if within_s < math.inf and not is_small(node):
+                raise NodeError(TOO_BUSY) from error
             self.compare(node, Position.of(state))
 
-    def _changes(self, after: int, last: int) -> Iterator[actd.KeyValue]:
-        """Yield the outcome for each key and revision: one txn can change a key twice."""
-        pairs: dict[bytes, actd.KeyValue] = {}
+    def _changes(self, after: int, last: int, within_s: float) -> Iterator[actd.KeyValue]:
+        """Yield the outcome for the first keys of each revision. A request is applied or refused as a whole."""
+        pairs, until = dict[bytes, actd.KeyValue](), time.monotonic() + within_s
         with self.client.watch_prefix("", start_revision=after + 1) as watch:
             while (event := watch.next(CALL_S * (after < last))) and event.pair.mod_revision <= last:
                 if event.pair.mod_revision > after:
+                    if time.monotonic() > until:
+                        raise NodeError(TOO_BUSY)
                     yield from pairs.values()
                     after, pairs = event.pair.mod_revision, {}
-                pairs[event.key] = event.pair
+                if len(pairs) < KEYS_PER_REVISION or event.key in pairs:
+                    pairs[event.key] = event.pair
         yield from pairs.values()
         if after < last:
             raise NodeError(f"etcd does not send its changes after revision {after}; try again")
@@ -198,7 +201,7 @@ class Etcd:
                 shown_at = time.monotonic()
                 typer.echo(f"{ours.count:,} keys are left...", err=True)
                 if not is_small(node):
-                    self.compare_changes(node)  # before they are compacted
+                    self.compare_changes(node, within_s=10 * PROGRESS_S)  # before they are compacted
 
     def compare_users(self, node: LocalClient, client: actd.Client | None = None) -> str:
         """Return the first difference, if any."""
@@ -217,15 +220,19 @@ class Etcd:
         for name in sorted(ours.keys() | theirs.keys()):
             if ours.get(name) != theirs.get(name):
                 return f"the {name} differs between etcd and actd"
-        return ""
+        return self.compare_auth_status(node, client)
 
-    def compare_auth_status(self, node: LocalClient) -> str:
-        """Return the difference, if any. Only this shows a change of a password, and etcd 3.4 does not have it."""
-        with suppress(actd.Unsupported):
-            theirs, ours = self.client.auth.status(), rpc.AuthStatusResponse.FromString(node.call("AuthStatus"))
-            if (theirs.enabled, theirs.auth_revision) != (ours.enabled, ours.authRevision):
-                return f"the users of etcd have revision {theirs.auth_revision}, and those of actd {ours.authRevision}"
-        return ""
+    def compare_auth_status(self, node: LocalClient, client: actd.Client | None = None) -> str:
+        """Return the difference, if any. Only the revision shows a change of a password, and etcd 3.4 tells none."""
+        client, ours = client or self.client, rpc.AuthStatusResponse.FromString(node.call("AuthStatus"))
+        try:
+            theirs = client.auth.status()
+            is_enabled, revision = theirs.enabled, theirs.auth_revision
+        except actd.Unsupported:
+            is_enabled, revision = _asks_for_users(client), ours.authRevision
+        if is_enabled != ours.enabled:
+            return f"authentication is on only in {'etcd' if is_enabled else 'actd'}"
+        return f"the users have revision {revision} in etcd, not {ours.authRevision}" * (revision != ours.authRevision)
 
     def revision_and_leases(self) -> tuple[int, set[int]]:
         return self.client.range(b"\0", keys_only=True).revision, set(self.client.leases())
@@ -241,3 +248,11 @@ def _first_difference(node: LocalClient, changes: Iterator[actd.KeyValue]) -> st
             if list(answer.response_range.kvs) != [KeyValue(**each.model_dump())] * bool(each.version):
                 return f"at revision {each.mod_revision} the key {each.key[:200]!r} differs"
     return ""
+
+
+def _asks_for_users(client: actd.Client) -> bool:
+    try:
+        client.submit(calls.Call(rpcs.AUTHENTICATE, b"", bytes, True)).result()
+    except actd.RequestRefused as error:
+        return error.code != ErrorCode.AUTH_NOT_ENABLED
+    return True

@@ -17,7 +17,7 @@ from actors.feeder.etcd import FENCE_STANDS, is_fenced
 from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW
 from actors.feeder.position import EtcdMember, Position, feed_after
 from commands.follower import obstacles
-from commands.migrate.etcd import Etcd
+from commands.migrate.etcd import TOO_BUSY, Etcd
 from protocol.errors import NodeError
 from protocol.feed import SourceState
 from protocol.protobuf import rpc_pb2 as rpc
@@ -28,8 +28,8 @@ FENCE_S_MAX: Final = 10.0
 """For actd to get the fence."""
 WITNESS_S_MAX: Final = 10.0
 """For the feeder to see that etcd has ended. Its connection to a machine that is off lasts 5 s."""
-CATCH_UP_ROUNDS: Final = 3
-"""Each leaves fewer changes that must be compared behind the fence."""
+CATCH_UP_ROUNDS: Final = 6
+LAST_ROUND_S: Final = 2.0
 UNDO: Final = "`actd migrate switch --undo`"
 SWITCHED: Final = "actd has taken over, so etcd must stay stopped; `actd migrate back` returns to it"
 
@@ -76,12 +76,11 @@ class Switch:
             self._say("Comparing keys, users and roles...")
             self._etcd.compare(self._node, Position.of(state))
 
-    def fence(self, before: SourceState) -> None:
+    def fence(self, before: SourceState, gone: Collection[str] = ()) -> None:
         """Stop etcd's writes, and wait until actd has them all. A fence of this run is lifted if that fails."""
         learner = Position.of(before).learner
-        for _ in range(CATCH_UP_ROUNDS):
-            self._etcd.compare_changes(self._node, has_time=True)
-        self._node.note(is_undone=False, compared=0)
+        self._catch_up()
+        self._node.note(is_undone=False, compared=0, gone=tuple(gone))
         self._fenced_at = began = self.now()
         try:
             self._etcd.set_fence(learner, is_raised=True)
@@ -94,7 +93,7 @@ class Switch:
             if revision != state.revision or not leases <= ours:
                 theirs = f"etcd has revision {revision} and {len(leases)} leases"
                 raise NodeError(f"there is no switch: {theirs}, and actd {state.revision} and {len(ours)}; try again")
-            self._etcd.compare_changes(self._node)
+            self._etcd.compare_changes(self._node, within_s=3 * LAST_ROUND_S)
             if differs := self._etcd.compare_auth_status(self._node):
                 raise NodeError(f"there is no switch: {differs}; if that lasts, {COPY_ANEW}")
             self._node.note(compared=revision)
@@ -105,6 +104,16 @@ class Switch:
                     self._node.note(is_undone=True)
             raise
         self._say(f"etcd refuses writes, and actd has all of them up to revision {revision}.")
+
+    def _catch_up(self) -> None:
+        """Compare changes until so few are left that the rest can be compared behind the fence."""
+        for _ in range(CATCH_UP_ROUNDS):
+            began = self.now()
+            self._etcd.compare_changes(self._node)
+            if self.now() < began + LAST_ROUND_S:
+                return
+            self._say("Comparing the changes since...")
+        raise NodeError(TOO_BUSY)
 
     def finish(self, stop: Callable[[], None], gone: Collection[str], wait_s: float, *, force: bool) -> None:
         """Call `stop`, wait until etcd has stopped, and let actd take writes. Lift the fence if etcd goes on."""

@@ -157,6 +157,8 @@ def test_standby_that_differs_is_promoted_only_by_force_and_is_then_no_standby(
     node.note(is_paused=False)
     ctl("backup", "copy", "--endpoints", sites.source.endpoints[0])
     await_output("the source has the hash", "standby", "status", sites.data)
+    assert sites.standby.get("z", serializable=True), "an only member of the source can be the wrong one"
+    node.note(is_undecided=False)
     with pytest.raises(actd.ActdError, match="corrupt"):
         sites.standby.get("z", serializable=True)
     with pytest.raises(actd.ActdError, match="corrupt"), sites.standby.watch("z") as watch:
@@ -164,8 +166,8 @@ def test_standby_that_differs_is_promoted_only_by_force_and_is_then_no_standby(
     with pytest.raises(actd.ActdError, match="corrupt"):
         sites.standby.snapshot(tmp_path / "wrong.db")
     assert "--force" in sites.promote("--yes", "--to=here", status=2)
-    sites.promote("--yes", "--to=here", "--force")
+    sites.promote("--yes", "--force")
     wait_until((sites.data / ENDED_SETTINGS).exists, START_S)
     sites.second.kill_everything()
-    for url, refusal in ((sites.bucket.as_uri(), "follows nothing"), (tmp_path.as_uri(), "is a copy of")):
-        assert refusal in run_actd("standby", url, "--no-run", "--", f"--data-dir={sites.data}", status=2)
+    for url, refusal in ((sites.bucket.as_uri(), "FOLLOWS NOTHING"), (tmp_path.as_uri(), "is a copy of")):
+        assert refusal in run_actd("standby", url, "--no-run", "--", f"--data-dir={sites.data}", status=None)

@@ -227,7 +227,7 @@ class ModelledEtcd(Etcd):
     def compare(self, node: LocalClient, position: Position) -> None:
         self._commit(LoggedRequest(), "compare")
 
-    def compare_changes(self, node: LocalClient, *, has_time: bool = False) -> None:
+    def compare_changes(self, node: LocalClient, *, within_s: float = 0) -> None:
         """The test compares them at its end."""
 
     def compare_auth_status(self, node: LocalClient) -> str:

@@ -317,16 +317,22 @@ class HashChecks:
                 self._tell_applier(comparison, "agreed")
 
     def _confirm(self, call: Call) -> None:
-        """Answer the last complete check in which most voters had this member's hash. A body begins one."""
-        core, voters, number = self._core, set(self._voters()), 0
-        for comparison in self._complete.values():
-            for side in comparison.sides():
-                members = {each.member for each in side}
-                if core.identity.member in members and 2 * len(members & voters) > len(voters):
-                    number = max(number, comparison.number * comparison.verifies(core.identity.member, list(voters)))
-        if call.body and core.version >= V0_4:
+        """Begin a complete check; or given an index, say whether the first one after it confirms this store."""
+        core, own, answer = self._core, self._core.identity.member, b""
+        if not call.body and core.version >= V0_4:
             core.propose(CommandKind.HASH_CHECK, encode_hash_check(None), _ignore)
-        core.calls.finish(call, 0, str(number).encode())
+        later = [at for at, each in self._complete.items() if call.body and at > int(call.body) and own in each.found]
+        if later:
+            first = self._complete[min(later)]
+            answer = b"yes" if self._is_agreed(first) else b"no" * first.is_settled
+        core.calls.finish(call, 0, answer)
+
+    def _is_agreed(self, comparison: HashComparison) -> bool:
+        own, voters = self._core.identity.member, self._voters()
+        agreeing = [
+            at for at in voters if at in comparison.found and comparison.found[at].crc == comparison.found[own].crc
+        ]
+        return 2 * len(agreeing) > len(voters) and comparison.verifies(own, voters)
 
     def _voters(self) -> list[MemberId]:
         """Return those with a store: a member that was added and has never started has none, and no name."""
