@@ -341,7 +341,7 @@ def _awaited(reading: Reading) -> Iterator[Finding]:
 def _second_cluster(reading: Reading) -> Iterator[Finding]:
     for each in [each for each in reading.answering if each.state.has_twin]:
         evidence = "It gets the answers to another node with a copy of its data. That can cost the cluster its vote."
-        remedy = "After a move, stop the old node. Stop a drill, or make it a cluster of its own with `actd fork`."
+        remedy = "Stop or fork a drill. After a move, stop the old node; restart the new one if it gets no leader."
         yield Finding("runs_twice", "bad", f"{each.name} runs twice", evidence, remedy)
     for each in reading.strangers:
         if each.state.has_leader and each.id not in [member.id for member in reading.members]:

@@ -28,6 +28,7 @@ from actors.raft.snapshots import SnapshotScheduler
 from actors.raft.timelines import Timelines
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
+from actors.runtime.effects import Halt
 from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.message import Message
 from protocol.messages import peer
@@ -171,10 +172,13 @@ class PeerGate:
         is_old_node = _is_bound(core, source) and may_be_same(source.timeline, self._timelines.own)
         if not (is_old_node and isinstance(message, peer.Announcement) and self._actor.identity.memory.has_moved):
             return
-        is_ahead = message.last > core.log.last or message.last.index > core.log.last.index
-        if is_ahead or core.now < self._divergence.starting_until:
-            lost = EntriesLost("the node at its old address still runs; stop that one, and copy its data again")
-            self._actor.halt(halt_for_loss(core, lost))
+        if self._timelines.is_elsewhere(core):
+            return  # it moves once more, and can hear itself
+        reason = "the node at its old address still runs; stop that one"
+        if message.last > core.log.last or message.last.index > core.log.last.index:
+            self._actor.halt(halt_for_loss(core, EntriesLost(f"{reason}, and copy its data again")))
+        elif core.now < self._divergence.starting_until:
+            self._actor.halt(Halt(f"{reason}, and start this one again", failed=True, fatal=True))
 
     def _admits(self, trust: Trust, message: Message, source: Source, core: Raft, now: Millis) -> bool:
         # The admission comes first, because it tells a sender why it is refused.

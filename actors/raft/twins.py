@@ -27,13 +27,16 @@ class Twin:
         self._own: deque[int] = deque(maxlen=PINGS_MAX)
         self._led_at = self._heard_since = self._heard_at = Millis(0)
         self._has_handed_over = False
+        self._is_sure = False
+        """The twin has been with the leader for a while, so its silence can be a partition."""
 
     def on_ping(self, core: Raft, now: Millis) -> None:
         if core.leader != NO_MEMBER or not self._own:
             self._led_at = now
-        if core.leader != NO_MEMBER or now - self._heard_at > SILENCE_MS:
-            core.elections.has_twin = False
-        self._actor.metrics.status.has_twin &= now - self._heard_at <= SILENCE_MS
+        self._is_sure &= core.leader == NO_MEMBER
+        is_there = self._is_sure or now - self._heard_at <= SILENCE_MS
+        core.elections.has_twin &= is_there and core.leader == NO_MEMBER
+        self._actor.metrics.status.has_twin &= is_there
         self._own.append(now)
 
     def on_reply(self, core: Raft, reply: DurablePingReply, now: Millis) -> None:
@@ -50,5 +53,6 @@ class Twin:
             self._has_handed_over = is_missed and core.transfer.target == NO_MEMBER and core.transfer.start_to_whole()
         led_at = max(self._led_at, core.elections.last_leader_message_at or 0)
         is_left_out = now - led_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
-        if is_left_out and core.leader == NO_MEMBER and reply.has_leader:
-            core.elections.has_twin |= reply.shares_leader or any(map(core.is_unheard, voters))
+        if is_left_out and core.leader == NO_MEMBER:
+            core.elections.has_twin |= reply.shares_leader or (reply.has_leader and any(map(core.is_unheard, voters)))
+            self._is_sure |= reply.shares_leader and status.has_twin

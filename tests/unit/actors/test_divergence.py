@@ -672,7 +672,7 @@ def test_moved_node_halts_if_the_old_one_still_runs(*, has_moved: bool, ahead: i
     last = LogPosition(core.log.last.term, Index(core.log.last.index + ahead))
     old = peer.Announcement(term=core.term, peer_urls=("http://old:2380",), store=STORES[N1], last=last, is_moving=True)
     driver.turn(old, sender=N1)
-    assert [each.damage for each in driver.halts()] == [Damage.OUTDATED] * halts
+    assert [each.damage for each in driver.halts()] == [Damage.OUTDATED if ahead else None] * halts
 
 
 def test_no_url_is_announced_that_the_member_has_never_had() -> None:

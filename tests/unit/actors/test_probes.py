@@ -184,4 +184,4 @@ def test_member_abstains_while_its_twin_can_be_with_a_leader(case: str) -> None:
     assert (status.has_twin, elections.has_twin) == (True, case.endswith("node"))
     for _ in range(10):
         driver.wait(driver.actor.probes.timer.due)
-    assert (status.has_twin, elections.has_twin) == (False, False)
+    assert status.has_twin == elections.has_twin == (case == "old node")
