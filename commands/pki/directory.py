@@ -47,6 +47,8 @@ from protocol.urls import Address, parse_listen_url, parse_url
 CLIENT_PORT: Final = 2379
 YEAR_S: Final = 365 * DAY_S
 ASKING_S: Final = 5.0
+KEY_PEM_BYTES_MAX: Final = 300
+"""A user can put a larger key into its folder, whose primes take hours to check."""
 RENEWAL_LIFE_LEFT: Final = 1 / 3
 METRICS_ABOVE_CLIENT_PORT: Final = 2
 HISTORY_FLAG: Final = "auto-compaction-retention"
@@ -165,7 +167,8 @@ class _Holder(NamedTuple):
             old.verify_directly_issued_by(signer)
             is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
             fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]
-            return not (is_fresh and fits and load_pem_private_key(pem, None).public_key() == old.public_key())
+            key = load_pem_private_key(pem[-KEY_PEM_BYTES_MAX:], None)
+            return not (is_fresh and fits and key.public_key() == old.public_key())
         return True
 
     def issue(self, authorities: Authorities) -> Path:
