@@ -324,8 +324,9 @@ def run(context: ProcessContext) -> int:
         if feeder.is_needless:
             (LOCKED_DIR / FEEDER_SETTINGS).unlink()
             shutil.rmtree(LOCKED_DIR / FEEDER_DIR, ignore_errors=True)
+            if feeder.state and ((position := Position.of(feeder.state)).source or position.ended_s):
+                (LOCKED_DIR / FEEDER_DIR).mkdir(mode=0o700, exist_ok=True)  # its unit can have the first command
         if feeder.state and Position.of(feeder.state).ended_s and not (LOCKED_DIR / ENDED_SETTINGS).exists():
-            (LOCKED_DIR / FEEDER_DIR).mkdir(mode=0o700, exist_ok=True)
             settings.write(LOCKED_DIR, ENDED_SETTINGS)
         context.supervisor_link.progress.turned()
         time.sleep(REFRESH_S)
