@@ -69,7 +69,7 @@ class Elections:
         self.has_twin = False
         """As `abstains`, because another process with its id can be in a quorum."""
         self.lost = LOG_START
-        """An entry that this member has had, and another one still has. It votes as if it had that."""
+        """An entry that this member has had before its start, as another one knows. It votes as if it had that."""
         self.terms_to_skip = 0
         """At the next campaign, unless a leader is known before. Copies of a cluster that start from the same state
         would otherwise elect the same terms, and nothing would tell their entries and requests apart."""
@@ -157,7 +157,7 @@ class Elections:
 
     def _is_unfit(self) -> bool:
         lacks_store = self._state.lacks_store and not self._has_longer_log
-        lacks_entries = self._state.log.last < self.lost
+        lacks_entries = self._state.log.last < self.lost and len(self._state.configuration.voters) > 1
         return self._state.disk_stuck or lacks_store or lacks_entries or self.is_stopping or self._takes_no_part()
 
     def _takes_no_part(self) -> bool:

@@ -294,8 +294,11 @@ def _lost_disks(reading: Reading) -> Iterator[Finding]:
         )
         yield Finding("lost_disk", "warn", f"{each.name} has lost its disk", evidence, remedy)
     for member in [each for each in reading.answering if each.state.is_rolled_back]:
-        evidence = "Another member knows of later entries that it has had. It serves, but is not ready."
-        remedy = "Start the members that are down. Then check that its volume is mounted, and restart only this one."
+        evidence = "Another member knows of later entries that it has had. It is not ready until a restart."
+        remedy = (
+            "Start the members that are down. Mount its volume, and restart it. If that is lost, restart it only when "
+            "all follow one leader; otherwise run `actd recover` on a member without this finding."
+        )
         yield Finding("rolled_back", "bad", f"{member.name} has started on an older directory", evidence, remedy)
 
 

@@ -56,6 +56,7 @@ from protocol.messages.raft_backup import BACKUP
 from protocol.node import NodeIdentity
 from protocol.timeline import timeline_ends
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, StoreId, Term
+from protocol.versions import V0_4
 from raft import invariants, membership
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from raft.core import Raft
@@ -547,7 +548,10 @@ class RaftActor(ActorEffects):
     # --- the end of a turn -------------------------------------------------------------------------
 
     def _stop_when_ready(self, core: Raft, now: Millis) -> bool:
-        if (core.leading is None or now >= self._stopping_until) and self.backup.finish(now):
+        is_due = now >= self._stopping_until
+        # At version 0.3 no ping tells the successor what this log has, so an older one would go unnoticed.
+        is_known = is_due or core.version >= V0_4 or core.follower.is_known_to_leader()
+        if (core.leading is None or is_due) and self.backup.finish(now) and is_known:
             self.halt(Halt("stopped"))
         return True
 

@@ -42,8 +42,8 @@ class _Link:
         self.heard_at = self.replied_at = now
         self.is_damaged = self.has_replied = False
         self.full_until = 0
-        self.durable = self.lost = LOG_START
-        """An entry that the other member has had; one that it knows this member to have lost."""
+        self.durable = LOG_START
+        """An entry that the other member has had."""
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
         self.origins: deque[int] = deque(maxlen=SAMPLES)
@@ -208,7 +208,6 @@ class PeerProbes:
             if link.is_silent(now):
                 link.samples.clear()
                 link.origins.clear()
-        core.elections.lost = max([LOG_START, *[link.lost for link in self._links.values() if not link.is_silent(now)]])
         self._actor.metrics.status.links = tuple(link.status(member, now) for member, link in self._links.items())
 
     def on_probe(self, core: Raft, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
@@ -234,8 +233,8 @@ class PeerProbes:
         position = LogPosition(reply.durable.term, min(reply.durable.index, core.commit))
         if core.log.holds(position):  # a copy in a drill has terms of its own
             link.durable = max(link.durable, position)
-        if sender not in self._told and reply.asker > max(core.last_at_start, link.lost):
-            link.lost, core.elections.lost = reply.asker, max(core.elections.lost, reply.asker)
+        if sender not in self._told and reply.asker > max(core.last_at_start, core.elections.lost):
+            core.elections.lost = reply.asker
             self._actor.metrics.status.is_rolled_back = core.is_rolled_back = True
             fields: dict[str, object] = {"had": reply.asker.index, "has": core.last_at_start.index}
             self._actor.emit(Log("error", "directory_rolled_back", fields))

@@ -156,7 +156,7 @@ def test_replies_from_before_a_suspension_are_no_witnesses() -> None:
 
 
 @pytest.mark.parametrize("has_told", [False, True])
-def test_member_that_has_lost_an_entry_elects_no_log_without_it_while_another_has_it(*, has_told: bool) -> None:
+def test_member_that_has_lost_an_entry_elects_no_log_without_it(*, has_told: bool) -> None:
     driver = pinging_driver()
     core, had = raft_of(driver), LogPosition(Term(1), Index(9))
     if has_told:  # so the entry can be from after its start
@@ -168,7 +168,7 @@ def test_member_that_has_lost_an_entry_elects_no_log_without_it_while_another_ha
     for _ in range(SAMPLES + 2):
         driver.wait(driver.actor.probes.timer.due)
     driver.turn(peer.RequestVote(term=Term(6), last=core.log.last, pre_vote=False, transfer=True), sender=N2)
-    assert core.voted_for == N2
+    assert (core.voted_for == N2) == has_told, "also if the one that knows is silent"
 
 
 @pytest.mark.parametrize("case", ["new node", "old node", "drill", "no leader"])
