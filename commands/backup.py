@@ -169,13 +169,15 @@ class Source:
             if store.follows:
                 if self._is_unattended:
                     raise ArchiveError("this backup is of a read-only copy; make that again, or use `actd restore`")
-                if store.source.differs:
-                    position = Position.of(store.source.state(store.revision, store.compacted))
+                position = Position.of(store.source.state(store.revision, store.compacted))
+                if position.has_wrong_keys:
                     raise ArchiveError(
                         f"this backup is of a copy that differs from its source ({position.mismatch}); give a revision "
                         f"as --to. The last one with an equal hash: {position.equal[0] if position.equal else 'none'}"
                     )
                 typer.echo("warning: this backup is of a read-only copy, but the new cluster takes writes", err=True)
+                if position.mismatch:
+                    typer.echo(f"warning: that copy differs from its source: {position.mismatch}", err=True)
             self.has_authentication = store.auth.enabled
             revision = (
                 self.highest_revision + bump if bump else revision_by_clock(self.highest_revision, self._began_ms)

@@ -211,14 +211,18 @@ class EtcdFeeder(Feeder):
                 self._feeds.lift_late_fence(fresh, time.monotonic())
         # While a stream is open, the last entries can be unread. But its link can have failed.
         streams, gone = self._transport.streams.copy(), Position.of(state).gone
+        timed_out_at = self._transport.timed_out_at.copy()
         is_late = time.monotonic() > self.current_at + 2 * ASK_INTERVAL_S
         runs = dict.fromkeys(members, True) | peers.running([at for at in members if is_late or at.id not in streams])
         for each in members:
-            if runs[each] is not None or each.title in gone:
+            may_be_cut_off = timed_out_at.get(each.id, 0) > self._unfenced_at
+            if runs[each] is not None or (each.title in gone and not may_be_cut_off):
                 runs[each] = runs[each] or each.id in streams
         with self._transport.lock:
-            self._feeds.cut_off_at = max(self._feeds.cut_off_at, self._transport.timed_out_at)
-            self.has_seen_end = self._feeds.has_seen_end(state, runs, time.monotonic()) and not streams
+            self._feeds.cut_off_at = max([self._feeds.cut_off_at, *timed_out_at.values()])
+            self.has_seen_end = self._feeds.has_seen_end(state, runs, time.monotonic()) and set(runs.values()) == {
+                False
+            }
         return TURN_S
 
     def problems(self) -> Iterator[str]:

@@ -81,6 +81,11 @@ class Position(Document):
         return self.model_dump_json(exclude_defaults=True).encode()
 
     @property
+    def has_wrong_keys(self) -> bool:
+        """Whether `mismatch` is the result of a comparison. Otherwise the copy has only stayed behind."""
+        return self.mismatch.startswith("at revision") and not self.is_undecided
+
+    @property
     def others(self) -> list[EtcdMember]:
         """The members of etcd without the feeder."""
         return [each for each in self.members if each.id != self.learner]

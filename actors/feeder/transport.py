@@ -85,8 +85,8 @@ class EtcdTransport:
         self._dialled: set[int] = set()
         self.streams: set[int] = set()
         """The members whose stream is being read."""
-        self.timed_out_at = float("-inf")
-        """When one has last fallen silent without being closed."""
+        self.timed_out_at: dict[int, float] = {}
+        """When that of each member has last fallen silent without being closed."""
         self.failure = ""
         """The last one of a connection."""
         self.crash: Exception | None = None
@@ -168,7 +168,7 @@ class EtcdTransport:
             except (SourceProblem, DecodeError) as problem:
                 self.failure = str(problem)
                 if member.id in self.streams and isinstance(problem.__cause__, TimeoutError):
-                    self.timed_out_at = time.monotonic()
+                    self.timed_out_at[member.id] = time.monotonic()
             finally:
                 self.streams.discard(member.id)
         self._dialled.remove(member.id)

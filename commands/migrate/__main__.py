@@ -201,19 +201,38 @@ def switch(
                 _check_feeder_is_here(node, position.members, position.learner)
             etcd.check_is_other(node)
             return steps.undo()
-        if needs_fence := steps.needs_fence(state):
-            etcd.check_is_other(node)
-            if position.learner not in [each.id for each in etcd.members()] and not list(blockers(node, state)):
-                raise ConfigError("this etcd does not have the feeder; give --endpoints of the one that actd follows")
-            steps.check(state, gone or ())
-        elif stop and not force:
-            etcd.check_is_same(position.others)
-        confirm(_switch_plan(node, position, stop or []), yes=yes)
-        _clean_up_on_signals()
-        if needs_fence:
-            steps.fence(state, gone or ())
+        try:
+            _fence(node, etcd, steps, stop or [], gone or [], force=force, yes=yes)
+        finally:
+            etcd.note_suspect(node)
         is_awaited = partial(steps.not_stopped, position.others, gone or ())
         return steps.finish(partial(_run_all, stop or [], wait_s, is_awaited), gone or (), wait_s, force=force)
+
+
+def _fence(
+    node: LocalClient, etcd: Etcd, steps: Switch, stop: list[str], gone: list[str], *, force: bool, yes: bool
+) -> None:
+    """Check, show the plan, and raise the fence, unless etcd has lost its quorum behind it already."""
+    position = Position.of(state := node.state())
+
+    def silent() -> set[str]:
+        return {each.title for each, runs in peers.running(position.others).items() if runs is None}
+
+    if is_checked := steps.needs_fence(state):
+        etcd.check_is_other(node)
+        if position.learner not in [each.id for each in etcd.members()] and not list(blockers(node, state)):
+            raise ConfigError("this etcd does not have the feeder; give --endpoints of the one that actd follows")
+        steps.check(state, gone)
+    elif stop and not force:
+        etcd.check_is_same(position.others)
+    off = silent()
+    trusted = [f"{name} does not answer NOW, and counts as stopped." for name in sorted(off.intersection(gone))]
+    confirm(_switch_plan(node, position, stop) + trusted, yes=yes)
+    _clean_up_on_signals()
+    if is_checked and steps.needs_fence(state):
+        if not is_fenced(state) and (names := silent() - off):
+            raise NodeError(f"etcd has just fallen silent on {', '.join(sorted(names))}; find out why, and repeat this")
+        steps.fence(state, gone)
 
 
 def _check_feeder_is_here(node: LocalClient, members: Iterable[EtcdMember], learner: int) -> None:

@@ -44,6 +44,7 @@ class Etcd:
         """`user` is `NAME:PASSWORD`; without it, etcdctl's variables count."""
         self.settings, self._user = settings, user
         self.compares_changes = True
+        self._suspect: actd.KeyValue | None = None
         self._compared = 0
         """Later changes than this revision are still to be compared."""
 
@@ -137,13 +138,25 @@ class Etcd:
         self._compared = self._compared or Position.of(state).compared
         try:
             if self.compares_changes and self._compared < state.revision:
-                if mismatch := _first_difference(node, self._changes(self._compared, state.revision, within_s)):
-                    raise NodeError(f"there is no switch: {mismatch}; repeat this, which compares everything")
+                self._suspect = _first_difference(node, self._changes(self._compared, state.revision, within_s))
+                if self._suspect:
+                    raise NodeError(f"there is no switch: {_text_of(self._suspect)}; see `actd migrate status`")
                 self._compared = state.revision
         except (ClientError, actd.WatchCompacted) as error:
             if within_s < math.inf and not is_small(node):
                 raise NodeError(TOO_BUSY) from error
             self.compare(node, Position.of(state))
+
+    def note_suspect(self, node: LocalClient) -> None:
+        """Record what `compare_changes` has found, if most voters confirm it. That is too slow for the fence."""
+        if suspect := self._suspect:
+
+            def difference(client: actd.Client) -> str:
+                found = client.get(suspect.key, revision=suspect.mod_revision)
+                return _text_of(suspect) * (found == (suspect if suspect.version else None))
+
+            if mismatch := self._settle(Position.of(node.state()), difference):
+                note_mismatch(node, mismatch)
 
     def _changes(self, after: int, last: int, within_s: float) -> Iterator[actd.KeyValue]:
         """Yield the outcome for the first keys of each revision. A request is applied or refused as a whole."""
@@ -238,7 +251,7 @@ class Etcd:
         return self.client.range(b"\0", keys_only=True).revision, set(self.client.leases())
 
 
-def _first_difference(node: LocalClient, changes: Iterator[actd.KeyValue]) -> str:
+def _first_difference(node: LocalClient, changes: Iterator[actd.KeyValue]) -> actd.KeyValue | None:
     while pairs := list(islice(changes, READS_PER_TXN)):
         txn = rpc.TxnRequest()
         for each in pairs:
@@ -246,8 +259,12 @@ def _first_difference(node: LocalClient, changes: Iterator[actd.KeyValue]) -> st
         answers = rpc.TxnResponse.FromString(node.call("Txn", txn.SerializeToString())).responses
         for each, answer in zip(pairs, answers, strict=True):
             if list(answer.response_range.kvs) != [KeyValue(**each.model_dump())] * bool(each.version):
-                return f"at revision {each.mod_revision} the key {each.key[:200]!r} differs"
-    return ""
+                return each
+    return None
+
+
+def _text_of(change: actd.KeyValue) -> str:
+    return f"at revision {change.mod_revision} the key {change.key[:200]!r} differs"
 
 
 def _asks_for_users(client: actd.Client) -> bool:

@@ -11,13 +11,12 @@ from contextlib import suppress
 from typing import Final
 
 import actd
-from actd.units import duration_text
 from actors.feeder.client import LocalClient
 from actors.feeder.etcd import FENCE_STANDS, is_fenced
 from actors.feeder.learner import ATTACH_AGAIN, COPY_ANEW
 from actors.feeder.position import EtcdMember, Position, feed_after
 from commands.follower import obstacles
-from commands.migrate.etcd import TOO_BUSY, Etcd
+from commands.migrate.etcd import RETRY_S, TOO_BUSY, Etcd
 from protocol.errors import NodeError
 from protocol.feed import SourceState
 from protocol.protobuf import rpc_pb2 as rpc
@@ -80,7 +79,8 @@ class Switch:
         """Stop etcd's writes, and wait until actd has them all. A fence of this run is lifted if that fails."""
         learner = Position.of(before).learner
         self._catch_up()
-        self._node.note(is_undone=False, compared=0, gone=tuple(gone))
+        compared = Position.of(state).compared if is_fenced(state := self._node.state()) else 0
+        self._node.note(is_undone=False, compared=compared, gone=tuple(gone))
         self._fenced_at = began = self.now()
         try:
             self._etcd.set_fence(learner, is_raised=True)
@@ -120,11 +120,13 @@ class Switch:
         try:
             self._node.note(gone=tuple(gone), is_undone=False)
             stop()
-            self._await_stop(gone, wait_s)
+            until = self.now() + wait_s
+            while not self._await_witness(gone, until, force=force):
+                self._say("etcd answers again.")
         except (Exception, KeyboardInterrupt):
             self._try(self.undo)
             raise
-        until = self.now() + WITNESS_S_MAX
+        until = self.now() + RETRY_S
         while not self._end(gone, force=force):
             if self.now() > until:
                 raise NodeError(
@@ -142,19 +144,32 @@ class Switch:
         unknown = [f"{name} (its machine does not answer; if it is off, repeat with --gone {name})" for name in silent]
         return [each.title for each, runs in found if runs] + unknown
 
-    def _await_stop(self, gone: Collection[str], wait_s: float) -> None:
-        until, shown, state = self.now() + wait_s, None, self._node.state()
+    def _await_witness(self, gone: Collection[str], until: float, *, force: bool) -> bool:
+        """Wait for etcd's stop, and a while for the feeder to see it. Return False if etcd was only silent."""
+        members, given_up_at = self._await_stop(gone, until), self.now() + WITNESS_S_MAX
+        while not force and self.now() < given_up_at:
+            with suppress(NodeError):
+                if (report := self._node.report()) and report.has_seen_end:
+                    break
+            if gone and self.not_stopped(members, gone):
+                return False
+            self.pause(POLL_S)
+        return True
+
+    def _await_stop(self, gone: Collection[str], until: float) -> list[EtcdMember]:
+        shown, state = None, self._node.state()
         while names := self.not_stopped(Position.of(state).others, gone):
             if names != shown:
                 self._say(f"Waiting until etcd has stopped on {', '.join(names)}...")
             if self.now() > until:
-                raise NodeError(f"etcd has not stopped within {duration_text(wait_s)}")
+                raise NodeError("etcd has not stopped within the time of --wait")
             self.pause(POLL_S)
             with suppress(NodeError):
                 state = self._node.state()
             shown = names
             if not is_fenced(state) or Position.of(state).mismatch:
                 raise NodeError("somebody has changed etcd's alarms; find out who, and see `actd migrate status`")
+        return Position.of(state).others
 
     def _end(self, gone: Collection[str], *, force: bool) -> bool:
         report, state = self._node.report(), self._node.state()

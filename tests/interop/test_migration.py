@@ -345,3 +345,5 @@ def test_difference_after_the_comparison_is_found_although_the_revisions_are_equ
             site.old.txn().if_(actd.version("z") == 0).then(actd.Put("z", "right")).commit()
             with pytest.raises(NodeError, match="b'z' differs"):
                 etcd.compare_changes(node)
+            etcd.note_suspect(node)
+            assert Position.of(node.state()).has_wrong_keys
