@@ -92,8 +92,11 @@ class EtcdFeeds:
 
     def _catch_up(self, state: SourceState, index: int) -> Feed:
         file = self._open_file(snapshot_file(index))
-        if compacted_in(file) > state.revision:  # neither the old rights nor the new ones are meant for its keys
-            return feed_after(state, {"mismatch": "etcd has compacted revisions while the feeder was away"})
+        if compacted_in(file) > state.revision:
+            # It then refuses reads, because the new rights are not meant for its keys. A deleted root must end too.
+            users = _tables(file).model_copy(update={"leases": None})
+            changes = {"mismatch": "etcd has compacted revisions while the feeder was away"}
+            return feed_after(state, changes, tables=users if users.is_auth_enabled else None)
         if state.alarms or Position.of(state).partial != index:
             # Alarms would refuse the revisions, and a user that was deleted meanwhile must not see them.
             lifting = [_alarm(rpc.AlarmRequest.DEACTIVATE, *each) for each in state.alarms]

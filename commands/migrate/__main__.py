@@ -176,7 +176,8 @@ def switch(
     stop: Annotated[list[str] | None, typer.Option(help="shell command that stops etcd; all run at once")] = None,
     gone: Gone = None,
     wait: Annotated[str, typer.Option(help="take the switch back if etcd has not stopped after so long")] = "5m",
-    force: Annotated[bool, typer.Option("--force", help="go on although etcd's last changes are not proved")] = False,
+    force: Annotated[bool, typer.Option("--force", help="go on although the feeder has not seen etcd stop")] = False,
+    busy: Annotated[bool, typer.Option("--busy", help="of etcd's last changes, compare only their number")] = False,
     undo: Annotated[bool, typer.Option("--undo", help="let etcd take writes again; actd goes on following")] = False,
     endpoints: Endpoints = "",
     cacert: ClientFile = None,
@@ -195,7 +196,7 @@ def switch(
         for name in set(gone or ()) - {each.title for each in position.others}:
             raise ConfigError(f"--gone {name}: etcd has no such member; see `actd migrate status`")
         etcd = _etcd(read_settings(node.data_dir), endpoints, user, cacert, cert, key, cluster=position.cluster)
-        steps, etcd.compares_changes = Switch(node, etcd, _say), not force
+        steps, etcd.compares_changes = Switch(node, etcd, _say), not busy
         if undo:
             if not force:
                 _check_feeder_is_here(node, position.members, position.learner)

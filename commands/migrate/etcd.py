@@ -34,7 +34,7 @@ RETRY_S: Final = 0.5
 PROGRESS_S: Final = 5.0
 READS_PER_TXN: Final = 32
 KEYS_PER_REVISION: Final = 4
-TOO_BUSY: Final = "etcd changes or compacts too fast to compare its last changes; try at a quieter time, or add --force"
+TOO_BUSY: Final = "etcd changes or compacts too fast to compare its last changes; try at a quieter time, or add --busy"
 
 
 class Etcd:
