@@ -220,9 +220,8 @@ class EtcdFeeder(Feeder):
                 runs[each] = runs[each] or each.id in streams
         with self._transport.lock:
             self._feeds.cut_off_at = max([self._feeds.cut_off_at, *timed_out_at.values()])
-            self.has_seen_end = self._feeds.has_seen_end(state, runs, time.monotonic()) and set(runs.values()) == {
-                False
-            }
+            has_all_stopped = set(runs.values()) == {False}
+            self.has_seen_end = self._feeds.has_seen_end(state, runs, time.monotonic()) and has_all_stopped
         return TURN_S
 
     def problems(self) -> Iterator[str]:

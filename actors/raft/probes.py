@@ -7,8 +7,8 @@ and of the last round trips the shortest one counts, because it has waited least
 A leader takes the median of the voters' clocks if its own is far from that (`agreed_time`). It doubts that time if no
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
-Invariant: pings and their replies change nothing but metrics, the time of new entries, and who counts as whole, heard
-or outdated. They add an entry for a jump of that time if no write follows it within a second.
+Invariant: pings and their replies change nothing but metrics, the time of new entries, who counts as whole, heard
+or outdated, and whether this member votes. They add an entry for a jump of that time if no write follows in a second.
 """
 
 from collections import deque
@@ -62,10 +62,7 @@ class PeerProbes:
     """The pings of one member, and the status that comes from them."""
 
     def __init__(
-        self,
-        actor: ActorEffects,
-        is_damaged: Callable[[], bool],
-        after_round: Callable[[Raft, Millis], None],
+        self, actor: ActorEffects, is_damaged: Callable[[], bool], after_round: Callable[[Raft, Millis], None]
     ) -> None:
         """`after_round` shares the timer of the pings."""
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
