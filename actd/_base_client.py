@@ -300,6 +300,7 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         start_revision: Moment = 0,
         prev_kv: bool = False,
         without: Filter | None = None,
+        fragment: bool = True,
         timeout_s: float | None = None,
     ) -> AnyWatch:
         """Return an iterator over the events of exactly this key, or of `[key, range_end)`.
@@ -312,9 +313,12 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             start_revision: first revision to report, or the time after which to begin; 0 is the next revision.
             prev_kv: add the previous pair to each event.
             without: omit "put" or "delete" events.
+            fragment: let the server split large responses. etcd is very slow at splitting many small events.
             timeout_s: time limit for the start of the watch, in seconds. With asyncio there is none by default.
         """
-        queue = WatchQueue(key, range_end, start_revision=start_revision, prev_kv=prev_kv, without=without)
+        queue = WatchQueue(
+            key, range_end, start_revision=start_revision, prev_kv=prev_kv, without=without, fragment=fragment
+        )
         return self._watch_class(self._driver, queue, timeout_s)
 
     def watch_prefix(

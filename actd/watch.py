@@ -41,6 +41,7 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         start_revision: Moment = 0,
         prev_kv: bool = False,
         without: Filter | None = None,
+        fragment: bool = True,
     ) -> None:
         super().__init__()
         self.started = False
@@ -53,7 +54,7 @@ class WatchQueue(ReceiveQueue[WatchEvent]):
         key, range_end = as_bytes(key), as_bytes(range_end, "range_end")
         self.subject = describe_range(key, range_end)
         self._range = protobuf.blob(1, key) + protobuf.blob(2, range_end)
-        self._options = protobuf.integer(4, 1) + protobuf.integer(6, prev_kv) + protobuf.integer(8, 1)
+        self._options = protobuf.integer(4, 1) + protobuf.integer(6, prev_kv) + protobuf.integer(8, fragment)
         self._fragments: list[WatchEvent] = []
         """The events of a large revision until its last part arrives. Without fragments it could exceed a message."""
         if without is not None:

@@ -7,7 +7,7 @@ It needs no link to that cluster, and only the right to read the backup. `actd s
 import math
 import os
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -274,7 +274,8 @@ class Promotion:
         node, feeds = self._node, self._feeds
         self._check_quiet(state := node.state(), force=force)
         while state.is_following:
-            state = compare_with_copy(node, state, feeds.history) if feeds and not force else state
+            with suppress(*[NodeError] * force):
+                state = compare_with_copy(node, state, feeds.history) if feeds else state
             position, histories = Position.of(state), feeds.histories if feeds else []
             _check_equal(position, force=force)
             has_moved = planned.is_paused and self._to == HERE and position.index != planned.index
@@ -289,6 +290,8 @@ class Promotion:
                 if position.index < self._promised and not (feeds and feeds.held_ms):
                     raise NodeError(f"the backup leads only to {_text(state)}; repeat this command")
                 typer.echo(f"It has {_text(state)}.")
+                if position.mismatch:
+                    typer.echo(f"warning: {position.mismatch}; {WHICH_IS_RIGHT}", err=True)
                 highest = max([state.revision, *(each.end.revision for each in histories)])
                 changes = {"ended_s": int(time.time()), "ends": ends_of(histories), "mismatch": ""}
                 feed = feed_after(state, changes, action="end", skip_to=revision_by_clock(highest, position.generation))
@@ -302,7 +305,7 @@ def promote(
     to: Annotated[
         str, typer.Option(help="`end` of the backup, `readable`, `here`, or a time; by default the end")
     ] = "",
-    force: Annotated[bool, typer.Option("--force", help="although the source still writes, as in a drill")] = False,
+    force: Annotated[bool, typer.Option("--force", help="although the source still writes, or differs")] = False,
     yes: Yes = False,
 ) -> None:
     """Show what may be lost, and let the standby take writes."""

@@ -22,7 +22,10 @@ from protocol.types import COUNT_MAX
 from protocol.versions import NEWEST, cluster_version_of, require_readable
 
 COPY_ANEW: Final = "make the standby again with empty directories"
-WHICH_IS_RIGHT: Final = "either can be wrong: the source's store if `actd backup verify` fails, otherwise the standby"
+WHICH_IS_RIGHT: Final = (
+    "either can be wrong: the source's store if `actd backup verify --all` fails, and the standby if that passes with "
+    "a full copy from before that revision"
+)
 _OF_MEMBERS: Final = (
     CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.ASSIGN_TOKEN, CommandKind.ASSIGN_HASHED_TOKEN
 )  # fmt: skip

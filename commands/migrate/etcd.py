@@ -161,8 +161,8 @@ class Etcd:
     def _changes(self, after: int, last: int, within_s: float) -> Iterator[actd.KeyValue]:
         """Yield the outcome for the first keys of each revision. A request is applied or refused as a whole."""
         pairs, until = dict[bytes, actd.KeyValue](), time.monotonic() + within_s
-        with self.client.watch_prefix("", start_revision=after + 1) as watch:
-            while (event := watch.next(CALL_S * (after < last))) and event.pair.mod_revision <= last:
+        with self.client.watch(b"\0", b"\0", start_revision=after + 1, fragment=False) as watch:
+            while (event := watch.next(min(CALL_S, within_s) * (after < last))) and event.pair.mod_revision <= last:
                 if event.pair.mod_revision > after:
                     if time.monotonic() > until:
                         raise NodeError(TOO_BUSY)

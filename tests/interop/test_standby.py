@@ -166,7 +166,7 @@ def test_standby_that_differs_is_promoted_only_by_force_and_is_then_no_standby(
     with pytest.raises(actd.ActdError, match="corrupt"):
         sites.standby.snapshot(tmp_path / "wrong.db")
     assert "--force" in sites.promote("--yes", "--to=here", status=2)
-    sites.promote("--yes", "--force")
+    assert "either can be wrong" in sites.promote("--yes", "--force")
     wait_until((sites.data / ENDED_SETTINGS).exists, START_S)
     sites.second.kill_everything()
     for url, refusal in ((sites.bucket.as_uri(), "FOLLOWS NOTHING"), (tmp_path.as_uri(), "is a copy of")):
