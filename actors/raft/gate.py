@@ -172,8 +172,8 @@ class PeerGate:
         is_old_node = _is_bound(core, source) and may_be_same(source.timeline, self._timelines.own)
         if not (is_old_node and isinstance(message, peer.Announcement) and self._actor.identity.memory.has_moved):
             return
-        if self._timelines.is_elsewhere(core):
-            return  # it moves once more, and can hear itself
+        if message.peer_urls == self._actor.identity.peer_urls:
+            return  # it moves once more, and hears itself
         reason = "the node at its old address still runs; stop that one"
         if message.last > core.log.last or message.last.index > core.log.last.index:
             self._actor.halt(halt_for_loss(core, EntriesLost(f"{reason}, and copy its data again")))
