@@ -212,11 +212,13 @@ class PeerProbes:
         if link is not None:
             link.heard_at = now
             if isinstance(message, peer.DurablePingReply):
-                self._twin.on_reply(core, message, now)
+                self._twin.on_reply(core, sender, message, now)
             if isinstance(message, peer.Ping):
                 link.is_damaged = isinstance(message, peer.DamagedPing)
         if isinstance(message, peer.Ping):
-            self._actor.send_peer(sender, self._reply(core, sender, message))
+            reply = self._reply(core, sender, message)
+            self._actor.send_peer(sender, reply)
+            self._twin.on_answered(core, sender, message, reply, now)
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
             if isinstance(message, peer.DurablePingReply):
                 self._note_durable(core, sender, message)
@@ -232,9 +234,10 @@ class PeerProbes:
             link.durable = max(link.durable, position)
         if sender not in self._told and reply.asker > max(core.last_at_start, core.elections.lost):
             core.elections.lost = reply.asker
+            if not core.is_rolled_back:
+                fields: dict[str, object] = {"had": reply.asker.index, "has": core.last_at_start.index}
+                self._actor.emit(Log("error", "directory_rolled_back", fields))
             self._actor.metrics.status.is_rolled_back = core.is_rolled_back = True
-            fields: dict[str, object] = {"had": reply.asker.index, "has": core.last_at_start.index}
-            self._actor.emit(Log("error", "directory_rolled_back", fields))
 
     def _reply(self, core: Raft, sender: MemberId, ping: peer.Ping) -> peer.PingReply:
         link = self._links.get(sender)

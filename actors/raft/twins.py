@@ -1,6 +1,7 @@
 """Notices that a second process runs as this member, such as the old pod after a name has moved to its copy.
 
 If some members reach one and some the other, each could be in a quorum. So the one without a leader abstains.
+While all connections still lead to the old one, the others answer it at its URLs too, so that the new one hears that.
 The copy in a drill also sends pings, but it has no leader of this cluster, and all voters have answered its original.
 """
 
@@ -9,14 +10,18 @@ from typing import Final
 
 from actors.raft.effects import ActorEffects
 from actors.raft.peers import is_silent
-from actors.runtime.effects import Log
-from protocol.messages.peer import DurablePingReply
-from protocol.types import NO_MEMBER, Millis
+from actors.runtime.effects import Log, SendToUrl
+from protocol import codec
+from protocol.messages.peer import DurablePingReply, LedPing, Ping, PingReply
+from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.urls import connect_urls
 from raft.core import Raft
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
 
 PINGS_MAX: Final = 256
 SILENCE_MS: Final = 5000
+NEXT_PING_MS: Final = 1900
+"""Two pings of one process that are closer than this have none between them."""
 
 
 class Twin:
@@ -29,19 +34,36 @@ class Twin:
         self._has_handed_over = False
         self._is_sure = False
         """The twin has been with the leader for a while, so its silence can be a partition."""
+        self._answering: set[MemberId] = set()
+        """Those that have answered this process since the twin fell silent."""
+        self._others: dict[MemberId, tuple[Millis, bool]] = {}
+        """When each member has last said that it has a leader, and whether it has denied that since."""
+
+    def on_answered(self, core: Raft, sender: MemberId, ping: Ping, reply: PingReply, now: Millis) -> None:
+        """Repeat a reply on new connections if two processes ping as `sender`, and this one has a leader."""
+        led_at, has_denied = self._others.get(sender, (Millis(0), False))
+        self._others[sender] = (now, False) if isinstance(ping, LedPing) else (led_at, True)
+        record = core.configuration.members.get(sender)
+        if isinstance(ping, LedPing) and has_denied and now - led_at < NEXT_PING_MS and record is not None:
+            for url in connect_urls(record.peer_urls):
+                self._actor.emit(SendToUrl(url, codec.encode(reply), sender))
 
     def on_ping(self, core: Raft, now: Millis) -> None:
         if core.leader != NO_MEMBER or not self._own:
             self._led_at = now
-        self._is_sure &= core.leader == NO_MEMBER
+        is_reached = self._answering.union([core.member]).issuperset(core.configuration.all_voters())
+        self._is_sure &= core.leader == NO_MEMBER and not is_reached
         is_there = self._is_sure or now - self._heard_at <= SILENCE_MS
         core.elections.has_twin &= is_there and core.leader == NO_MEMBER
         self._actor.metrics.status.has_twin &= is_there
         self._own.append(now)
 
-    def on_reply(self, core: Raft, reply: DurablePingReply, now: Millis) -> None:
+    def on_reply(self, core: Raft, sender: MemberId, reply: DurablePingReply, now: Millis) -> None:
         if reply.sent_at in self._own:
+            if now - self._heard_at > SILENCE_MS:
+                self._answering.add(sender)
             return
+        self._answering.clear()
         if now - self._heard_at > SILENCE_MS:
             self._heard_since = now
         self._heard_at, status, voters = now, self._actor.metrics.status, core.configuration.voters

@@ -5,7 +5,7 @@ from test_peer_admission import bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, RaftDriver
 
 from actors.raft.probes import SAMPLES
-from actors.runtime.effects import Send, SendPeer
+from actors.runtime.effects import Send, SendPeer, SendToUrl
 from protocol import codec
 from protocol.commands import Origin, encode_batch
 from protocol.documents.status import Link
@@ -185,3 +185,20 @@ def test_member_abstains_while_its_twin_can_be_with_a_leader(case: str) -> None:
     for _ in range(10):
         driver.wait(driver.actor.probes.timer.due)
     assert status.has_twin == elections.has_twin == (case == "old node")
+    for sender in (N2, N3):
+        assert elections.has_twin == (case == "old node"), "a voter that does not answer can be with the twin"
+        driver.turn(
+            peer.DurablePingReply(sent_at=driver.now, unix_ms=0, durable=LOG_START, asker=LOG_START), sender=sender
+        )
+        driver.wait(driver.actor.probes.timer.due)
+    assert not elections.has_twin
+
+
+@pytest.mark.parametrize(("pings", "is_repeated"), [("LLL", False), ("PPL", False), ("LPL", False), ("LpL", True)])
+def test_member_that_pings_with_and_without_a_leader_is_answered_at_its_url(pings: str, *, is_repeated: bool) -> None:
+    driver = pinging_driver()
+    for kind in pings:
+        if kind.isupper():
+            driver.wait(driver.actor.probes.timer.due)
+        driver.turn(peer.LedPing(sent_at=7, term=1) if kind == "L" else peer.Ping(sent_at=7), sender=N2)
+    assert any(isinstance(each, SendToUrl) and each.to == N2 for each in driver.effects) == is_repeated
