@@ -168,7 +168,8 @@ class _Holder(NamedTuple):
             is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
             fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]
             key = load_pem_private_key(pem[-KEY_PEM_BYTES_MAX:], None)
-            return not (is_fresh and fits and key.public_key() == old.public_key())
+            is_whole = key.public_key() == old.public_key() and authorities.chain(self.side, old) in pem
+            return not (is_fresh and fits and is_whole)
         return True
 
     def issue(self, authorities: Authorities) -> Path:
