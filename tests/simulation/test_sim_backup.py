@@ -13,12 +13,10 @@ from backup import catalog as catalogs
 from backup import plans
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import Catalog
-from backup.names import Generation, LogFile
 from protocol.entries import EntryKind
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.faults.plan import FaultPlan
-from testing.simulator.runs.backup import STORIES, run_backup_seed
+from testing.simulator.runs.backup import AGING, STORIES, run_backup_seed
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.report import Report
 from testing.simulator.runs.shared_backup import EXACT, KEPT, NOT_CHOSEN, run_shared_backup_seed
@@ -92,16 +90,6 @@ def failed_upload_counts_as_done(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Archive, "write_log", planted)
 
 
-def clean_up_takes_too_much(patch: pytest.MonkeyPatch) -> None:
-    """Litestream #1084: a gap after its own clean-up."""
-
-    def planted(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> list:
-        logs = [file for each in catalog.histories.values() for file in each.files if isinstance(file, LogFile)]
-        return [*deletions(catalog, own, now_ms, keep_ms), *logs]
-
-    patch.setattr(plans, "deletions", planted)
-
-
 def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     """Litestream #781: it believes in what the bucket has already."""
     patch.setattr(BackupActor, "_is_whole", True)
@@ -117,13 +105,19 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
         (restore_reads_half_a_file, "what is restorable restores"),
         (replay_decides_on_leases, "a restore has the cluster's state"),
         (failed_upload_counts_as_done, "the backup has what it reports"),
-        (clean_up_takes_too_much, "a kept moment loses no part"),
         (saves_nothing_new, "the backup catches up"),
     ],
 )
 def test_planted_bug_is_found(plant: Callable, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     first_failure(run_backup_seed, {rule})
+
+
+@pytest.mark.slow
+def test_clean_up_that_takes_too_much_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Litestream #1084: a gap after its own clean-up."""
+    monkeypatch.setattr(plans, "deletions", lambda catalog, own, now, keep: deletions(catalog, own, now, keep // 4))
+    first_failure(lambda seed: run_backup_seed(seed * len(STORIES), AGING), {KEPT})
 
 
 @pytest.mark.slow

@@ -6,10 +6,8 @@ from functools import partial
 import pytest
 from seeds import Run, passed, run_until, seeds
 
-from config.backup import BackupConfig
-from testing.simulator.cluster.settings import plain_config
 from testing.simulator.runs.auth import run_auth_seed
-from testing.simulator.runs.backup import STORIES, run_backup_seed
+from testing.simulator.runs.backup import AGING, STORIES, run_backup_seed
 from testing.simulator.runs.leases import run_lease_seed
 from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.options import Options
@@ -47,10 +45,7 @@ def test_mode_has_its_events_and_breaks_no_rule(run: Run) -> None:
 
 @pytest.mark.slow
 def test_backup_deletes_old_copies_and_keeps_its_moments() -> None:
-    """Files age only while writes succeed in one term, and with a sure time, which few seeds have by themselves."""
-    config = plain_config(1).model_copy(update={"backup": BackupConfig(url="s3://simulated", keep="1s")})
-    options = Options(config=config, faults=frozenset({"duplicate"}))
-    run_until(lambda seed: run_backup_seed(seed * len(STORIES), options), backup_copies_deleted=3)
+    run_until(lambda seed: run_backup_seed(seed * len(STORIES), AGING), backup_copies_deleted=10)
 
 
 @pytest.mark.parametrize("run", EVENTS)

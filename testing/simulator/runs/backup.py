@@ -29,8 +29,10 @@ from testing.simulator.checks.compared_store_rows import compared_rows
 from testing.simulator.checks.log_replay import Replay as ModelReplay
 from testing.simulator.cluster.actor_process import Process
 from testing.simulator.cluster.machine import Machine
+from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.settings import draw_config, draw_extreme_settings
 from testing.simulator.cluster.world import World
+from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.runs import repair
 from testing.simulator.runs.auth import run_auth_seed
 from testing.simulator.runs.failures import SimulationFailed
@@ -46,6 +48,10 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 
 STORIES: Final = (run_seed, run_lease_seed, run_auth_seed, run_repair_seed)
 QUIET_TIMEOUTS: Final = 4
+AGING: Final = Options(ticks=400, clients=1, fault_plan=FaultPlan(NO_NETWORK_FAULTS, {"false_refusal": 0.1}))
+"""Half the seeds of the first story. The others seldom delete a copy: the time across an election makes none old."""
+AGING_PERIOD_TIMEOUTS: Final = 6
+"""In those, the bucket has faults for one in so many election timeouts, or hardly a copy would be finished."""
 Rows = list[tuple[bytes, bytes]]
 
 
@@ -102,7 +108,7 @@ class WatchedBucket(MemoryBucket):
 class BackupRun:
     """Adds a backup to a world, and checks it at the end."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, is_aging: bool) -> None:
         assert world.config.backup is not None, "the world has a backup"
         self.world, self._config = world, world.config.backup
         self.bucket = WatchedBucket(world, self._config)
@@ -110,13 +116,17 @@ class BackupRun:
         self._faults = BucketFaults(
             rng, 2000 * timeout_ms, lambda delay_us, run: world.at(world.now_us + delay_us, run)
         )
-        self._faults.is_active = lambda: world.faults_active and bool(world.fault_plan.kinds)
+        self._faults.is_active = lambda: (
+            world.faults_active
+            and bool(world.fault_plan.kinds)
+            and (not is_aging or world.now_us // (1000 * timeout_ms) % AGING_PERIOD_TIMEOUTS == 0)
+        )
         self._pace = Pace(
             log_ms=timeout_ms // rng.choice((2, 5, 10)),
             tidy_ms=timeout_ms // 2,
             upload_ms=timeout_ms // 2,
             retry_ms_max=timeout_ms,
-            copy_entries=rng.choice((5, 20, 60)),
+            copy_entries=5 if is_aging else rng.choice((5, 20, 60)),
             first_verification_ms=timeout_ms,
             files_per_merge=3,
         )
@@ -201,15 +211,18 @@ def run_backup_seed(seed: int, options: Options | None = None, *, show: Show | N
     """Run one seed with a backup and return its report. A broken rule is in the report."""
     options, rng = options or Options(), random.Random(f"{seed}/backup story")
     run_story = STORIES[seed % len(STORIES)]
+    options = AGING if options == Options() and seed % (2 * len(STORIES)) == 0 else options
     extreme = set(draw_extreme_settings(seed, options.extreme_settings)) - {"raft.heartbeat_interval_ms"}
     node_count = rng.choice((3, 3, 5) if run_story is run_repair_seed else (1, 3, 3, 3, 5))
     config = options.config or draw_config(seed, options.nodes or node_count, extreme)
-    backup = BackupConfig(url="s3://simulated", keep=rng.choice(("1s", "3s", "30d")), verify_every="3s")
+    is_aging = options is AGING
+    keep = rng.choice(("1s", "3s") if is_aging else ("1s", "3s", "30d"))
+    backup = BackupConfig(url="s3://simulated", keep=keep, verify_every="3s")
     runs: list[BackupRun] = []
     options = replace(
         options,
         config=config.model_copy(update={"backup": config.backup or backup}),
-        on_world=lambda world: runs.append(BackupRun(world)),
+        on_world=lambda world: runs.append(BackupRun(world, is_aging=is_aging)),
     )
     if run_story is run_repair_seed:  # a wrong value is also in the copies, so no restore could be compared
         story = rng.choice([each for each in repair.STORIES if each != "wrong_value"])
