@@ -34,8 +34,9 @@ class Twin:
         self._has_handed_over = False
         self._is_sure = False
         """The twin has been with the leader for a while, so its silence can be a partition."""
-        self._answering: set[MemberId] = set()
-        """Those that have answered this process since the twin fell silent."""
+        self._answered_at: dict[MemberId, Millis] = {}
+        self._with_twin: set[MemberId] = set()
+        """Those that have answered the twin before this process. If there are none, any voter can be with it."""
         self._others: dict[MemberId, tuple[Millis, bool]] = {}
         """When each member has last said that it has a leader, and whether it has denied that since."""
 
@@ -51,7 +52,9 @@ class Twin:
     def on_ping(self, core: Raft, now: Millis) -> None:
         if core.leader != NO_MEMBER or not self._own:
             self._led_at = now
-        is_reached = self._answering.union([core.member]).issuperset(core.configuration.all_voters())
+        voters = set(core.configuration.all_voters()) - {core.member}
+        answers = [self._answered_at.get(each, 0) for each in self._with_twin & voters or voters]
+        is_reached = min(answers, default=now) - self._heard_at > SILENCE_MS
         self._is_sure &= core.leader == NO_MEMBER and not is_reached
         is_there = self._is_sure or now - self._heard_at <= SILENCE_MS
         core.elections.has_twin &= is_there and core.leader == NO_MEMBER
@@ -60,12 +63,12 @@ class Twin:
 
     def on_reply(self, core: Raft, sender: MemberId, reply: DurablePingReply, now: Millis) -> None:
         if reply.sent_at in self._own:
-            if now - self._heard_at > SILENCE_MS:
-                self._answering.add(sender)
+            self._answered_at[sender] = now
             return
-        self._answering.clear()
         if now - self._heard_at > SILENCE_MS:
-            self._heard_since = now
+            self._heard_since, self._with_twin = now, self._with_twin if self._is_sure else set()
+        if sender not in self._answered_at:
+            self._with_twin.add(sender)
         self._heard_at, status, voters = now, self._actor.metrics.status, core.configuration.voters
         if now - self._heard_since > SILENCE_MS and not status.has_twin:  # a few can be for its last start
             status.has_twin = True

@@ -175,7 +175,9 @@ def test_member_that_has_lost_an_entry_elects_no_log_without_it(*, has_told: boo
 def test_member_abstains_while_its_twin_can_be_with_a_leader(case: str) -> None:
     driver = pinging_driver()
     for sender in (N2, N3) if case in ("old node", "drill") else (N3,):
-        driver.turn(peer.PingReply(sent_at=driver.now, unix_ms=0), sender=sender)
+        driver.turn(
+            peer.DurablePingReply(sent_at=driver.now, unix_ms=0, durable=LOG_START, asker=LOG_START), sender=sender
+        )
     facts = {"has_leader": case != "no leader", "shares_leader": case == "old node"}
     for _ in range(10):
         driver.wait(driver.actor.probes.timer.due)
@@ -185,7 +187,7 @@ def test_member_abstains_while_its_twin_can_be_with_a_leader(case: str) -> None:
     for _ in range(10):
         driver.wait(driver.actor.probes.timer.due)
     assert status.has_twin == elections.has_twin == (case == "old node")
-    for sender in (N2, N3):
+    for sender in (N3, N2):
         assert elections.has_twin == (case == "old node"), "a voter that does not answer can be with the twin"
         driver.turn(
             peer.DurablePingReply(sent_at=driver.now, unix_ms=0, durable=LOG_START, asker=LOG_START), sender=sender
