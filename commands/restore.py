@@ -447,6 +447,7 @@ def restore_moment(source: Source, place: NewNode | Path, bump: int | None, *, d
         typer.echo(f"{place.title}, {summary(restore_from_backup(source, place, bump))}")
         if others := [each.name for each in place.founding.initial_members if each.name != place.name]:
             typer.echo(f"Start {place.name} first. Then start {', '.join(others)} with empty directories, to join it.")
+            typer.echo(f"If they still have their data and a quorum, leave them, and start {place.name} empty instead.")
     else:
         typer.echo(f"{place}: {summary(snapshot_from_backup(source, place, bump))}")
         typer.echo("Copy this one file to every member: those of etcd diverge if each makes its own.")

@@ -54,8 +54,8 @@ _SPLIT_KINDS: Final = frozenset({"down", "not_returned", "behind", "cut_off", "b
 _IF_SPLIT: Final = "If the two histories are the cause, only the choice between them helps. If not: "
 _OWN_STATES: Final = {
     "withdrawn": (
-        "has stopped for an older timeline",
-        "Its cluster was founded empty minutes ago, and has met an older one that has its address.",
+        "has stopped for another timeline",
+        "Its cluster was just founded empty or restored, and has met another one that has its address.",
         "If its volume was not mounted, start it on that. Otherwise its log has the remedy, as serving_stopped:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),

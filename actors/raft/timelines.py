@@ -52,7 +52,7 @@ from protocol.timeline import (
     timeline_text,
 )
 from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, Index, Millis
-from protocol.urls import connect_urls, parse_peer_urls
+from protocol.urls import connect_urls, parse_peer_urls, parse_url
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -71,6 +71,8 @@ NEWBORN_MS: Final = 10 * 60_000
 """For so long a cluster that was founded empty gives way to an older one."""
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
+RESTORED_LISTENS_MS: Final = 4000
+"""For so long a restored member asks the others before it first serves. It needs none of their votes."""
 CLOSED: Final = -1
 """No sender's timeline."""
 
@@ -164,6 +166,10 @@ class Timelines:
         self._may_be_left = (has_left or claims_arrival) and len(core.configuration.voters) > 1
         if claims_arrival and len(core.configuration.voters) == 1 and not self.is_elsewhere(core):
             core.elections.due = Millis(now + 2 * core.config.election_timeout_ms)  # its old node can still speak
+        is_reachable = not all(parse_url(url).is_local for url in self._actor.identity.peer_urls)
+        if _is_unserved_restore(core) and (is_reachable or core.configuration.awaited()):
+            core.elections.due = self._eager_until = Millis(now + RESTORED_LISTENS_MS)
+            self._timer.set(now)
         if self._may_be_left:
             self._deaf_until = Millis(now + (ANNOUNCED_ELECTION_TIMEOUTS + 1) * core.config.election_timeout_ms)
         if self._actor.is_mute:
@@ -287,7 +293,7 @@ class Timelines:
         """Report at each heartbeat for a while: the first packets to a new address are lost."""
         if now >= self._eager_until:
             self._timer.set(now)
-        self._eager_until = Millis(now + core.config.election_timeout_ms)
+        self._eager_until = Millis(max(self._eager_until, now + core.config.election_timeout_ms))
 
     def _on_timer(self, core: Raft, now: Millis) -> None:
         """Send the reports that are due, and act on what is known."""
@@ -455,6 +461,8 @@ class Timelines:
         fields: dict[str, object] = {"own": timeline_text(self.own), "other": timeline_text(report.timeline)}
         fields |= {"relation": comparison.relation.value, "member": report.name, "at": ",".join(report.peer_urls)}
         self._actor.emit(Log("warning", "other_timeline", fields))
+        if _is_unserved_restore(core):  # that one may be about to elect a leader
+            core.elections.due = Millis(max(core.elections.due, self._quorum_until + RESTORED_LISTENS_MS))
         self._hurry(core, now)
         return rival
 
@@ -512,6 +520,9 @@ class Timelines:
             is_copy=self._actor.is_mute and memory.is_copy,
             is_newborn=is_younger and is_unrelated and (rival.is_vouched or claims_us),
             is_foreign=rival.is_foreign,
+            is_second=(rival.is_vouched or claims_us)
+            and report.timeline not in memory.kept
+            and _is_second(core, report),
         )
 
     def _judge(self, core: Raft, now: Millis) -> None:
@@ -551,9 +562,11 @@ class Timelines:
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
         if verdict is Verdict.WITHDRAW:
             joining = recovery.JOINING if rival.is_foreign else f"`actd timeline keep {other}` here joins that one"
-            theirs = f"{report.name} at {','.join(report.peer_urls)} has the older timeline {other}"
-            reason = f"this cluster was founded empty minutes ago, and {theirs}"
-            remedy = f"{joining}; `actd timeline keep {own}` serves this one again"
+            they = f"{report.name} at {','.join(report.peer_urls)}"
+            reason = f"this cluster was founded empty minutes ago, and {they} has the older timeline {other}"
+            if _is_unserved_restore(core):
+                reason = f"a restore makes a new cluster, and {they} runs another one, with the timeline {other}"
+            remedy = f"{joining}; `actd timeline keep {own}` serves this one"
             self._remember(self.memory._replace(withdrawn_for=report.timeline))
             self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
             self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
@@ -629,6 +642,21 @@ class Timelines:
         is_unlisted = state == "active" and self.is_elsewhere(core) and not self._is_at_member
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
+
+
+def _is_unserved_restore(core: Raft) -> bool:
+    """Whether the log is as `actd restore URL` has left it. A restore at the start has asked, and has a generation."""
+    timeline = core.configuration.lineage[-1]
+    is_restored = timeline.origin == Origin.RESTORE and timeline.is_named and not core.configuration.generation
+    return is_restored and core.log.last.index == timeline.first and core.configuration.voters == (core.member,)
+
+
+def _is_second(core: Raft, report: peer.TimelineReport) -> bool:
+    """Return `Evidence.is_second`. One old member without a quorum must not spoil a restore."""
+    ours, theirs = [each.id for each in core.configuration.lineage if each.is_named], report.lineage[-1]
+    is_relative = any(each.id in ours for each in report.lineage)
+    is_sibling = theirs.origin == Origin.RESTORE and theirs.is_named and report.last.index == theirs.first
+    return _is_unserved_restore(core) and is_relative and (report.has_leader or is_sibling)
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:

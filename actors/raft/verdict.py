@@ -44,14 +44,18 @@ class Evidence(NamedTuple):
     """No repair can lead to the other cluster: it has another id, or one of the two has no timeline yet."""
     is_outgrown: bool = False
     """This member is the only voter in its log, has just started, and its cluster has gone on with other voters."""
+    is_second: bool = False
+    """This member is restored and has never served. At its members' addresses, a relative serves or is restored too."""
 
 
 def decide(evidence: Evidence) -> Verdict:
     """Return what the member does about the other cluster."""
     if evidence.is_foreign:
-        return Verdict.WITHDRAW if evidence.is_newborn else Verdict.STAY
+        return Verdict.WITHDRAW if evidence.is_newborn or evidence.is_second else Verdict.STAY
     if evidence.is_chosen:
         return Verdict.LEAVE
+    if evidence.is_second:
+        return Verdict.WITHDRAW
     if evidence.is_copy:
         return Verdict.STAY
     if evidence.is_outgrown:
