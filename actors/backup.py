@@ -10,7 +10,7 @@ in memory; it takes at most half of the free disk.
 """
 
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
@@ -21,15 +21,16 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive, KeyMissing
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, Target, start_of
+from backup.checkpoint import Checkpoint, describe, is_consistent
 from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
-from backup.replay import Replay, finish, keys_hash_slices
+from backup.replay import Replay
 from backup.succession import BEAT_MS, BEAT_NAMES, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
-from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, time_of
+from protocol.entries import Entry, EntryKind, MemberHash, time_of
 from protocol.errors import Corruption, DiskFailed, NodeError
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
@@ -50,11 +51,6 @@ from protocol.types import NO_STORE, ClusterId, MemberId, Millis
 from raft.configuration import Configuration
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
-from storage.hash import CheckWalk, HashCheck, tables_hash_slices
-from storage.mvcc.records import AUTH_KEY, STATE_KEY, unpack_state
-from storage.mvcc.stamps import taken_back
-from storage.scrub import scrub_slices
-from storage.skipped_entries import last_index_of, rows_to_skip
 from storage.snapshot_dirs import snapshot_path
 
 Result = TypeVar("Result")
@@ -98,19 +94,6 @@ class Pace(NamedTuple):
     files_per_merge: int = FILES_PER_MERGE
     has_hash_checks: bool = False
     """The members compare their stores when they are asked to."""
-
-
-class _Checkpoint(NamedTuple):
-    """What a copy says about its store."""
-
-    point: Point
-    hash: int
-    files: list[str]
-    taken_back: list[tuple[int, int]]
-    skipped: int
-    auth: bytes | None
-    keys_hash: tuple[int, int]
-    is_compared: bool = False
 
 
 class BackupActor:
@@ -459,7 +442,10 @@ class BackupActor:
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)
-        if not self._archive.recipients and (folder := (yield partial(self._archive.find_encrypted, seen))):
+        find_encrypted = partial(
+            self._archive.find_encrypted, seen, self._generation._replace(began_ms=read.generation)
+        )
+        if not self._archive.recipients and (folder := (yield find_encrypted)):
             if has_begun and self._config.restore_at_start:  # it serves, so nobody may take it for dead
                 yield partial(self._archive.write_note, self._generation._replace(began_ms=read.generation), "seen", 0)
             raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
@@ -797,6 +783,7 @@ class BackupActor:
                 is_compared=store.is_compared,
                 keys_hash=store.keys_hash,
                 only_witness=only,
+                is_old_version=self._is_old_version,
             )
             yield from _step_by_step(steps, check_space)
         finally:
@@ -813,19 +800,19 @@ class BackupActor:
         yield partial(self._introduce, self._history(catalog))
         return catalog
 
-    def _examine(self, path: str, index: int) -> Task[_Checkpoint]:
-        """Return what `_describe` does, unless another member contradicts this store in a check after `index`.
+    def _examine(self, path: str, index: int) -> Task[Checkpoint]:
+        """Return what `describe` does, unless another member contradicts this store in a check after `index`.
 
         Only a copy that closes a gap goes without the word of another member.
         A wrong value with a valid checksum would stay in the backup after the cluster has repaired it.
         """
         if len(self._about.voters) < 2:
-            return (yield from _call(partial(self._describe, path)))
+            return (yield from _call(partial(describe, self._open_engine, path)))
         began, hashes = self._now, list[MemberHash]()
         self._hashes, self._hashes_after = hashes, index
         self._effects.append(Send("raft", CompareStores()))
         try:
-            described = yield from _call(partial(self._describe, path))
+            described = yield from _call(partial(describe, self._open_engine, path))
             patience_ms = WITNESS_PATIENCE * (self._now - began)
             self._rest_until = self._now + patience_ms
             while self._now < self._rest_until + self._pace.upload_ms and not is_confirmed(self._member, hashes):
@@ -845,13 +832,14 @@ class BackupActor:
             raise ArchiveError("this member's store differs from those of the others; a copy follows its repair")
         return described
 
-    def _compare_with_log(self, store: _Checkpoint, history: History) -> Task[int]:
+    def _compare_with_log(self, store: Checkpoint, history: History) -> Task[int]:
         """Return `Manifest.only_witness`. Raise `ArchiveError` for a store that is wrong, so that it is never copied.
 
         The last copy and the log are the witness of a store that has no other.
         """
-        if not store.is_compared and self._is_whole:  # otherwise a faulty copy is better than none
-            yield partial(self._check_tables, snapshot_path(self._checkpoint))
+        is_checked = not store.is_compared and self._is_whole  # otherwise a faulty copy is better than none
+        if is_checked and not (yield partial(is_consistent, self._open_engine, snapshot_path(self._checkpoint))):
+            raise ArchiveError(f"the tables of this member's store contradict each other. {WRONG_STORE}")
         has_others = len(self._about.peer_urls) > 1
         alone = self._member if has_others and not store.is_compared and store.point.revision > 1 else 0
         last = history.manifests[history.copies[-1]] if history.copies else None
@@ -873,7 +861,7 @@ class BackupActor:
             raise ArchiveError(f"this member's store differs from what the last copy and the log give. {WRONG_STORE}")
         return alone
 
-    def _equals_log(self, store: _Checkpoint) -> Task[bool]:
+    def _equals_log(self, store: Checkpoint) -> Task[bool]:
         """Return False also if that is unknown, which leaves `_differs_from_log` as it is."""
         self._needed, damaged = store.point.index, set(self._archive.damaged)
         while self._end.index < self._needed:
@@ -890,13 +878,6 @@ class BackupActor:
         self._differs_from_log = not is_equal
         return bool(is_equal)
 
-    def _check_tables(self, path: str) -> None:
-        with closing(self._open_engine(path)) as engine:
-            state = unpack_state(engine.get(STATE_KEY))
-            check = HashCheck(state.applied, 1, state.revision, state.revision, state.compacted, is_complete=True)
-            if finish(CheckWalk().slices(engine, check)) == INCONSISTENT_STORE:
-                raise ArchiveError(f"the tables of this member's store contradict each other. {WRONG_STORE}")
-
     def _is_copy_old(self, history: History) -> bool:
         is_resting = self._now < self._rest_until
         if is_resting or not history.copies or self._end.revision <= history.copies[-1].point.revision:
@@ -908,14 +889,6 @@ class BackupActor:
             or self._end.index - copy.point.index >= pace.copy_entries
             or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
         )
-
-    def _describe(self, path: str) -> _Checkpoint:
-        for _ in scrub_slices(self._open_engine, path):  # the hash alone would not read all blocks
-            pass
-        with closing(self._open_engine(path)) as engine:
-            point, keys = Point.of(unpack_state(engine.get(STATE_KEY))), finish(keys_hash_slices(engine))
-            hashed, skipped = finish(tables_hash_slices(engine, keys[1])), last_index_of(rows_to_skip(engine))
-            return _Checkpoint(point, hashed, engine.files(), taken_back(engine), skipped, engine.get(AUTH_KEY), keys)
 
     def _space_check(self) -> Callable[..., None]:
         """Return a function that fails if half of the space that is free now is gone."""

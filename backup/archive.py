@@ -24,7 +24,18 @@ from pydantic import ValidationError
 
 from backup import names, plans
 from backup.bucket import Bucket, BucketFailed, Stored
-from backup.catalog import ABOUT_COPIES, UNREADABLE, About, ArchiveError, Catalog, History, Listing, Manifest, StoreFile
+from backup.catalog import (
+    ABOUT_COPIES,
+    UNREADABLE,
+    About,
+    ArchiveError,
+    Catalog,
+    Hashes,
+    History,
+    Listing,
+    Manifest,
+    StoreFile,
+)
 from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Piece, Point
 from protocol.entries import Entry, check_checksums
 from protocol.errors import ConfigError, Corruption, DiskFailed
@@ -144,9 +155,15 @@ class Archive:
         logs = {file.name: file.last for file in files if isinstance(file, LogFile)}
         return logs | {file.name: file.point for file in files if isinstance(file, Copy)}
 
-    def find_encrypted(self, catalog: Catalog) -> str:
-        """Return the folder of an encrypted generation, or "". One without copies may show that only in a zip."""
+    def find_encrypted(self, catalog: Catalog, own: Generation | None = None) -> str:
+        """Return the folder of an encrypted generation, or "". One without copies may show that only in a zip.
+
+        A drill has settings of its own, so the descendants of `own` do not count.
+        """
+        parent = catalog.histories.get(own) if own else None
         for generation, history in catalog.histories.items():
+            if parent and history.timelines_after(parent):
+                continue
             if history.is_encrypted:
                 return generation.folder
             for log in [] if history.manifests else [log for log in history.logs if log.level][-1:]:
@@ -264,11 +281,12 @@ class Archive:
         is_compared: bool = False,
         only_witness: int = 0,
         keys_hash: tuple[int, int] | None = None,
+        is_old_version: bool = False,
     ) -> Iterator[None]:
         """Write the files of a checkpoint, whose hash is `hashed`; yield after each piece.
 
         Pieces that `catalog` shows are not sent again, so a call with a new catalog continues one that has failed.
-        A copy that `is_fresh` takes only those of such attempts.
+        A copy that `is_fresh` takes only those of such attempts. Release 0.3 reads one that `is_old_version`.
         """
         present: dict[str, str] = {}
         if history := catalog.histories.get(generation):
@@ -296,8 +314,7 @@ class Archive:
                     stored.pieces.append(present[fingerprint])
             files.append(stored)
         manifest = Manifest(
-            hash=hashed,
-            keys_hash=keys_hash,
+            **self._hidden(Hashes(hash=hashed, keys_hash=keys_hash), is_old_version=is_old_version),
             recipients=self.recipients,
             files=files,
             is_lasting=is_lasting,
@@ -310,6 +327,13 @@ class Archive:
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST
         )
         self._unused.clear()
+
+    def _hidden(self, hashes: Hashes, *, is_old_version: bool) -> dict[str, Any]:
+        """Return these fields of a manifest. The CRCs of two copies would give away a short value between them."""
+        if not self._recipients:
+            return dict(hashes)
+        encrypted = pyrage.encrypt(hashes.model_dump_json().encode(), self._recipients)
+        return {"hash": hashes.hash * is_old_version, "encrypted_hashes": encrypted.hex()}
 
     def _fingerprint(self, name: str, file: DiskFile, offset: int) -> str:
         """Identify a piece by content: members have different files of equal names. A table is not read for that."""
@@ -410,6 +434,16 @@ class Archive:
         self._intact.add(name)
         return data
 
+    def hashes(self, history: History, copy: Copy) -> Hashes:
+        """Return those that the cluster has recorded for a copy. Raises as `decode`."""
+        manifest = history.manifests[copy]
+        if not manifest.encrypted_hashes:
+            return manifest
+        try:
+            return Hashes.model_validate_json(self._decrypt(copy.name, bytes.fromhex(manifest.encrypted_hashes)))
+        except ValueError:
+            raise self.damage(copy.name, "has no valid content") from None
+
     def has_intact(self, wanted: Sequence[str]) -> bool:
         """Return whether one of these files is valid, as far as the keys allow: anybody can seal a name."""
         for name in wanted:
@@ -506,14 +540,7 @@ class Archive:
             FileDamaged: it is not compressed data of at most `bytes_max`.
             KeyMissing: no identity decrypts it.
         """
-        if is_encrypted:
-            try:
-                data = pyrage.decrypt(data, self._identities or [pyrage.x25519.Identity.generate()])
-            except pyrage.DecryptError as error:
-                if "matching keys" not in str(error):
-                    raise self.damage(name, "is no valid file of age") from None
-                whom = "for another key" if self._identities else "with age"
-                raise KeyMissing(f"{name}: is encrypted {whom}; give its private key with --identity FILE") from None
+        data = self._decrypt(name, data) if is_encrypted else data
         decompressor = zstd.ZstdDecompressor()
         while not decompressor.eof:
             try:
@@ -524,6 +551,15 @@ class Archive:
             if bytes_max < 0 or (decompressor.needs_input and not decompressor.eof):
                 raise self.damage(name, "is cut, or unpacks to more than a file of its kind can have")
             yield piece
+
+    def _decrypt(self, name: str, data: bytes) -> bytes:
+        try:
+            return bytes(pyrage.decrypt(data, self._identities or [pyrage.x25519.Identity.generate()]))
+        except pyrage.DecryptError as error:
+            if "matching keys" not in str(error):
+                raise self.damage(name, "is no valid file of age") from None
+            whom = "for another key" if self._identities else "with age"
+            raise KeyMissing(f"{name}: is encrypted {whom}; give its private key with --identity FILE") from None
 
 
 def _witnesses(listed: Mapping[str, Stored]) -> list[str]:

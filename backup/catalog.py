@@ -49,12 +49,18 @@ class StoreFile(BaseModel):
     pieces: list[str] = Field(fail_fast=True)
 
 
-class Manifest(BaseModel):
-    """The content of a full copy, the result of etcd's `Hash` for it, and the public keys that it is encrypted for."""
+class Hashes(BaseModel):
+    """The result of etcd's `Hash` for a full copy."""
 
     hash: int
     keys_hash: tuple[Count, Count] | None = None
     """The compacted revision and the result of HashKV, which a standby has too."""
+
+
+class Manifest(Hashes):
+    """The content of a full copy, and the public keys that it is encrypted for. `Archive.hashes` reads its hashes."""
+
+    encrypted_hashes: str = ""
     recipients: list[str] = Field([], fail_fast=True)
     files: list[StoreFile] = Field(fail_fast=True)
     is_lasting: bool = False

@@ -37,10 +37,16 @@ LOG_BYTES_MAX: Final = 16 << 20
 def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator[list[LogFile]]:
     """Yield the groups of consecutive log files that are to become one file each."""
     group: list[LogFile] = []
-    skips = {manifest.skipped for manifest in history.manifests.values()}
+    skips = {manifest.skipped for manifest in history.manifests.values()}  # a chain ends before their files
+    # A merged file stays for its last part, and so would keep the earlier ones readable without the new key.
+    rekeyed = [
+        copy.point.index + 1
+        for before, copy in pairwise(history.copies)
+        if history.manifests[before].recipients != history.manifests[copy].recipients
+    ]
     for before, log in pairwise([*history.logs[:1], *history.logs]):
-        has_skip = any(log.first <= index <= log.last.index for index in skips)  # a chain ends before that file
-        if group and (log.level != group[-1].level or log.first > group[-1].last.index + 1 or has_skip):
+        is_first = any(log.first <= index <= log.last.index for index in (*skips, *rekeyed))
+        if group and (log.level != group[-1].level or log.first > group[-1].last.index + 1 or is_first):
             group = []
         if log.last.doubts != before.last.doubts:  # only its name shows the time that was taken back
             group = []

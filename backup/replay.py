@@ -62,7 +62,7 @@ def store_hash_slices(engine: Engine) -> Generator[None, None, int]:
 
 
 def keys_hash_slices(engine: Engine) -> Generator[None, None, tuple[int, int]]:
-    """Return `Manifest.keys_hash`."""
+    """Return `Hashes.keys_hash`."""
     state = unpack_state(engine.get(STATE_KEY))
     return max(state.compacted, 0), (yield from hash_slices(engine, state.revision, state.compacted, SLICE_ROWS))
 
@@ -152,12 +152,12 @@ class Replay:
     def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None = None) -> None:
         store = self._fetch(path, history, copy)
         with closing(store.engine):
-            _compare(store, history, copy, "its files")
+            self._compare(store, history, copy, "its files")
             if following is None:
                 self._advance(store, history, Target(index=history.end.index))
             elif history.leads_to(copy.point, Target(index=following.point.index)):
                 self._advance(store, history, Target(index=following.point.index))
-                _compare(store, history, following, "the copy before it and the log")
+                self._compare(store, history, following, "the copy before it and the log")
             else:  # the moments up to the gap are restorable too
                 self._advance(store, history, Target(index=history.reach(copy.point).index))
 
@@ -176,8 +176,15 @@ class Replay:
         history = self._history(generation)
         store = self._fetch(path, history, copy := history.base(to))
         with closing(store.engine):
-            _compare(store, history, copy, "its files")
+            self._compare(store, history, copy, "its files")
         return False
+
+    def _compare(self, store: MvccStore, history: History, copy: Copy, source: str) -> None:
+        actual, recorded = finish(store_hash_slices(store.engine)), self._archive.hashes(history, copy).hash
+        if actual != recorded:
+            raise ArchiveError(
+                f"{copy.name}: the cluster has recorded the hash {recorded:x}, but {source} give {actual:x}"
+            )
 
     def _history(self, generation: Generation) -> History:
         history = self._archive.catalog(generation.cluster).histories.get(generation)
@@ -427,9 +434,3 @@ def _parts(kind: int, body: bytes) -> Iterator[tuple[int, bytes]]:
             yield kind, body[:1] + part.pack()
         body = body[:1] + feed.model_copy(update={"entries": feed.entries[-1:]}).pack()
     yield kind, body
-
-
-def _compare(store: MvccStore, history: History, copy: Copy, source: str) -> None:
-    actual, recorded = finish(store_hash_slices(store.engine)), history.manifests[copy].hash
-    if actual != recorded:
-        raise ArchiveError(f"{copy.name}: the cluster has recorded the hash {recorded:x}, but {source} give {actual:x}")

@@ -265,7 +265,9 @@ def _lines(history: History) -> Iterator[str]:
         yield f"restorable from {point_text(span.first)} to {point_text(span.last)}"
     if history.recipients:
         yield f"encrypted for {', '.join(history.recipients)}"
-    if not history.spans or history.spans[-1].last.index < history.end.index:
+    if history.end == NOWHERE and history.pieces and not (history.is_lost or history.damaged):
+        yield f"an unfinished first copy, which has keys and values; if it stays so, delete {history.generation.folder}"
+    elif not history.spans or history.spans[-1].last.index < history.end.index:
         yield f"NOT restorable up to its end, {point_text(history.end)}: a copy or a log file is missing"
     for name, reason in history.damaged.items():
         yield f"{name}: {reason}"
@@ -279,7 +281,8 @@ def list_generations(url: Url, as_json: Annotated[bool, typer.Option("--json", h
     """
     catalog = open_archive(url, ()).catalog()
     rows = catalog.tree()
-    rows += [(0, each) for each in catalog.histories.values() if (each.damaged or each.is_lost) and each.end == NOWHERE]
+    unusable = [each for each in catalog.histories.values() if each.end == NOWHERE]
+    rows += [(0, each) for each in unusable if each.damaged or each.is_lost or each.pieces]
     if as_json:
         return typer.echo(json.dumps([_as_json(catalog, history) for _, history in rows], indent=2))
     if not rows:

@@ -18,9 +18,9 @@ from pydantic import ValidationError
 
 from actors.runtime.bootstrap import LISTEN_MS
 from actors.supervisor.data_dir import RESTORING_DIR, DataDirectory
-from backup.archive import clusters_of
-from backup.bucket import BucketFailed, open_bucket
-from backup.names import FORMAT_DIR, PROBE
+from backup.archive import THREADS, Archive, clusters_of
+from backup.bucket import Bucket, BucketFailed, open_bucket
+from backup.names import PROBE
 from commands.backup import END, Chosen, Identities, Source, To
 from commands.command import Command
 from commands.node import resolve
@@ -106,12 +106,30 @@ def check_unused(backup_url: str, remedy: str = "--restore that URL, or give ano
     """Raise `ConfigError` if a backup has a cluster: this can be its machine, with a lost or unmounted disk."""
     try:
         bucket = open_bucket(backup_url, probes=True, must_exist=True)
-        if not (clusters := clusters_of(bucket)) and PROBE not in bucket.list(FORMAT_DIR):
-            bucket.put(PROBE, b"")
+        if not (clusters := clusters_of(bucket)):
+            _probe(bucket)
     except BucketFailed as error:
         raise ConfigError(f"--backup-url cannot be listed or written: {error}") from error
     if clusters:
         raise ConfigError(f"{backup_url} has the backup of a cluster; {remedy}")
+
+
+def check_continuable(backup_url: str, recipients: str) -> None:
+    """Raise `ConfigError` unless a restored cluster can write to the backup that it comes from."""
+    try:
+        archive = Archive(bucket := open_bucket(backup_url, must_exist=True), threads=THREADS)
+        if not recipients and archive.find_encrypted(archive.catalog()):
+            raise ConfigError(f"{backup_url} is encrypted; give --backup-recipients, or another --backup-url")
+        _probe(bucket)
+    except BucketFailed as error:
+        raise ConfigError(f"--backup-url cannot be listed or written: {error}") from error
+
+
+def _probe(bucket: Bucket) -> None:
+    """Write a file of a new name, because a bucket can refuse to overwrite or delete."""
+    bucket.put(name := f"{PROBE}-{secrets.token_hex(8)}", b"")
+    with suppress(BucketFailed):
+        bucket.delete(name)
 
 
 def check_uncalled(peer_url: str, listens_s: float) -> None:
@@ -152,6 +170,8 @@ def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: 
     if lacks_data and (founding.exists() or not node.config.exists()):  # also after an attempt that has failed
         if (backup_url := shared.get("backup-url")) and backup_url.rstrip("/") != restore.rstrip("/"):
             check_unused(backup_url)
+        elif backup_url:
+            check_continuable(backup_url, shared.get("backup-recipients", ""))
         if not parse_url(own.peer_urls[0]).is_local:
             check_uncalled(own.peer_urls[0], LISTEN_MS / 1000)
         node.path.mkdir(parents=True, exist_ok=True)
@@ -208,12 +228,12 @@ def main(
     shared = backup_flags(backup_url, backup_recipients) | history_flags(history)
     if "://" in restore and not backup_url:
         typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")
-    elif identity and not backup_recipients:
-        typer.echo("The new cluster's backup is NOT encrypted: that needs --backup-recipients.")
     source: Source | Path | None = Source(restore, to, identity, generation) if "://" in restore else None
     if restore and source is None and not (source := Path(restore)).is_file():
         raise ConfigError(f"{restore}: is no snapshot file, and no URL of a backup such as file:///var/backups/actd")
     if prepare(node, host, port, lifetime_s, shared, restore):
+        if identity and backup_url and not backup_recipients:
+            typer.echo("The new cluster's backup is NOT encrypted: that needs --backup-recipients.")
         write_first_data(node, source)
     finish(node)
     console.run_node(node, systemd=systemd)

@@ -275,7 +275,7 @@ class Promotion:
         self._check_quiet(state := node.state(), force=force)
         while state.is_following:
             with suppress(*[NodeError] * force):
-                state = compare_with_copy(node, state, feeds.history) if feeds else state
+                state = compare_with_copy(node, state, feeds.archive, feeds.history) if feeds else state
             position, histories = Position.of(state), feeds.histories if feeds else []
             _check_equal(position, force=force)
             has_moved = planned.is_paused and self._to == HERE and position.index != planned.index

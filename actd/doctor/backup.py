@@ -16,6 +16,7 @@ class BackupState(BackupProgress):
     """The place of the backup, and its progress if a leader answers."""
 
     url: str
+    is_in_clear: bool
 
     @property
     def is_late(self) -> bool:
@@ -43,6 +44,7 @@ class BackupState(BackupProgress):
             remarks.append("Its verification has failed")
         elif self.verified_time:
             remarks.append(f"Verified at {time_text(self.verified_time)}")
+        remarks += ["Not encrypted"] * self.is_in_clear
         return ". ".join(remarks) + "."
 
 
@@ -53,5 +55,6 @@ def time_text(unix_s: float) -> str:
 def backup_state(reading: Reading) -> BackupState | None:
     """Return None if no member that answers has a backup in its settings."""
     members = sorted(reading.answering, key=lambda each: each is not reading.leader)
-    urls = [each.state.backup_settings.url for each in members if each.state.backup_settings]
-    return BackupState(url=urls[0], **dict(members[0].state.backup)) if urls else None
+    for settings in filter(None, (each.state.backup_settings for each in members)):
+        return BackupState(url=settings.url, is_in_clear=settings.recipients == "", **dict(members[0].state.backup))
+    return None

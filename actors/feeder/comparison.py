@@ -7,6 +7,7 @@ for a new hash. For a large one, etcd 3.5.5 and later keep those of their last c
 import json
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -14,7 +15,8 @@ from actors.feeder import peers
 from actors.feeder.client import LocalClient
 from actors.feeder.position import EtcdMember, Position, SourceProblem
 from actors.feeder.settings import FeederSettings
-from backup.catalog import History
+from backup.archive import Archive
+from backup.catalog import ArchiveError, History
 from protocol.errors import ClientError, ErrorCode, NodeError
 from protocol.feed import SourceState
 from protocol.protobuf.rpc_pb2 import HashKVRequest, HashKVResponse, StatusResponse
@@ -140,13 +142,15 @@ def compare(node: LocalClient, settings: FeederSettings, members: Sequence[EtcdM
     return _record(node, min(revisions), mismatch)
 
 
-def compare_with_copy(node: LocalClient, state: SourceState, history: History) -> SourceState:
+def compare_with_copy(node: LocalClient, state: SourceState, archive: Archive, history: History) -> SourceState:
     """Compare a standby once with its source's newest full copy, unless a compaction has come between."""
     position = Position.of(state)
     after = position.equal[0] if position.equal else 0
     passed = [each for each in history.copies if each.point.index <= position.index and not position.mismatch]
     for copy in [each for each in passed[-1:] if each.point.revision > after]:
-        revision, (compacted, theirs) = copy.point.revision, history.manifests[copy].keys_hash or (-1, 0)
+        revision, compacted, theirs = copy.point.revision, -1, 0
+        with suppress(ArchiveError):  # the log says so too, if a key is missing
+            compacted, theirs = archive.hashes(history, copy).keys_hash or (-1, 0)
         is_comparable = compacted == state.compacted and (
             revision == state.revision or compacted < revision < state.revision
         )

@@ -264,7 +264,7 @@ class BackupFeeder(Feeder):
 
     def _compare(self) -> float:
         if self.state and self.state.is_following:
-            compare_with_copy(self.node, self.state, self._feeds.history)
+            compare_with_copy(self.node, self.state, self._feeds.archive, self._feeds.history)
         return LISTING_S
 
     def _feed(self) -> float:

@@ -36,7 +36,7 @@ class BackupFeeds:
     """The feeds from one archive. Its methods raise `NodeError` if the bucket or a file fails."""
 
     def __init__(self, archive: Archive) -> None:
-        self._archive = archive
+        self.archive = archive
         self.history = History(Generation(0, 0), [])
         self.histories: list[History] = []
         """All generations that have data, also of other ids: a restore can give the source a new one."""
@@ -54,7 +54,7 @@ class BackupFeeds:
 
     def look(self, position: Position) -> None:
         """List the archive."""
-        catalog, own = self._archive.catalog(is_for_node=True), Generation(position.cluster, position.generation)
+        catalog, own = self.archive.catalog(is_for_node=True), Generation(position.cluster, position.generation)
         self.history = catalog.histories.get(own) or History(own, [])
         self.histories = catalog.with_data()
         self.unreadable = [*catalog.lost_after(self.history), *catalog.unread_beside(self.history)]
@@ -67,9 +67,9 @@ class BackupFeeds:
         log = next((each for each in reversed(self.history.logs) if each.first <= index <= each.last.index), None)
         if log is None:
             return None
-        for part, data in () if self._known[:2] == (log.name, index) else self._archive.parts(log):
+        for part, data in () if self._known[:2] == (log.name, index) else self.archive.parts(log):
             if part.first <= index <= part.last.index:
-                self._known = log.name, index, _crc_of(self._archive.entries(log, part, data)[index - part.first])
+                self._known = log.name, index, _crc_of(self.archive.entries(log, part, data)[index - part.first])
         return self._known[2]
 
     def _has_parted(self, position: Position) -> bool:
@@ -152,12 +152,12 @@ class BackupFeeds:
         while self._parts and not self._parts[0][1].first <= index <= self._parts[0][1].last.index:
             self._parts.popleft()
         for log in [] if self._parts else self.history.logs_after(index - 1)[:1]:
-            self._parts += [(log, part, data) for part, data in self._archive.parts(log) if part.last.index >= index]
+            self._parts += [(log, part, data) for part, data in self.archive.parts(log) if part.last.index >= index]
             self._stored_ms = self.history.stored_ms[log.name]
         if not self._parts:
             return False
         log, part, data = self._parts.popleft()
-        self._part = self._archive.entries(log, part, data), part.last, self._stored_ms, log.name
+        self._part = self.archive.entries(log, part, data), part.last, self._stored_ms, log.name
         return True
 
 

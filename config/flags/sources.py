@@ -14,6 +14,7 @@ Invariant: every given value is either in the settings, mentioned in a warning, 
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from difflib import get_close_matches
 from typing import Final, NamedTuple
 
 from config.flags import values as flags_values
@@ -51,6 +52,8 @@ SECTIONS: Final[dict[str, dict[str, str]]] = {
     },
 }  # fmt: skip
 """The keys of each section, and their flags."""
+NEEDED_BACKUP_FLAGS: Final = ("recipients", "keep", "restore-at-start")
+"""After `backup-`. Without one of them, data is silently readable or lost."""
 BRACKETS_MAX: Final = 200
 """Limits the time for nested brackets: PyYAML needs a second for 500 levels. Real configurations have far fewer."""
 
@@ -223,14 +226,23 @@ def read_settings(
     """
     command_line = read_command_line(arguments, FLAGS)
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
-    if not path:
-        return _from_command_line(command_line, environment)
-    settings = _from_file(path, read_text)
-    if (command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}) - {
-        "config-file"
-    }:
+    settings = _from_file(path, read_text) if path else _from_command_line(command_line, environment)
+    if settings.given.get("backup-url"):
+        variables = [key for key, value in environment.items() if value and key.startswith(("ETCD_", "ACTD_"))]
+        _check_backup_flags(settings, path, [*variables, *(f"--{name}" for name in command_line)])
+    others = command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}
+    if path and others - {"config-file"}:
         settings.warn("the configuration file is used instead of all other flags and variables", path=path)
     return settings
+
+
+def _check_backup_flags(settings: Settings, path: str, keys: Sequence[str]) -> None:
+    """Refuse a variable or flag that is meant for one of `NEEDED_BACKUP_FLAGS`, and would be passed over."""
+    missing = [name for name in NEEDED_BACKUP_FLAGS if f"backup-{name}" not in settings.given]
+    for key in keys:
+        for name in get_close_matches(key.lower().replace("_", "-").partition("backup-")[2], missing, 1, 0.8):
+            remedy = f"set backup-{name} in {path}" if path else f"write {FLAGS[f'backup-{name}'].environment}"
+            raise ConfigError(f"{key}: would be ignored; {remedy}")
 
 
 def _from_command_line(command_line: Mapping[str, str], environment: Mapping[str, str]) -> Settings:

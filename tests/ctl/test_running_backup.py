@@ -79,6 +79,7 @@ def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(ba
     (line,) = [each for each in ctl("status", "--endpoints", backed.url).lines if each.startswith("Backup")]
     assert "restorable from" in line
     assert f"UTC (revision {revision})." in line
+    assert line.endswith("Not encrypted.")
 
     children = psutil.Process(backed.node.pid).children(recursive=True)
     next(child for child in children if child.cmdline()[0].endswith(" backup")).kill()
@@ -499,3 +500,32 @@ def test_backup_process_has_no_lock_that_a_hanging_mount_could_make_it_keep(back
         for child in psutil.Process(backed.node.pid).children(recursive=True)
     }
     assert (holders["raft"], holders["backup"]) == (True, False)
+
+
+@pytest.mark.slow
+def test_a_restored_member_serves_neither_beside_its_old_cluster_nor_beside_another_restore(tmp_path: Path) -> None:
+    (tmp_path / "bucket").mkdir()
+    url, cluster = (tmp_path / "bucket").as_uri(), FlagCluster(tmp_path)
+    archive, initial = (
+        open_archive(url, ()),
+        (f"--initial-cluster={cluster.initial}", f"--initial-cluster-token={cluster.token}"),
+    )
+
+    def restore_and_await_refusal(*nodes: FlagNode) -> None:
+        for node in nodes:
+            node.stop()
+            shutil.rmtree(tmp_path / node.name)
+            own = (f"--name={node.name}", f"--data-dir={tmp_path / node.name}")
+            subprocess.run([ACTD, "restore", url, "--to=1", *own, *initial], check=True)
+        for node in nodes:
+            node.start()
+        wait_until(lambda: any("serving_stopped" in node.log for node in nodes), 60, lambda: nodes[0].log)
+
+    for node in cluster.nodes:
+        node.arguments.append(f"--backup-url={url}")
+    with cluster.running():
+        wait_until(lambda: any(each.spans for each in archive.catalog().with_data()), 60)
+        restore_and_await_refusal(cluster.nodes[0])
+        assert len(archive.catalog().histories) == 1, "it has never led"
+        cluster.nodes[0].stop()
+        restore_and_await_refusal(*cluster.nodes[1:])

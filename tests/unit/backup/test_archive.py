@@ -27,6 +27,7 @@ from protocol.commands import CommandKind, encode_batch
 from protocol.entries import EntryKind, GrantedLease, MemberHash, encode_member_hash, with_time, without_time
 from protocol.errors import ConfigError, NodeError
 from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
+from protocol.timeline import Origin
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import as_node
@@ -633,3 +634,32 @@ def test_restore_does_not_believe_saved_key_counts() -> None:
     world.copy()
     restored = world.restore()
     assert restored.keys.total == world.store.keys.total - 1
+
+
+def test_the_hash_of_an_encrypted_copy_is_compared_but_not_readable() -> None:
+    world = World(str(KEY.to_public()))
+    assert not any(b"%d" % world.hash in data for data in world.bucket.values())
+    assert world.replay(KEY).verify(GENERATION) == world.point
+    world.seconds(1)
+    world.copy(hashed=7)
+    with pytest.raises(ArchiveError, match="has recorded the hash 7,"):
+        world.replay(KEY).verify(GENERATION)
+
+
+def test_no_merged_file_keeps_unencrypted_entries_beyond_their_moments() -> None:
+    world = World()
+    world.archive = Archive(world.bucket, [str(KEY.to_public())])
+    world.seconds(1)
+    world.copy()
+    world.seconds(9)
+    world.tidy()
+    world.tidy(keep_ms=5000)
+    assert {part.name[-4:] for log in world.history().logs for part, _ in world.archive.parts(log)} == {".age"}
+
+
+def test_an_encrypted_drill_does_not_end_the_backup_of_its_parent() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    world.branch(Origin.RESTORE, HOUR_MS, is_encrypted=True)
+    catalog = world.archive.catalog()
+    assert [bool(world.archive.find_encrypted(catalog, own)) for own in (GENERATION, world.generation)] == [False, True]

@@ -10,6 +10,7 @@ from node_plans import planned
 
 from commands.init import backup_flags
 from config.backup import BackupConfig
+from config.flags.sources import read_settings
 from protocol.errors import ConfigError
 
 KEY = pyrage.x25519.Identity.generate()
@@ -47,3 +48,12 @@ def test_the_section_of_the_page_is_valid() -> None:
     page = (Path(__file__).parents[3] / "docs/backup.md").read_text()
     config = BackupConfig(**tomllib.loads(re.findall(r"(?s)```toml\n(.*?)```", page)[0])["backup"])
     assert (config.keep_ms, config.verify_every_ms) == (30 * 86_400_000, 86_400_000)
+
+
+@pytest.mark.parametrize("flag", [URL, "--config-file=file"])
+@pytest.mark.parametrize("variable", ["ETCD_BACKUP_RECIPIENTS", "ACTD_BACKUP_RECIPIENT", "ETCD_BACKUP_KEEP"])
+def test_a_variable_that_is_meant_for_the_backup_is_not_passed_over(flag: str, variable: str) -> None:
+    of_others = {"ETCD_BACKUP_SERVICE_HOST": "10.0.0.1", "ETCD_BACKUP_DIR": "/var", "ACTD_BACKUP_URL": "s3://bucket"}
+    assert read_settings([flag], of_others, lambda _path: "backup-url: s3://bucket").given["backup-url"]
+    with pytest.raises(ConfigError, match=f"^{variable}: would be ignored"):
+        read_settings([flag], {variable: "1"}, lambda _path: "backup-url: s3://bucket")
