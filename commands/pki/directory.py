@@ -13,7 +13,6 @@ the certificates that need them; one process at a time writes.
 import fcntl
 import json
 import os
-import re
 import shlex
 import shutil
 import time
@@ -22,6 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import yaml
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509 import load_pem_x509_certificate, load_pem_x509_certificates
 
@@ -102,6 +102,19 @@ def write_if_changed(path: Path, content: bytes, mode: int = 0o644) -> None:
         replace_file(path, content, mode)
 
 
+def _with_setting(text: str, key: str, value: str) -> str:
+    """Return YAML with another value for a key; unchanged unless all else means the same afterwards."""
+    with suppress(yaml.YAMLError, ValueError):  # somebody may be editing it
+        root, before = yaml.compose(text), yaml.safe_load(text)
+        pairs = root.value if isinstance(before, dict) and before.get(key) != value else ()
+        for old in [node for name, node in pairs if name.value == key]:
+            end = len(text[: old.end_mark.index].rstrip())
+            changed = text[: old.start_mark.index] + json.dumps(value) + text[end:]
+            if yaml.safe_load(changed) == before | {key: value}:
+                return changed
+    return text
+
+
 def new_member(host: str, client_port: int) -> Member:
     """Return the name and the URLs of a node."""
     client = Address("", "https", host, client_port)
@@ -168,7 +181,8 @@ class _Holder(NamedTuple):
             is_fresh = old.not_valid_before_utc.timestamp() < time.time() < time_with_life_left(old, RENEWAL_LIFE_LEFT)
             fits = not self.hosts or alternative_names(self.hosts) in [each.value for each in old.extensions]
             key = load_pem_private_key(pem[-KEY_PEM_BYTES_MAX:], None)
-            is_whole = key.public_key() == old.public_key() and authorities.chain(self.side, old) in pem
+            rest = pem.removeprefix(authorities.chain(self.side, old))
+            is_whole = key.public_key() == old.public_key() and b"CERTIFICATE" not in rest
             return not (is_fresh and fits and is_whole)
         return True
 
@@ -361,9 +375,8 @@ class NodeDirectory:
         everybody = [own, *(each for each in members if set(each.peer_urls).isdisjoint(own.peer_urls))]
         # A member has no name before its first start.
         named = sorted(f"{each.name or f'{each.id:x}'}={url}" for each in everybody for url in each.peer_urls)
-        line = f"initial-cluster: {json.dumps(','.join(named))}"
         with self._locked():
-            text = re.sub(r"(?m)^initial-cluster: \S.*$", lambda _: line, self.config.read_text())
+            text = _with_setting(self.config.read_text(), "initial-cluster", ",".join(named))
             write_if_changed(self.config, text.encode(), self.config.stat().st_mode & 0o777)
             for user in self._users():
                 with suppress(OSError, DiskFailed):  # `renew` reports such a folder

@@ -11,6 +11,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import yaml
 from clusters import accessible_to_others
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificate
@@ -201,6 +202,16 @@ def test_only_certificates_that_are_old_damaged_or_for_another_host_are_renewed(
     assert ended.key_pem not in node.root.certificate.read_bytes()
     node.config.write_text(node.config.read_text().replace("10.0.0.1:2379", "db.example:2379"))
     assert node.renew() == [node.certificate("clients")]
+
+
+@pytest.mark.parametrize("style", [None, ">", "|", "'"])
+@pytest.mark.parametrize("is_flow", [False, True])
+def test_member_list_is_written_into_any_style_of_yaml(tmp_path: Path, style: str | None, *, is_flow: bool) -> None:
+    node = make_node(tmp_path, Authorities.make(HOUR_S), "a")
+    before = yaml.safe_load(node.config.read_text())
+    node.config.write_text(yaml.safe_dump(before, default_style=style, default_flow_style=is_flow))
+    node.remember([node.member(), new_member("b", 2379)])
+    assert yaml.safe_load(node.config.read_text()) == before | {"initial-cluster": "a=https://a:2380,b=https://b:2380"}
 
 
 def test_member_list_is_written_without_other_changes_to_the_configuration(tmp_path: Path) -> None:
