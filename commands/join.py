@@ -8,6 +8,8 @@ import socket
 import ssl
 import sys
 import time
+from collections.abc import Sequence
+from itertools import chain, count
 from typing import Annotated, Final
 
 import typer
@@ -89,7 +91,18 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
             raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
     if known:
         node.replace_authorities(reply.authorities)
-    node.create(own, reply.members, reply.authorities, reply.shared_flags)
+    node.create(_named(own, reply.members), reply.members, reply.authorities, reply.shared_flags)
+
+
+def _named(own: Member, members: Sequence[Member]) -> Member:
+    """A member that has moved keeps its first address as its name."""
+    listed = [each.name for each in members if each.name and own.peer_urls[0] in each.peer_urls]
+    free = (
+        name
+        for name in chain([own.name], (f"{own.name}-{at}" for at in count(2)))
+        if all(name != each.name for each in members)
+    )
+    return own.model_copy(update={"name": next(chain(listed, free))})
 
 
 @app.command()
@@ -110,7 +123,7 @@ def main(
     # Every rotation ends the tokens, so one that fits shows that the node has missed none.
     if not (node.has_data and known) or node.authorities().token(parsed.end_s).text != parsed.text:
         join(node, own, keeper, parsed, known)
-    typer.echo(f"This machine is the member {own.name}. To use actdctl or etcdctl as root:\n")
+    typer.echo(f"This machine is the member {node.member().name}. To use actdctl or etcdctl as root:\n")
     typer.echo(f"    {console.login_line(node, node.root)}\n")
     console.run_node(node, systemd=systemd)
 

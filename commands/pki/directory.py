@@ -106,7 +106,7 @@ def _with_setting(text: str, key: str, value: str) -> str:
     """Return YAML with another value for a key; unchanged unless all else means the same afterwards."""
     with suppress(yaml.YAMLError, ValueError):  # somebody may be editing it
         root, before = yaml.compose(text), yaml.safe_load(text)
-        pairs = root.value if isinstance(before, dict) and before.get(key) != value else ()
+        pairs = root.value if root and isinstance(before, dict) and before.get(key) != value else ()
         for old in [node for name, node in pairs if name.value == key]:
             end = len(text[: old.end_mark.index].rstrip())
             changed = text[: old.start_mark.index] + json.dumps(value) + text[end:]
