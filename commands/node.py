@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TextIO, cast
 from actors.gateway.services.usage.audit_file import check_audit_file
 from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
 from actors.supervisor.data_dir import IDENTITY_FILE, has_identity
-from actors.supervisor.force_new_cluster import force_new_cluster
+from actors.supervisor.force_new_cluster import force_new_cluster, note_unforced_start
 from actors.supervisor.log_file import RotatingLog
 from actors.supervisor.ports import check_ports, wait_for_previous_process
 from actors.supervisor.supervisor import Supervisor
@@ -238,6 +238,8 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
         except NodeError as error:
             log.error("node_failed", reason=f"--force-new-cluster: {error}")
             return EXIT_REFUSED
+    else:
+        note_unforced_start(node.data_dir)
     ready_notifier = ReadyNotifier(node.node, systemd)
     roles = dict(PRODUCTION_ROLES)
     supervisor = Supervisor(

@@ -69,6 +69,8 @@ This file makes tools for etcd's directories stop before they do harm. Keep it.
 """
 
 TIMELINE_FILE: Final = "timeline"
+FORCED_FILE: Final = "forced"
+"""Exists if the last start had --force-new-cluster."""
 LOSS_FILE_OF_0_3: Final = "refused"
 RESTORING_DIR: Final = "restoring"
 """Where `actd restore` builds the store. No node starts while it exists."""
@@ -82,7 +84,7 @@ NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset((
     IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR,
     TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, RESERVE_FILE, FEEDER_DIR, "fixtures",
-    "lost+found",
+    FORCED_FILE, "lost+found",
 ))  # fmt: skip
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"

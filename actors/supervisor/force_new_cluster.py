@@ -3,7 +3,7 @@
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,12 +11,13 @@ import structlog
 
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.bootstrap import is_called, listening_ms
-from actors.supervisor.data_dir import DataDirectory, known_loss, read_store
+from actors.supervisor.data_dir import FORCED_FILE, DataDirectory, known_loss, read_store
 from actors.supervisor.process import run_in_child_process
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogPosition, highest_time, last_time
 from protocol.errors import StartRefused
+from protocol.files import replace_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, Times
 from protocol.types import Index, MemberId, Term
@@ -35,7 +36,8 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
 
     A configuration is in force as soon as it is in the log (Raft thesis, section 4.1), so this member then elects
     itself. It keeps all its entries: those without a known commit can have been acknowledged to a client.
-    It begins a timeline, unless an earlier start with the same flag has begun the present one.
+    It begins a timeline, unless an earlier start with the same flag has begun the present one. It does nothing if
+    the cluster has grown since then, unless `note_unforced_start` was called: the flag has been forgotten.
 
     Raises:
         StartRefused: the data directory is in use, belongs to another node, or has an unsupported version; or its
@@ -48,6 +50,11 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
         is_outdated = known_loss(path) is not None
         # New inodes at the same address are a move to another volume, and must not split the cluster.
         is_new_copy = directory.memory.is_copy and moved_urls(record, config.node(name).peer_urls) != record.peer_urls
+        if (path / FORCED_FILE).exists() and len(latest.members) > 1 and not is_new_copy:
+            reason = "the last start had --force-new-cluster too, and members were added since"
+            remedy = f"remove the flag; or to go on alone once more, delete {path / FORCED_FILE} and restart"
+            structlog.get_logger().error("force_ignored", reason=reason, remedy=remedy)
+            return ()
         is_repeated = latest.lineage[-1].origin == Origin.FORCE and len(latest.members) == 1 and not is_outdated
         alone = latest  # without data it would serve an empty store
         if wal.last_index and (is_new_copy or not is_repeated):
@@ -55,6 +62,7 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
             directory.remember(Memory(alone.lineage[-1].id))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
+        replace_file(path / FORCED_FILE, b"", 0o600)
     removed = tuple(member for member in latest.all_members() if member not in alone.members)
     structlog.get_logger().warning(
         "this member is now the only one of its cluster; remove the flag before you add members",
@@ -62,6 +70,12 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
         removed=[f"{member:x}" for member in removed],
     )
     return removed
+
+
+def note_unforced_start(path: Path) -> None:
+    """Let the next `force_new_cluster` count again."""
+    with suppress(OSError):  # the start reports a directory that is not usable
+        (path / FORCED_FILE).unlink()
 
 
 def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster, prepare: Callable[[], None]) -> None:

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from actors.supervisor.data_dir import DataDirectory, is_other_place, known_loss, place_of, read_timeline
-from actors.supervisor.force_new_cluster import force_new_cluster, fork
+from actors.supervisor.force_new_cluster import force_new_cluster, fork, note_unforced_start
 from commands.restore import write_directory
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged
@@ -184,3 +184,21 @@ def test_equal_inodes_of_another_birth_are_another_place(tmp_path: Path) -> None
     *inodes, birth = place_of(tmp_path)
     assert [is_other_place(noted, tmp_path) for noted in ([], inodes, [*inodes, birth])] == [False] * 3
     assert is_other_place([*inodes, birth + 1], tmp_path) == bool(birth), "some file systems have none"
+
+
+def test_a_forgotten_flag_does_not_split_the_cluster_that_has_grown_again(tmp_path: Path) -> None:
+    config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
+    grown = founding_configuration(config.founding().initial_members).encode()
+
+    def grow_and_force() -> int:
+        with closing(DataDirectory(tmp_path, config, "n1")) as directory:
+            directory.open()
+            owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
+            with closing(Wal.open(PosixDisk(tmp_path), owner, 1 << 16)) as wal:
+                entry = Entry(Term(wal.hard_state.term + 1), Index(wal.last_index + 1), EntryKind.CONFIGURATION, grown)
+                wal.append(HardState(entry.term, NO_MEMBER, entry.index), (entry,))
+        return len(force_new_cluster(tmp_path, config, "n1", config.founding()))
+
+    assert [grow_and_force(), grow_and_force()] == [2, 0]
+    note_unforced_start(tmp_path)
+    assert grow_and_force() == 2
