@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -21,6 +21,7 @@ from actd.ctl.server import server_module
 from actd.doctor import Doctor
 from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
+from actd.units import duration_text
 from protocol.documents.history import CHANGES_MAX
 
 PLAN_LINES: Final = 10
@@ -119,6 +120,9 @@ def undo(
                 client, os.fsencode(prefix or ""), overwrite, leased, read_backup, only_backup=only_backup
             ) as plan:
                 runner.run(make_plan(plan))
+                if isinstance(to, datetime):  # a time of day can mean yesterday
+                    age = duration_text((datetime.now(UTC) - to).total_seconds())
+                    note(f"back to {to.isoformat(' ', 'seconds')}, which is {age} ago")
                 _print_plan(plan, None if dry_run else PLAN_LINES)
                 if plan.writes and not dry_run:
                     confirm(f"Change {counted(plan.writes)}?", yes)
