@@ -26,7 +26,7 @@ from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay
-from backup.succession import BEAT_MS, BEAT_NAMES, replacement_of
+from backup.succession import BEAT_MS, BEAT_NAMES, ceded_at, last_write_ms, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
@@ -132,7 +132,7 @@ class BackupActor:
         """It owes the archive nothing: it only checks, has written the last entries, or another actor goes on."""
         self._rivals = 0
         """Other generations for which a restore would ask."""
-        self._has_listed = self._has_compared = self._is_time_sure = False
+        self._has_listed = self._has_noted_late = self._has_compared = self._is_time_sure = False
         self._has_matched = False
         """The files fit the log, or say that they could not be compared with it."""
         self._end = NOWHERE
@@ -148,6 +148,8 @@ class BackupActor:
         """Whether a verification has failed since that copy; whether a comparison with the log has."""
         self._hashes: list[MemberHash] | None = None
         """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
+        self._served_ms = 0
+        """No client has written after this time, up to `_last`."""
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
@@ -167,6 +169,9 @@ class BackupActor:
         self._reported: BackupReported | None = None
         self._effects: list[Effect] = []
         self._handlers: Handlers[[], None] = Handlers()
+        self._add_handlers()
+
+    def _add_handlers(self) -> None:
         self._handlers.add(LogRead, lambda message: self._resume("log", message))
         self._handlers.add(BackupCheckpointBuilt, lambda message: self._resume("upkeep", message))
         self._handlers.add(BackupJobEnded, lambda ended: self._resume(ended.task, *self._outcomes.pop(ended.task)))
@@ -279,6 +284,7 @@ class BackupActor:
             pause_ms = min(2 * pause_ms, self._pace.tidy_ms)
 
     def _see(self, waited_ms: int) -> Task[bool]:
+        self._has_noted_late = False
         history = self._history((yield self._list))
         if not history.files:
             raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
@@ -290,6 +296,7 @@ class BackupActor:
                 yield partial(
                     self._archive.write_note, self._generation, "late", history.end.index + 1, may_be_old=True
                 )
+                self._has_noted_late = is_late
         if is_late:
             raise ArchiveError(
                 f"the files at this member's URL lack revision {self._revision_to_see} or term {self._term}. Unless "
@@ -329,7 +336,9 @@ class BackupActor:
                 note = partial(self._archive.write_note, self._generation, "cut", last.index, may_be_old=True)
                 while not (yield from self._attempt("log", _call(note))):
                     yield self._pace.log_ms
-            self._has_matched = True
+            if read.is_cut or not self._has_matched:
+                self._served_ms = self._end.unix_ms
+            self._has_matched, self._served_ms = True, max(self._served_ms, last_write_ms(more))
             entries += map(_without_secrets, more)
             if self._hashes is not None:
                 self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]
@@ -630,7 +639,7 @@ class BackupActor:
         is_last = read.is_finishing and not self._is_relieved
         self._is_relieved = not (is_last and self._config.restore_at_start)
         with suppress(NodeError):
-            own = yield from self._note_drills(is_fresh=not self._is_relieved)
+            own = yield from self._note_drills(is_fresh=not self._is_relieved, is_last=bool(self._successor))
             self._has_met_clone |= own is None and read.is_finishing and read.voters == (self._member,)
             if own is not None and is_last:
                 self._spans, self._resumed = own.spans, self._end.index
@@ -640,8 +649,11 @@ class BackupActor:
                     yield partial(self._introduce, own)
             self._is_relieved = own is None or not is_last or self._is_sound(read)
 
-    def _note_drills(self, *, is_fresh: bool = False) -> Task[History | None]:
-        """Note the descendants as branches. Return this generation, or None if somebody else writes it."""
+    def _note_drills(self, *, is_fresh: bool = False, is_last: bool = False) -> Task[History | None]:
+        """Note the descendants as branches. Return this generation, or None if somebody else writes it.
+
+        `is_last`: the node was replaced, and has uploaded all that it will ever commit.
+        """
         archive = self._archive.twin()
         if is_fresh:
             archive.forget()
@@ -650,6 +662,13 @@ class BackupActor:
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return None
+        if (
+            is_last
+            and history.about
+            and (at := ceded_at(catalog, history, self._successor, self._served_ms - self._config.interval_ms))
+        ):
+            yield partial(archive.write_about, history, history.about.model_copy(update={"ceded_at": at}))
+            return history
         others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
         lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}
@@ -949,6 +968,7 @@ class BackupActor:
             has_met_clone=self._has_met_clone,
             successor=self._successor,
             checked=self._checked,
+            has_noted_late=self._has_noted_late,
         )
 
 

@@ -45,7 +45,7 @@ COPY_POLL_S: Final = 2
 END: Final = "end"
 """The default of --to. It is not empty, because so is the unset variable of a script."""
 
-Url = Annotated[str, typer.Argument(envvar="ACTD_BACKUP_URL", help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
+Url = Annotated[str, typer.Argument(help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
 To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "10 minutes ago"')]
 Identities = Annotated[list[Path] | None, typer.Option(help="file with the private key of an encrypted backup")]
 Chosen = Annotated[int | None, typer.Option(help="one of `actd backup list`, if the choice is not clear")]
@@ -303,14 +303,17 @@ def copy(
     archive = open_archive(url, ())
     history, until = archive.catalog().choose(Target(), generation), time.monotonic() + wait_s
     chosen, before = history.generation, set(history.copies)
-    archive.write_note(chosen, "wanted", time.time_ns())
+    request = archive.write_note(chosen, "wanted", number := time.time_ns())
     typer.echo(f"Waiting for the cluster of generation {chosen.began_ms}...", err=True)
-    while not (made := set(history.copies) - before):
+    while True:
+        is_served = request not in history.stored_ms or (history.about and number in history.about.served)
+        if (made := set(history.copies) - before) and is_served:  # another copy can have been under way
+            break
         if time.monotonic() >= until:
             raise ArchiveError("there is no new copy yet, and the request stays; see `actdctl doctor`")
         time.sleep(COPY_POLL_S)
         history = archive.catalog(chosen.cluster).histories.get(chosen, history)
-    typer.echo(f"copied: {point_text(start_of(made.pop()))}")
+    typer.echo(f"copied: {point_text(start_of(max(made)))}")
 
 
 @app.command()

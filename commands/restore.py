@@ -507,6 +507,8 @@ def main(
     if node and len(nodes) > 1:
         raise ConfigError("from a URL, restore one --node; the others join it")
     moment = Source(source, to, identity, generation)
+    if any(each.config.backup and each.config.backup.url.rstrip("/") == source.rstrip("/") for each in nodes):
+        typer.echo("With these settings and variables the new cluster WRITES to this backup. Give a drill another URL.")
     moment.checks_revisions = not skip_hash_check
     if skip_hash_check:
         typer.echo("warning: with --skip-hash-check the data can differ from what clients have seen", err=True)

@@ -55,6 +55,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} fails at a task of its backup."}
+      - alert: ActdBackupBranched
+        expr: actd_backup_branches > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "Another cluster has written to the backup of {{ $labels.job }}."}
       - alert: ActdBackupDamaged
         expr: actd_backup_verification_failed > 0 or time() - actd_backup_vanished_timestamp_seconds < 3600
         for: 1m

@@ -83,6 +83,8 @@ class BackupReported(LocalMessage):
     """The generation of a node that has restored at its start, while this only voter was silent."""
     checked: int = 0
     """The last `LogRead.hold` after which none was found."""
+    has_noted_late: bool = False
+    """The last check of a follower has missed the leader's files, and could write that to the bucket."""
 
 
 class BackupJobEnded(LocalMessage):

@@ -33,6 +33,7 @@ CASES = [
     ("LargeDeletion", *(f"actd_large_deletion_timestamp_seconds={n}" for n in (1, 6000))),
     ("BackupStopped", "actd_backup_info=1 actd_backup_lag_seconds=0", "actd_backup_info=1"),
     ("BackupFailing", "actd_backup_failing=0", "actd_backup_failing=1"),
+    ("BackupBranched", "actd_backup_branches=0", "actd_backup_branches=1"),
     ("BackupDamaged", "actd_backup_vanished_timestamp_seconds=0", "actd_backup_vanished_timestamp_seconds=6000"),
     ("RepairWaits", "actd_repair_held_info=0", "actd_repair_held_info=1"),
     ("DiskWasLost", "actd_repair_lost_disk_info=0", "actd_repair_lost_disk_info=1"),

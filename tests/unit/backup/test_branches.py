@@ -877,3 +877,15 @@ def test_a_member_that_was_restored_from_a_file_and_has_never_run_owns_only_its_
         assert backup_check._can_be_outdated(mock.Mock(lineage=lineage, members=[1]), 1)
         directory = succession.Directory(1, lineage, 0, 1, is_only_voter=False)
         assert succession.successor_of(production.archive, directory) == found
+
+
+@pytest.mark.parametrize("served_ms", [1000, 1001])
+def test_a_replaced_node_cedes_only_what_a_crash_would_have_lost(served_ms: int) -> None:
+    old, new = production_and_child(Origin.RESTORE, lost=2)
+    served_ms, is_ceded = new.lineage[-1].branch_ms + served_ms, served_ms <= succession.UPLOAD_MS
+    old.describe(
+        HOUR_MS, ceded_at=succession.ceded_at(old.archive.catalog(), old.history(), new.generation.began_ms, served_ms)
+    )
+    assert len(new.archive.catalog().tips()) == (1 if is_ceded else 2)
+    assert (succession.successor_of(new.archive, directory_of(new)) is None) == is_ceded
+    assert succession.successor_of(old.archive, directory_of(old)) == new.generation
