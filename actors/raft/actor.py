@@ -70,6 +70,8 @@ REPLAY_LOG_INTERVAL_MS: Final = 5000
 RETRY_ELECTION_TIMEOUTS = 5
 """Election timeouts between transfer attempts: if every node is slow, leadership must not move all the time."""
 WATCHED_ACTORS = ("gateway", "applier", "wal")
+ABSENT_MS: Final = 5000
+"""In a pause that outlasts the election timeout by so much, somebody can have run `actd recover`."""
 
 
 class LogReplay:
@@ -189,13 +191,13 @@ class RaftActor(ActorEffects):
         self.config = config
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.addresses = PeerAddresses(self)
-        self.probes = PeerProbes(self, lambda: self.store_repair.damage is not None, LostDisks().wake)
+        self.backup = BackupFeed(self)
+        self.probes = PeerProbes(self, self.backup, lambda: self.store_repair.damage is not None, LostDisks().wake)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
         self.removal = OwnRemoval(self, self.timelines.on_replaced)
         self.repairs = Repairs(self, self.timelines.is_contested)
         self.store_repair = StoreRepair(self, self.repairs)
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
-        self.backup = BackupFeed(self)
         self.fence: Fence | None = None
         self.health = NodeHealth(self, self.store_repair)
         self.divergence = Divergence(self)
@@ -288,9 +290,7 @@ class RaftActor(ActorEffects):
                 if self.core is not None and not self.backup.is_finishing:
                     self.gate.receive(message, source, self.core, now)
             elif self.core is not None:
-                if self.fence is None or not (
-                    self.fence.stops(message, self.core, now) and self._refuse_batch(message)
-                ):
+                if self.fence is None or not (self.fence.is_closed(self.core, now) and self._refuse_batch(message)):
                     self._handlers.of(message)(message, self.core, now)
             elif not self._refuse_batch(message):
                 self._on_local_while_starting(message, now)
@@ -306,6 +306,8 @@ class RaftActor(ActorEffects):
             core.process_was_paused(now)
         core.tick(now)
         self.scheduler.now = now
+        if now - (self.probes.timer.due or now) >= ABSENT_MS + self.config.election_timeout_ms:
+            self.gate.after_absence(core, now)
         self.scheduler.wake()
         return self._take_effects()
 
@@ -360,7 +362,7 @@ class RaftActor(ActorEffects):
         assert not core.proposals.refused, "no refusal waits for another turn"
         assert self._stop_hook.is_planned or not self.backup.is_finishing, "peers are ignored only before a stop"
         if not self.snapshots.installing and not core.lacks_store:
-            assert self._leading_term == (None if core.leading is None else core.term), "only a leader expires leases"
+            assert self._leading_term == self._lessor_term(core), "only a leader expires leases"
 
     def log(self, event: str, fields: dict[str, object]) -> None:
         """Queue a log line, and keep it for clients that watch Raft."""
@@ -581,8 +583,11 @@ class RaftActor(ActorEffects):
             )
             self.emit(Send("wal", persist))
 
+    def _lessor_term(self, core: Raft) -> Term | None:
+        return None if core.leading is None or (self.fence is not None and self.fence.was_closed) else core.term
+
     def _emit_to_applier(self, core: Raft) -> None:
-        leading_term = core.term if core.leading is not None else None
+        leading_term = self._lessor_term(core)
         if leading_term != self._leading_term:
             self._send_own_leadership(core, leading_term)
         entries = core.take_committed()

@@ -10,12 +10,14 @@ from typing import Final
 
 from actors.raft.effects import ActorEffects
 from actors.raft.fence import Fence
+from actors.raft.handover import is_outvoted
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from backup.names import FILE_ENTRIES_MAX
 from protocol.documents.status import BackupProgress
 from protocol.entries import highest_time, time_of
 from protocol.messages.lifecycle import StopActor
+from protocol.messages.peer import Fitness
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
 from protocol.messages.raft_backup import (
     BACKUP,
@@ -51,6 +53,8 @@ BEHIND_MS: Final = 1000
 BEHIND_FOR_MS: Final = 3000
 """A leader whose applier is that far behind for this long hands over, because the backup gets only applied entries."""
 AWAITED_MAX: Final = 3600
+FAILING_MS: Final = 10_000
+"""When a leader's uploads have failed for so long, the others check whether theirs would."""
 
 
 class BackupFeed:
@@ -64,6 +68,10 @@ class BackupFeed:
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.fence: Fence | None = None
+        self.recipients = 0
+        """As in `Fitness`."""
+        self._is_outvoted = False
+        self._failing_since: Millis | None = None
         self.is_finishing = False
         """The node is to stop, and waits only for the last upload."""
         self._is_owed = False
@@ -116,12 +124,12 @@ class BackupFeed:
     def _follow_leadership(self, core: Raft, now: Millis) -> None:
         """Start or stop the actor. It starts when the leader has applied an entry of its own term."""
         term = core.term if core.leading is not None else None
-        self._is_owed = self._term is not None and (not self._name or self._is_check)
+        self._is_owed = self._term is not None and (not self._name or self._is_check) and not self._is_outvoted
         if term != self._term:
             self._term, self._awaited, self._last_led = term, deque(), term or self._last_led
             self._began_old = self._began_old if term is None else core.version < V0_4
             self._report = BackupReported(restorable=0, progress={})
-            core.backup_needs_after = core.log.mark.index
+            core.backup_needs_after, self._failing_since = core.log.mark.index, None
             if self._name:
                 self._actor.emit(Send(BACKUP, StopActor()))
         generation = core.configuration.generation
@@ -135,8 +143,18 @@ class BackupFeed:
             if generation and (generation != self._checked or point[1] != self._checked_term or now >= self._check_at):
                 self._checked, self._checked_term = generation, point[1]
                 self._spawn(now, {"check": generation, "term": point[1], "revision": point[2]})
-        elif term == self.points[-1][1] and now >= self._spawn_at:
+        elif term == self.points[-1][1] and now >= self._spawn_at and not self._is_outvoted:
             self._spawn(now, {})
+
+    def fitness(self, now: Millis) -> Fitness:
+        fails = self._failing_since is not None and now - self._failing_since >= FAILING_MS
+        return Fitness(recipients=self.recipients, fails_backup=fails, misses_backup=self._report.has_noted_late)
+
+    def on_fitness(self, core: Raft, others: dict[MemberId, Fitness], now: Millis) -> None:
+        """Take what the voters that answer pings have said last."""
+        self._is_outvoted = is_outvoted(core, self.fitness(now), others)
+        if others.get(core.leader, Fitness()).fails_backup:
+            self._check_at = min(self._check_at, Millis(self._spawned_at + FAILING_MS))
 
     def on_behind(self, member: MemberId, behind_ms: int, core: Raft, now: Millis) -> None:
         """Note how long entries wait in a voter's applier, and let one that keeps up lead."""
@@ -258,11 +276,14 @@ class BackupFeed:
         is_awaited = message.name == self._name
         self._actor.emit(Send(BACKUP, message) if is_awaited else Send("applier", DropSnapshot(name=message.name)))
 
-    def _on_report(self, message: BackupReported, _core: Raft, _now: Millis) -> None:
+    def _on_report(self, message: BackupReported, core: Raft, now: Millis) -> None:
         if self.fence is not None:
             self.fence.checked, self.fence.successor = max(self.fence.checked, message.checked), message.successor
+            self.fence.is_closed(core, now)
         if self._is_check == (self._term is None):  # otherwise it is of the role that has ended
             self._report = message
+            is_failing = "log" in BackupProgress.model_validate(message.progress).failing
+            self._failing_since = self._failing_since or now if is_failing else None
 
     def measure(self, core: Raft) -> None:
         lag_s = None

@@ -8,8 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from protocol.message import Message
-from protocol.messages.gateway_raft import SendLeaseRequests
+from protocol.commands import EMPTY_BATCH
 from protocol.types import Millis
 from raft.core import Raft
 
@@ -27,11 +26,13 @@ class Fence:
         self.holds = self.checked = 0
         self.successor = 0
         """The generation that has taken this node's place."""
+        self.was_closed = False
+        """The last answer of `is_closed`. Meanwhile no lease runs out, as without a leader."""
         self._actor, self._unix_ms = actor, unix_ms
         self._seen_at = self._seen_unix_ms = self._until = 0
-        self._timer = actor.timer("backup", self._look)
+        self._timer = actor.timer("backup", self._on_timer)
 
-    def _look(self, _core: Raft, now: Millis) -> None:
+    def _look(self, now: Millis) -> None:
         unix_ms = self._unix_ms()
         if max(now - self._seen_at, unix_ms - self._seen_unix_ms) > PAUSE_MS:
             self.holds, self._until = self.holds + 1, now + HOLD_MS_MAX
@@ -43,13 +44,16 @@ class Fence:
 
     def hold(self, core: Raft, now: Millis) -> int:
         """Return the number of the hold that lasts; 0 if none does."""
-        self._look(core, now)
+        self._look(now)
         is_open = self.checked != self.holds and now < self._until
         return self.holds if is_open and core.configuration.all_voters() == (core.member,) else 0
 
     def is_closed(self, core: Raft, now: Millis) -> bool:
-        return bool(self.successor or self.hold(core, now))
+        is_closed = bool(self.successor or self.hold(core, now))
+        if self.was_closed and not is_closed and core.leading is not None:
+            core.propose_here(EMPTY_BATCH, now)  # the timers of the leases start with an entry
+        self.was_closed = is_closed
+        return is_closed
 
-    def stops(self, message: Message, core: Raft, now: Millis) -> bool:
-        """Keep-alives pass a hold, because the leases run on."""
-        return self.is_closed(core, now) and (bool(self.successor) or not isinstance(message, SendLeaseRequests))
+    def _on_timer(self, core: Raft, now: Millis) -> None:
+        self.is_closed(core, now)

@@ -25,7 +25,7 @@ from actors.raft.probes import PeerProbes
 from actors.raft.recovery import Recovery, RecoveryMessage
 from actors.raft.repairs import Repairs
 from actors.raft.snapshots import SnapshotScheduler
-from actors.raft.timelines import Timelines
+from actors.raft.timelines import QUORUM_ELECTION_TIMEOUTS, Timelines
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt
@@ -34,9 +34,10 @@ from protocol.message import Message
 from protocol.messages import peer
 from protocol.messages.raft_applier import EntriesDelayed
 from protocol.timeline import is_named, may_be_same
-from protocol.types import NO_MEMBER, NO_STORE, Millis
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.versions import OLDEST
 from raft.core import Raft
+from raft.roles import Cause
 
 Kind = TypeVar("Kind", bound=Message)
 
@@ -210,6 +211,7 @@ class PeerGate:
             core.configuration.require_supported(core.member)
 
     def _on_election(self, message: peer.PeerMessage, source: Source, core: Raft, now: Millis) -> None:
+        self._note_return(source.member, core, now)
         if self._recovery.may_elect(core):
             self._step(message, source, core, now)
 
@@ -224,7 +226,21 @@ class PeerGate:
             self._addresses.on_announced(core, source.member, message)
 
     def _on_ping(self, message: peer.Ping | peer.PingReply, source: Source, core: Raft, now: Millis) -> None:
+        self._note_return(source.member, core, now)
         self._probes.on_probe(core, source.member, message, now)
+
+    def _note_return(self, member: MemberId, core: Raft, now: Millis) -> None:
+        is_cut_off = core.configuration.is_voter(member) and not self._timelines.has_quorum(core, now)
+        if is_cut_off and self._probes.ends_silence(member, now) and not core.elections.abstains:
+            self.after_absence(core, now)
+
+    def after_absence(self, core: Raft, now: Millis) -> None:
+        """Listen for a recovery as after a start: this member was paused or cut off, perhaps with most others."""
+        if len(core.configuration.voters) > 1:
+            if core.leading is not None:
+                core.elections.become_follower(core.term, NO_MEMBER, Cause.STEPPED_DOWN)
+            self._removal.abstain(core, now, QUORUM_ELECTION_TIMEOUTS)
+            self._timelines.after_absence(core, now)
 
     def _on_full(self, _message: peer.VolumeFull, source: Source, _core: Raft, now: Millis) -> None:
         self._probes.on_volume_full(source.member, now)

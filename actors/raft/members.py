@@ -170,15 +170,18 @@ class OwnRemoval:
         self._unheard: set[MemberId] = set()
 
     def on_start(self, core: Raft, now: Millis) -> None:
-        """Abstain until a leader or all other voters have spoken, but at most for an election timeout.
+        self.abstain(core, now, 1)
+        self._answers_until = Millis(now + core.config.election_timeout_ms + ANSWER_MS)
+
+    def abstain(self, core: Raft, now: Millis, timeouts: int) -> None:
+        """Abstain until a leader or all other voters have spoken, but at most for so many election timeouts.
 
         Members that `actd recover` has removed can be a quorum of their old configuration. They must not elect a leader
         before a survivor has told them. And the leader can tell a member that runs on an older copy of its directory.
         """
         self._unheard = set(core.configuration.all_voters()) - {core.member}
         core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
-        self._abstains_until = Millis(now + core.config.election_timeout_ms)
-        self._answers_until = Millis(now + core.config.election_timeout_ms + ANSWER_MS)
+        self._abstains_until = Millis(now + timeouts * core.config.election_timeout_ms)
         self._ask_timer.set(now if core.elections.abstains else None)
 
     def on_heard(self, core: Raft, sender: MemberId, message: peer.PeerMessage) -> None:

@@ -8,14 +8,17 @@ A leader takes the median of the voters' clocks if its own is far from that (`ag
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
 Invariant: pings and their replies change nothing but metrics, the time of new entries, who counts as whole, heard
-or outdated, and whether this member votes. They add an entry for a jump of that time if no write follows in a second.
+or outdated, and whether this member votes or leads.
+They add an entry for a jump of that time if no write follows in a second.
 """
 
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
+from actors.raft.handover import Handover
 from actors.raft.outages import Outages
 from actors.raft.twins import Twin
 from actors.runtime.effects import Log
@@ -42,6 +45,7 @@ class _Link:
         self.heard_at = self.replied_at = now
         self.is_damaged = self.has_replied = False
         self.full_until = 0
+        self.fitness = peer.Fitness()
         self.durable = LOG_START
         """An entry that the other member has had."""
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
@@ -62,7 +66,11 @@ class PeerProbes:
     """The pings of one member, and the status that comes from them."""
 
     def __init__(
-        self, actor: ActorEffects, is_damaged: Callable[[], bool], after_round: Callable[[Raft, Millis], None]
+        self,
+        actor: ActorEffects,
+        backup: BackupFeed,
+        is_damaged: Callable[[], bool],
+        after_round: Callable[[Raft, Millis], None],
     ) -> None:
         """`after_round` shares the timer of the pings."""
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
@@ -71,7 +79,7 @@ class PeerProbes:
         self._told: set[MemberId] = set()
         """Those to whom this process has named an entry. What others know of is from before its start."""
         self.timer = actor.timer("probes", self._on_timer)
-        self._twin = Twin(actor)
+        self._twin, self._handover, self._backup = Twin(actor), Handover(actor), backup
         self.outages = Outages()
         self._is_started = False
         self._own_origin_ms = 0
@@ -149,6 +157,14 @@ class PeerProbes:
         link = self._links.get(member)
         return link is not None and not link.has_replied
 
+    def ends_silence(self, member: MemberId, now: Millis) -> bool:
+        """Note a message of a member; return whether it was silent until now."""
+        link = self._links.get(member)
+        if link is None or not link.is_silent(now):
+            return False
+        link.heard_at = now
+        return True
+
     def durable_of(self, member: MemberId) -> Index:
         link = self._links.get(member)
         return Index(0) if link is None else link.durable.index
@@ -182,9 +198,21 @@ class PeerProbes:
     def _on_timer(self, core: Raft, now: Millis) -> None:
         self._ping(core, now)
         self._after_round(core, now)
+        others = self._answering_voters(core, now)
+        self._backup.on_fitness(core, others, now)
+        self._handover.after_round(core, self._fitness(core, now), others, now)
         heard_at = {member: link.replied_at for member, link in self._links.items()}
         for line in self.outages.after_round(heard_at, core.configuration, core.leader, now):
             self._actor.emit(line)
+
+    def _answering_voters(self, core: Raft, now: Millis) -> dict[MemberId, peer.Fitness]:
+        since, voters = now - SAMPLES * PING_INTERVAL_MS, core.configuration.voters
+        links = self._links.items()
+        return {at: link.fitness for at, link in links if at in voters and link.has_replied and link.replied_at > since}
+
+    def _fitness(self, core: Raft, now: Millis) -> peer.Fitness:
+        hears_all = len(self._answering_voters(core, now)) + 1 >= len(core.configuration.voters)
+        return self._backup.fitness(now)._replace(hears_all=hears_all)
 
     def _ping(self, core: Raft, now: Millis) -> None:
         """Ping the other members, and update the status of their links."""
@@ -216,13 +244,15 @@ class PeerProbes:
             if isinstance(message, peer.Ping):
                 link.is_damaged = isinstance(message, peer.DamagedPing)
         if isinstance(message, peer.Ping):
-            reply = self._reply(core, sender, message)
+            reply = self._reply(core, sender, message, now)
             self._actor.send_peer(sender, reply)
             self._twin.on_answered(core, sender, message, reply, now)
         elif link is not None and message.sent_at <= now:  # otherwise it answers a ping from before a reboot
             if isinstance(message, peer.DurablePingReply):
                 self._note_durable(core, sender, message)
+                link.fitness = message.fitness
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
+            self._backup.on_fitness(core, self._answering_voters(core, now), now)  # before a new leader's first upload
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))
@@ -239,7 +269,7 @@ class PeerProbes:
                 self._actor.emit(Log("error", "directory_rolled_back", fields))
             self._actor.metrics.status.is_rolled_back = core.is_rolled_back = True
 
-    def _reply(self, core: Raft, sender: MemberId, ping: peer.Ping) -> peer.PingReply:
+    def _reply(self, core: Raft, sender: MemberId, ping: peer.Ping, now: Millis) -> peer.PingReply:
         link = self._links.get(sender)
         if core.version < V0_4 or link is None:
             return peer.PingReply(sent_at=ping.sent_at, unix_ms=self.unix_ms())
@@ -254,6 +284,7 @@ class PeerProbes:
             asker=link.durable,
             has_leader=_is_led(core),
             shares_leader=isinstance(ping, peer.LedPing) and ping.term == core.term,
+            fitness=self._fitness(core, now),
         )
 
 

@@ -102,6 +102,12 @@ class Rival:
         """Whether our timeline has left it. One that is still being founded only has the same flags as an ancestor."""
         return self.is_vouched and bool(self.comparison.ours) and is_named(self.report.timeline)
 
+    @property
+    def is_forced(self) -> bool:
+        """Whether one of our members has forced it. That removes all others, and names no directory."""
+        _, ours, theirs = self.comparison
+        return self.is_vouched and not ours and any(each.origin == Origin.FORCE for each in theirs)
+
     def compare_logs(self, core: Raft, *, is_told: bool) -> None:
         """Count all our writes while the report puts the common past in doubt. `is_told`: it says so itself."""
         report, comparison, before = self.report, self.comparison, self.shares_nothing
@@ -178,6 +184,10 @@ class Timelines:
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         self.on_committed(core)
+
+    def after_absence(self, core: Raft, now: Millis) -> None:
+        self._has_had_leader = False
+        self._hurry(core, now)
 
     def is_elsewhere(self, core: Raft) -> bool:
         """Whether the member table has other addresses for this member than its own settings."""
@@ -414,7 +424,7 @@ class Timelines:
         rival.compare_logs(core, is_told=self.own in report.rolled_back)
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
-        rival.is_removed |= store_proof in report.removed
+        rival.is_removed |= store_proof in report.removed or rival.is_forced
         # A restore gives its member a new directory, which the members of its parent cannot know.
         is_relative = comparison.parting is not None and self._is_called(report)
         if is_proven or is_relative or self._age_ms(core, now) is not None:
@@ -493,7 +503,7 @@ class Timelines:
         is_claimed = is_in_place and (is_listed or self._is_called(report))
         return is_claimed and (report.has_leader or len(core.configuration.members) == 1)
 
-    def _has_quorum(self, core: Raft, now: Millis) -> bool:
+    def has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at
         if heard_at is not None:
             until = heard_at + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
@@ -509,11 +519,12 @@ class Timelines:
         has_written_since = parting is not None and (
             rival.writes.last_unix_ms > parting.unix_ms - ahead_ms or parting.unix_ms > report.unix_ms + OLDER_BY_MS
         )
-        has_quorum = self._has_quorum(core, now)
+        has_quorum = self.has_quorum(core, now)
         is_unrelated = parting is None or not (is_named(self.own) or has_quorum)  # a founding that has got stuck
+        is_forced_beside = rival.is_forced and report.timeline in memory.met  # that one would not take this member
         return Evidence(
             has_quorum=has_quorum,
-            is_removed=rival.is_removed and not rival.comparison.ours,
+            is_removed=rival.is_removed and not rival.comparison.ours and not is_forced_beside,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
             has_gone_on=report.timeline in memory.met or has_written_since,
@@ -527,7 +538,8 @@ class Timelines:
 
     def _judge(self, core: Raft, now: Millis) -> None:
         """Act on the verdict about each rival, and about a notice that this timeline has replaced this directory."""
-        has_quorum, is_about_to_leave = self._has_quorum(core, now), False
+        self._has_had_leader |= _has_leader(core)
+        has_quorum, is_about_to_leave = self.has_quorum(core, now), False
         for timeline, rival in self.rivals.items() if self.memory.withdrawn_for == NO_TIMELINE else ():
             if _has_leader(core) and rival.is_removed:
                 self.note_met(timeline)
@@ -557,7 +569,7 @@ class Timelines:
             self._removed_at = now
         self._judge(core, now)
 
-    def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage, *, awaits_add: bool = False) -> bool:
+    def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage, *, is_chosen: bool = False) -> bool:
         """Carry out a verdict; return whether the actor halts."""
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
         if verdict is Verdict.WITHDRAW:
@@ -572,6 +584,8 @@ class Timelines:
             self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
         elif verdict is Verdict.LEAVE:
             unshared_after = rival.writes.after if rival.writes.may_have_some else None
+            has_place = not set(self._actor.identity.peer_urls).isdisjoint(_view(rival).places)
+            awaits_add = (is_chosen or rival.is_forced) and not has_place
             departure = Departure(report.timeline, (*report.peer_urls, *report.addresses), unshared_after, awaits_add)
             reason = f"member {core.member:x} leaves timeline {own} for {other}, which {report.name} has"
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage, departure=departure))
@@ -600,8 +614,7 @@ class Timelines:
         if rival is not None:
             rival.writes.advance(core.log)
             verdict = decide(Evidence(is_chosen=True, is_foreign=rival.is_foreign))
-            awaits_add = set(self._actor.identity.peer_urls).isdisjoint(_view(rival).places)
-            self._act(core, rival, verdict, Damage.REMOVED, awaits_add=awaits_add)
+            self._act(core, rival, verdict, Damage.REMOVED, is_chosen=True)
         elif timeline != self.own:
             self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
         else:

@@ -9,7 +9,6 @@ from collections import deque
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from actors.raft.peers import is_silent
 from actors.runtime.effects import Log, SendToUrl
 from protocol import codec
 from protocol.messages.peer import DurablePingReply, LedPing, Ping, PingReply
@@ -31,7 +30,6 @@ class Twin:
         self._actor = actor
         self._own: deque[int] = deque(maxlen=PINGS_MAX)
         self._led_at = self._heard_since = self._heard_at = Millis(0)
-        self._has_handed_over = False
         self._is_sure = False
         """The twin has been with the leader for a while, so its silence can be a partition."""
         self._answered_at: dict[MemberId, Millis] = {}
@@ -73,9 +71,6 @@ class Twin:
         if now - self._heard_since > SILENCE_MS and not status.has_twin:  # a few can be for its last start
             status.has_twin = True
             self._actor.emit(Log("error", "member_runs_twice", {"remedy": "stop its old node, or fork the drill"}))
-        if core.leading is not None and status.has_twin and not self._has_handed_over:
-            is_missed = any(is_silent(core, each) for each in voters)  # that one may answer the twin
-            self._has_handed_over = is_missed and core.transfer.target == NO_MEMBER and core.transfer.start_to_whole()
         led_at = max(self._led_at, core.elections.last_leader_message_at or 0)
         is_left_out = now - led_at >= CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         if is_left_out and core.leader == NO_MEMBER:

@@ -282,6 +282,19 @@ class PingReply(Message):
     unix_ms: Count
 
 
+@validated_by_position
+class Fitness(NamedTuple):
+    """How well a member would lead (`actors.raft.handover`)."""
+
+    hears_all: bool = False
+    recipients: Count = 0
+    """A checksum of those of its backup; 0 without any."""
+    fails_backup: bool = False
+    """It leads, and has not been able to upload for a while."""
+    misses_backup: bool = False
+    """It has just noted in the bucket that its leader's files are late, so it can write there."""
+
+
 class DurablePingReply(PingReply):
     """Also names a committed entry on this member's disk, and the last one that the `asker` has named so."""
 
@@ -289,6 +302,7 @@ class DurablePingReply(PingReply):
     asker: LogPosition
     has_leader: bool = False
     shares_leader: bool = False
+    fitness: Fitness = Fitness()
 
 
 class ApplierBehind(Message):

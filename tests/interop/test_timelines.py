@@ -191,6 +191,23 @@ def test_forced_timeline_is_joined_by_each_member_when_it_is_added_there(running
 
 
 @pytest.mark.long
+def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running: Running) -> None:
+    forced, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
+    for member in (*majority, forced):
+        member.stop()
+    forced.arguments.append("--force-new-cluster")
+    start(forced)
+    etcdctl(forced.endpoint, "put", "side", "forced")
+    for member in majority:
+        member.start()
+    for member in majority:
+        member.await_line("Add it again")
+        etcdctl(forced.endpoint, "member", "add", member.name, f"--peer-urls={member.peer_url}")
+        member.await_line("repair_finished")
+        assert get(member, "side") == b"forced"
+
+
+@pytest.mark.long
 def test_forced_timeline_is_given_up_with_the_machines_that_it_has_got(running: Running, tmp_path: Path) -> None:
     forced, *majority = running(3, *QUICK)
     forced.stop()

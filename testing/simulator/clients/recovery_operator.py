@@ -122,6 +122,19 @@ def add_missing(world: TimelineWorld, leader: Site) -> None:
         request_change(leader.node, MemberChange(ChangeKind.ADD, member, missing[0]))
 
 
+def join_by_hand(world: TimelineWorld, leader: Site) -> None:
+    """Restart the sites of other timelines, and empty those that were added anew: a forced cluster calls nobody."""
+    records = world.logs.configurations.latest(leader.node.name).members.values()
+    for site in [each for each in world.sites if each.timeline != leader.timeline]:
+        world.counts["joined_by_hand"] += 1
+        site.is_away, site.departure = True, None
+        if any(each.peer_urls == site.node.peer_urls and not each.store for each in records):
+            world.excused |= world.keys_of(site)
+            site.replace_directory(None)
+            site.joins, site.peer_urls = True, leader.node.peer_urls
+        site.come_back()
+
+
 def _tell(site: Site, message: Message) -> None:
     if "raft" in site.node.processes:
         site.node.processes["raft"].deliver(MailboxItem(Source("supervisor"), encode(message)))

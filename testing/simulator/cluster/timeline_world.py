@@ -55,6 +55,8 @@ class TimelineWorld(World):
         self.timeout_us = config.raft.election_timeout_ms * 1000
         self.sites = [Site(self, node, config.founding(), self) for node in self.nodes]
         """The machines of the cluster itself."""
+        for node in self.nodes:  # it publishes them when it is added anew
+            node.advertised_client_urls = config.node(node.name).client_urls
         self.copies: list[Site] = []
         """Machines at other addresses, with copies of directories."""
         self.acknowledged: dict[bytes, Call] = {}
@@ -199,7 +201,11 @@ class TimelineWorld(World):
         newborn = [site for site in leaders if self.is_newborn(site) and site.timeline not in self.kept]
         older = [site for site in leaders if not self.is_newborn(site)]
         for one, other in product(newborn, older):
-            if self.logs.configurations.latest(other.node.name).lineage[0].id != one.timeline:
+            table = self.logs.configurations.latest(other.node.name)
+            # A forced cluster calls none of its former members.
+            is_called = any(each.peer_urls == one.node.peer_urls for each in (table.members | table.returning).values())
+            is_forced = any(each.origin == Origin.FORCE for each in table.lineage)
+            if table.lineage[0].id != one.timeline and (is_called or not is_forced):
                 raise SimulationFailed(NO_EMPTY_CLUSTER, f"{one.node.name} serves beside {other.node.name}")
 
     def on_giving_up(self, site: Site, damaged: Damaged, departure: Departure | None) -> None:

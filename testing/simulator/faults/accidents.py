@@ -66,6 +66,17 @@ class Accidents:
         yield 2 + self._pause(1)
         yield from recover(self._world, survivor)
 
+    def force_in_place(self) -> Script:
+        """One machine restarts with --force-new-cluster, while any number of the others is off for a while."""
+        world, (forced, *others) = self._world, self._some(len(self._world.sites))
+        for site in others[: self._rng.randint(0, len(others))]:
+            play(world, self._absence(site, 3 + self._pause(6), is_wiped=False))
+        yield self._pause(3)
+        if forced.core is not None and forced.core.configuration.is_voter(forced.core.member) and world.keys_of(forced):
+            forced.node.lose_power("absent")
+            forced.replace_directory(forced.directory().forced(self._rng.getrandbits(64), forced.node.unix_ms()))
+            forced.node.boot()
+
     def lost_disk(self) -> Script:
         """A machine restarts with an empty disk: mostly the first one, whose flags may name nobody else."""
         site = self._world.sites[0] if self._rng.random() < 0.7 else self._rng.choice(self._world.sites)
@@ -132,6 +143,7 @@ ACCIDENTS: Final[dict[str, Callable[[Accidents], Script]]] = {
     "copy": Accidents.copy,
     "recovery_in_partition": Accidents.recovery_in_partition,
     "recovery_after_loss": Accidents.recovery_after_loss,
+    "force_in_place": Accidents.force_in_place,
     "lost_disk": Accidents.lost_disk,
     "restore": Accidents.restore,
     "choice": Accidents.choice,

@@ -11,7 +11,7 @@ from typing import Final
 from config.backup import BackupConfig
 from protocol.errors import ErrorCode
 from storage.wal.reader import WAL_DIR
-from testing.simulator.clients.recovery_operator import add_missing, choose, recover
+from testing.simulator.clients.recovery_operator import add_missing, choose, join_by_hand, recover
 from testing.simulator.cluster.settings import plain_config
 from testing.simulator.cluster.site import Site
 from testing.simulator.cluster.timeline_world import TimelineWorld
@@ -127,6 +127,8 @@ def _reunite(world: TimelineWorld) -> None:
     """Do what an operator does until one cluster has all sites as its voters; then check the ledger."""
     rng, until_us = world.rng("operator"), world.now_us + WHOLE_WITHIN_TIMEOUTS * world.timeout_us
     acts_us = world.now_us + NOTICED_WITHIN_TIMEOUTS * world.timeout_us
+    by_hand_us = (world.now_us + until_us) // 2
+    until_us += (until_us - world.now_us) * bool(world.counts["fault_force_in_place"])
     while not _is_whole(world):
         if world.now_us > until_us:
             raise SimulationFailed("one cluster has all its voters", _describe(world))
@@ -139,6 +141,9 @@ def _reunite(world: TimelineWorld) -> None:
                 winner = min(leaders, key=lambda site: site.timeline)
                 choose(world, winner)
                 add_missing(world, winner)
+                if world.counts["fault_force_in_place"] and world.now_us > by_hand_us:
+                    by_hand_us = world.now_us + 3 * NOTICED_WITHIN_TIMEOUTS * world.timeout_us // 2
+                    join_by_hand(world, winner)
             elif withdrawn := [site for site in world.sites if site.node.memory.withdrawn_for and site.core]:
                 choose(world, withdrawn[0])
             elif running := [site for site in world.sites if site.core is not None and site.core.log.last.index]:

@@ -29,5 +29,6 @@ def test_only_a_successor_closes_it_for_good() -> None:
     fence, core = Fence(Mock(), lambda: DAY_MS), voter_of(1)
     assert all(fence.is_closed(core, Millis(now)) for now in range(0, HOLD_MS_MAX, TICK_MS))
     assert not fence.is_closed(core, Millis(HOLD_MS_MAX))
+    core.propose_here.assert_called_once()  # with which the leases begin anew
     fence.successor = 7
     assert fence.is_closed(core, Millis(HOLD_MS_MAX))

@@ -204,3 +204,25 @@ def test_member_that_pings_with_and_without_a_leader_is_answered_at_its_url(ping
             driver.wait(driver.actor.probes.timer.due)
         driver.turn(peer.LedPing(sent_at=7, term=1) if kind == "L" else peer.Ping(sent_at=7), sender=N2)
     assert any(isinstance(each, SendToUrl) and each.to == N2 for each in driver.effects) == is_repeated
+
+
+@pytest.mark.parametrize(("rounds", "has_returned"), [(3, False), (10, True)])
+def test_member_that_was_cut_off_listens_for_a_recovery_before_it_votes(rounds: int, *, has_returned: bool) -> None:
+    driver = pinging_driver()
+    core = raft_of(driver)
+    for term, pause, votes in ((5, rounds, not has_returned), (6, 4 * has_returned, True)):
+        for _ in range(pause):
+            driver.wait(driver.actor.probes.timer.due)
+        driver.turn(peer.RequestVote(term=Term(term), last=core.log.last, pre_vote=False, transfer=True), sender=N2)
+        assert (core.term == term) == votes
+
+
+@pytest.mark.parametrize(("pause_ms", "leads"), [(5000, True), (60_000, False)])
+def test_leader_listens_for_a_recovery_after_a_long_pause(pause_ms: int, *, leads: bool) -> None:
+    driver = RaftDriver()
+    driver.open()
+    driver.lead()
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now)
+    driver.turn()
+    driver.wait(Millis(driver.now + pause_ms))
+    assert (raft_of(driver).leading is not None) == leads

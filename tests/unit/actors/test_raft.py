@@ -839,7 +839,7 @@ def test_paused_leader_waits_for_its_quorum_before_it_steps_down(driver: RaftDri
     driver.lead()
     core = driver.actor.core
     assert core is not None
-    driver.wait(Millis(driver.now + 60_000))
+    driver.wait(Millis(driver.now + 5000))
     assert core.leading is not None
     until = driver.now + driver.config.election_timeout_ms
     while driver.now < until:
