@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from google.protobuf.message import Message
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -43,6 +44,7 @@ def answer_of_store(store: Store, request: Any) -> "ErrorCode | Message":
     return message_from_dict(ANSWERS[call], {"header": {"revision": store.revision}, **answer})
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(st.lists(requests.filter(admitted), max_size=30))
 def test_both_models_have_equal_responses(sent: list[Message]) -> None:
@@ -55,6 +57,7 @@ def test_both_models_have_equal_responses(sent: list[Message]) -> None:
         assert {pair["key"] for pair in store.live.values()} == {key.decode("latin-1") for key in model.live}
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=100)
 @given(st.lists(requests.filter(admitted), max_size=12), st.lists(requests.filter(admitted), max_size=12))
 def test_undo_restores_the_previous_state(kept: list[Message], forgotten: list[Message]) -> None:

@@ -96,6 +96,7 @@ def test_fuzzed_data_is_zero_or_empty_after_its_end() -> None:
     )
 
 
+@pytest.mark.slow
 def test_command_fuzzes_and_replays(tmp_path: Path) -> None:
     paths = [f"--corpus={tmp_path / 'corpus'}", f"--found={tmp_path / 'found'}"]
     words = ["--target=protobuf", "--seconds=0.2", "--seed=1", "--blind", *paths]

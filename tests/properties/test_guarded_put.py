@@ -39,6 +39,7 @@ txns = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(txns, min_size=1, max_size=3), max_size=6))
 def test_recognised_txns_give_same_responses_and_store(entries: list[list[TxnRequest]]) -> None:
     """An unknown field makes a txn take the general way. A restart empties the cache of versions."""

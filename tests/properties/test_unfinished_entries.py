@@ -6,6 +6,7 @@ In these tests, the store writes every change immediately, as it does for parts 
 import random
 from collections.abc import Iterable
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from test_mvcc_model import grants, keys, leases, requests
@@ -93,6 +94,7 @@ class Store:
         return rows, unpack_state(rows.pop(STATE_KEY))._replace(size=0)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(steps=steps)
 @example(steps=[[rpc.PutRequest(key=b"b", lease=7), rpc.DeleteRangeRequest(key=b"a", range_end=b"b")]])

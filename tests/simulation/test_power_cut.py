@@ -290,6 +290,7 @@ def survive(seed: int, cut_at: int, cut_again_at: int | None) -> None:
     assert machine.value(following) == b"value%d" % following
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, OPERATIONS, CHUNK))
 def test_power_cut_at_any_operation_keeps_acknowledged_writes(first: int) -> None:
     """Recovery finds every acknowledged write, whatever the disk does with unsynced data."""
@@ -298,6 +299,7 @@ def test_power_cut_at_any_operation_keeps_acknowledged_writes(first: int) -> Non
             survive(seed, cut_at, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, OPERATIONS, CHUNK))
 def test_power_cut_during_recovery_keeps_acknowledged_writes(first: int) -> None:
     """The same with another power cut in the first steps of recovery."""

@@ -128,6 +128,7 @@ def test_log_recovered_after_kill_survives_power_cut(seed: int) -> None:
         assert reopened(disk) == found, f"killed at {kill_at}: what one start found, the next one did not"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_power_cut_during_recovery_loses_no_write(seed: int) -> None:
     writes, images = script(random.Random(seed), WRITES)

@@ -12,6 +12,7 @@ from testing.simulator.runs.options import Options
 SHORT = Options(nodes=3, ticks=60)
 
 
+@pytest.mark.slow
 def test_store_that_ignores_auth_revision_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     original = PermissionChecks._has_limits
 

@@ -49,6 +49,7 @@ def test_digests_are_the_same_under_two_hash_seeds() -> None:
     assert first == digests(), "the process changed a run"
 
 
+@pytest.mark.slow
 def test_command_repeats_the_run_of_a_seed() -> None:
     command = [sys.executable, "-m", "tools.simulate", "--core", "--seed", "4"]
     environment = {**os.environ, "COLUMNS": "200"}

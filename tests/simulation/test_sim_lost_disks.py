@@ -28,6 +28,7 @@ def allow(world: World, node: SimNode) -> None:
     run(world, 6)
 
 
+@pytest.mark.slow
 def test_second_lost_disk_waits_across_restarts_and_beyond_the_hour_until_it_is_allowed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -51,6 +52,7 @@ def test_second_lost_disk_waits_across_restarts_and_beyond_the_hour_until_it_is_
     assert (world.counts["repair_new_identity"], record_of(third).is_held) == (2, True), "it was allowed for one"
 
 
+@pytest.mark.slow
 def test_lost_disk_after_the_hour_is_the_first_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lost_disks, "WINDOW_MS", 20_000)
     world = started()
@@ -63,6 +65,7 @@ def test_lost_disk_after_the_hour_is_the_first_again(monkeypatch: pytest.MonkeyP
     assert world.counts["repair_new_identity"] == 2
 
 
+@pytest.mark.slow
 def test_clocks_that_jump_do_not_end_the_hour() -> None:
     world = started()
     first, second, _ = world.nodes
@@ -74,6 +77,7 @@ def test_clocks_that_jump_do_not_end_the_hour() -> None:
     assert world.counts["repair_new_identity"] == 1
 
 
+@pytest.mark.slow
 def test_hold_ends_when_the_volume_is_back_and_nothing_is_allowed_in_advance() -> None:
     world = started()
     first, second, _ = world.nodes
@@ -88,6 +92,7 @@ def test_hold_ends_when_the_volume_is_back_and_nothing_is_allowed_in_advance() -
     assert (world.counts["repair_new_identity"], world.counts["log_repair_held"]) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", range(4))
 def test_quorum_survives_the_loss_of_another_member_at_the_moment_of_readiness(offset: int) -> None:
     world = started(offset, disposable_disks=True)

@@ -61,6 +61,7 @@ def test_failing_run_is_minimized() -> None:
     assert again.digest == smaller.report.digest, "the smaller run is replayed by its options"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [run_member_seed, run_lease_seed, run_watch_seed, run_auth_seed])
 def test_pinned_options_repeat_run_in_every_mode(run: Callable[[int, Options], Report]) -> None:
     """`pinned` fixes exactly the faults, values, nodes and clients that the seed chose."""

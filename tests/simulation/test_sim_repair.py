@@ -105,6 +105,7 @@ def test_member_that_has_lost_only_its_store_keeps_its_id_and_its_log() -> None:
     assert dumps[0] == dumps[1] == dumps[2]
 
 
+@pytest.mark.slow
 def test_leader_refuses_a_member_that_is_emptied_again_and_again() -> None:
     world = started(max_repairs=2)
     node = next(each for each in world.nodes if each is not world.leader())
@@ -116,6 +117,7 @@ def test_leader_refuses_a_member_that_is_emptied_again_and_again() -> None:
     assert not node.powered
 
 
+@pytest.mark.slow
 def test_member_that_has_not_caught_up_lets_no_empty_majority_start() -> None:
     """Its own log is empty too, but it knows that the cluster has run."""
     world = started()
@@ -132,6 +134,7 @@ def test_member_that_has_not_caught_up_lets_no_empty_majority_start() -> None:
     assert not any(node.processes for node in others)
 
 
+@pytest.mark.slow
 def test_older_copy_that_knows_no_current_id_is_replaced() -> None:
     world = started(disposable_disks=True)
     node = world.nodes[0]
@@ -145,6 +148,7 @@ def test_older_copy_that_knows_no_current_id_is_replaced() -> None:
     assert (world.counts["repair_for_removed"], world.counts["repair_new_identity"]) == (1, 4)
 
 
+@pytest.mark.slow
 def test_member_that_was_replaced_before_it_was_bound_returns_with_its_old_directory() -> None:
     """For example, its volume was mounted late."""
     world = started(seconds=0)
@@ -158,6 +162,7 @@ def test_member_that_was_replaced_before_it_was_bound_returns_with_its_old_direc
     assert (world.counts["repair_for_removed"], world.counts["repair_new_identity"]) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", range(3))
 def test_restarted_members_wait_an_election_timeout_for_the_missing_one(offset: int) -> None:
     """It may be the survivor of `actd recover`, which would tell them that they were removed."""
@@ -182,6 +187,7 @@ def test_older_copy_is_deleted_only_for_a_newer_one_with_all_its_parts() -> None
         assert disk.list("") == [f"damaged.{number}" for number in left]
 
 
+@pytest.mark.slow
 def test_only_a_member_that_has_caught_up_may_supersede_older_copies() -> None:
     """After a recovery on a damaged store a returning member never catches up, and its old folder is the whole one."""
     world = started()

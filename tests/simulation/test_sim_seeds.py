@@ -48,6 +48,7 @@ def test_backup_deletes_old_copies_and_keeps_its_moments() -> None:
     run_until(lambda seed: run_backup_seed(seed * len(STORIES), AGING), backup_copies_deleted=10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", EVENTS)
 def test_same_seed_has_same_digest(run: Run) -> None:
     (seed,), short = seeds(1), partial(run, options=Options(nodes=3, ticks=40))

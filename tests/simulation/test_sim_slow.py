@@ -31,6 +31,7 @@ def world() -> World:
     return world
 
 
+@pytest.mark.slow
 def test_slow_entry_is_slow_on_every_member_and_after_restart(world: World) -> None:
     """All members apply the slow entry at the same time, and again after their stores have lost it."""
     world.run_until(world.now_us + 4 * ELECTION_TIMEOUT_US)

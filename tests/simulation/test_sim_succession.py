@@ -54,6 +54,7 @@ def stop_clients(world: World) -> None:
     assert world.run_until(world.now_us + 6_000_000, lambda: not any(client.waiting for client in world.clients))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ENDS)
 def test_calls_at_surviving_members_get_their_true_outcome(end: str) -> None:
     repeated = 0

@@ -10,6 +10,7 @@ from testing.simulator.runs.options import Options
 from testing.simulator.runs.timelines import run_timeline_seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_damaged", "remedy"), [(False, "timeline_chosen"), (True, "directory_moved_away")])
 def test_member_whose_new_timeline_ends_before_it_has_a_log_can_return(
     monkeypatch: pytest.MonkeyPatch, is_damaged: bool, remedy: str
@@ -36,6 +37,7 @@ def test_member_whose_new_timeline_ends_before_it_has_a_log_can_return(
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), **{remedy: 1})
 
 
+@pytest.mark.slow
 def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is_ahead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -61,6 +63,7 @@ def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), met_after_a_restart=3)
 
 
+@pytest.mark.slow
 def test_write_that_a_recovery_has_committed_is_marked_when_that_side_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """It lies before the branch point, and yet the others have never had it."""
 
@@ -83,6 +86,7 @@ def test_write_that_a_recovery_has_committed_is_marked_when_that_side_gives_up(m
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), timeline_chosen=8)
 
 
+@pytest.mark.slow
 def test_founder_whose_first_entry_is_never_committed_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its timeline has no name yet, so it looks like the parent that the same flags have founded."""
 

@@ -91,6 +91,7 @@ def test_outdated_member_begins_a_timeline_each_time_it_is_forced(tmp_path: Path
     assert len(timelines) == 2
 
 
+@pytest.mark.slow
 def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its lineage has a fork already."""
     monkeypatch.setattr("actors.supervisor.force_new_cluster.is_called", lambda *_: False)

@@ -79,6 +79,7 @@ def test_command_of_a_gateway_is_accepted(command: Command) -> None:
     assert is_accepted(batch(command), peer.ForwardProposal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_auth", [False, True])
 def test_accepted_batch_can_be_applied(has_auth: bool) -> None:
     """An entry that cannot be applied would halt every member, also after a restart."""

@@ -255,6 +255,7 @@ def test_mass_expiry_is_split_into_small_entries(world: LeaseWorld) -> None:
     assert max(len(upkeep.expired) for upkeep in world.upkeeps) <= UPKEEP_ITEMS_MAX
 
 
+@pytest.mark.slow
 def test_leases_with_many_keys_expire_at_a_lower_rate(world: LeaseWorld) -> None:
     """The cost of an expiry is its number of keys."""
     for lease in range(1, 11):
@@ -301,6 +302,7 @@ def test_leases_sort_by_expiry_time(world: LeaseWorld) -> None:
     assert sorted([2, 1, 3], key=world.lessor.expires_at) == [3, 1, 2]  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_checkpoints_are_spread_after_an_election() -> None:
     """A new leader does not checkpoint all leases at the same time."""
     world = LeaseWorld(LeasesConfig(checkpoint_interval_ms=20_000))

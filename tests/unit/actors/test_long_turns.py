@@ -385,6 +385,7 @@ def test_keep_alive_and_serializable_read_pass_a_backlog_of_entries_unless_it_re
     assert any(each.kind == "ConfirmLeaseRequests" for each in applier.sent) == is_revoked
 
 
+@pytest.mark.slow
 def test_compaction_keeps_pace_with_writes_that_overload_the_member(images: dict[str, Any]) -> None:
     applier, puts = opened(images["small values"]), 500
     applier.engine.read_factor = COLD_FACTOR

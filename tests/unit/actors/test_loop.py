@@ -350,6 +350,7 @@ def test_spawn_helper_is_sent_to_the_supervisor(make_harness: MakeHarness) -> No
     assert request == lifecycle.SpawnRequested(helper="snapshot_sender", arguments=arguments)
 
 
+@pytest.mark.slow
 def test_progress_is_counted_every_second_and_metrics_sent_when_changed(make_harness: MakeHarness) -> None:
     actor = ScriptedActor()
     actor.metrics.count("actd_test_total", 2)
@@ -570,6 +571,7 @@ class Connection:
         Connection.living -= 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("restored_collector")
 def test_connections_that_were_open_for_long_are_collected() -> None:
     """Half a million connections are opened, 40,000 at a time: few closed ones wait for the collector.

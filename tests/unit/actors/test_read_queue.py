@@ -173,6 +173,7 @@ def test_txn_sees_its_own_changes_in_order_when_its_response_is_read_later(reade
     assert pairs(after.response_range.kvs) == [(first, b"new")]
 
 
+@pytest.mark.slow
 def test_every_put_of_a_batch_gets_its_previous_value(reader: Reader) -> None:
     """Together they are 20 times the room of the entry."""
     values = [bytes([number]) * LARGE_BYTES for number in range(200)]

@@ -390,6 +390,7 @@ def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tm
     assert not [path for path in (tmp_path / "bucket").rglob("*") if path.stat().st_mode & 0o077]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("allows_http", ["true", "false"])
 def test_an_error_of_an_object_store_is_one_line_without_its_signature(allows_http: str) -> None:
     """It runs in a process of its own, because obstore's threads would break later forks."""
@@ -572,6 +573,7 @@ def test_pieces_that_are_copied_back_before_their_manifest_stay() -> None:
     assert world.restore(revision=first.point.revision).revision == first.point.revision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep_days", [2, 30])
 def test_no_copy_is_deleted_for_a_file_with_a_flipped_bit(keep_days: int) -> None:
     """Whichever file it is, tidying takes no moment within `keep` that was restorable in spite of it."""

@@ -312,6 +312,7 @@ def test_a_cluster_that_was_founded_with_its_clock_ahead_was_not_empty_before_it
     assert revisions_at(store.engine, store.state(), story.made_ms[3])[1] >= 3
 
 
+@pytest.mark.slow
 def test_a_doubt_within_one_file_reaches_back_a_day_until_a_copy_tells_how_far() -> None:
     story = Story()
     story.write(2)

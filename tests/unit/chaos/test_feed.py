@@ -174,6 +174,7 @@ def busy_history(calls: int) -> tuple[MadeUpHistory, Feed]:
     return made, feed
 
 
+@pytest.mark.slow
 def test_results_with_and_without_the_feed_are_equal() -> None:
     """A history with many unknown outcomes is linearizable in both cases, and so is the beginning of a longer one."""
     made, feed = busy_history(CROSS_CHECKED_MAX)

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import pytest
 from histories import MadeUpHistory, listing, pair, put_answer
 
 from testing.chaos.clients.requests import get, put
@@ -24,6 +25,7 @@ def verdict() -> RunVerdict:
     return RunVerdict(Settings(SCENARIOS["kill-nodes"], 7, 12.0), made.history, events, logs={"log-n1-1.txt": "hello"})
 
 
+@pytest.mark.slow
 def test_checker_reads_the_written_history(tmp_path: Path) -> None:
     """Every call has its transport, times and outcome; an error of etcd has its name."""
     write(verdict(), tmp_path)
@@ -47,6 +49,7 @@ def test_report_has_faults_verdict_logs_and_plot(tmp_path: Path) -> None:
     assert (tmp_path / "deep" / PLOT).read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_feed_is_written_only_if_it_is_complete(tmp_path: Path) -> None:
     whole = verdict()
     whole.feed, whole.feed_status = {2: {"a": "1"}, 3: {"a": None}}, "2 revisions without a gap"

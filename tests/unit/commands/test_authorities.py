@@ -392,6 +392,7 @@ def test_revoked_certificate_is_not_renewed(tmp_path: Path) -> None:
         assert "revoked" in Keeper(node.path, settings)._reply(Renew(signing_request=b""), caller).refusal
 
 
+@pytest.mark.slow
 def test_no_flipped_bit_in_the_file_changes_the_authorities() -> None:
     """One in a generation would let an ended authority sign again, and one in a certificate lock the member out."""
     whole = Authorities.make(3600.5)
@@ -401,6 +402,7 @@ def test_no_flipped_bit_in_the_file_changes_the_authorities() -> None:
         assert Authorities.from_file(data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :]) in (None, whole)
 
 
+@pytest.mark.slow
 def test_no_flipped_bit_in_a_file_without_a_checksum_changes_the_trusted_cas() -> None:
     whole = Authorities.make(HOUR_S)
     data = whole.model_dump_json().encode()
@@ -452,6 +454,7 @@ def test_renewal_allows_for_a_clock_that_is_ahead_and_passes_a_folder_that_it_ca
     assert abs(time_with_life_left(member, 1) - time.time()) < HOUR_S
 
 
+@pytest.mark.slow
 def test_certificate_that_cannot_be_parsed_is_renewed(tmp_path: Path) -> None:
     node = make_node(tmp_path, Authorities.make(24 * HOUR_S))
     whole = node.root.certificate.read_bytes()

@@ -296,6 +296,7 @@ def test_credentials_of_a_deleted_user_are_not_renewed(nodes: list[NodeDirectory
     assert node.renew() == [node.credentials("kept").certificate]
 
 
+@pytest.mark.slow
 def test_keeper_that_reaches_no_member_renews_only_the_users_of_the_rotation(nodes: list[NodeDirectory]) -> None:
     users = [nodes[1].credentials(name) for name in ("kept", "deleted")]
     for user in users:

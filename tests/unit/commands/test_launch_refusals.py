@@ -61,6 +61,7 @@ def test_invalid_settings_are_refused_before_start(
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_optimized_python_is_refused(tmp_path: Path) -> None:
     """`python -O` removes assertions that protect the data."""
     (tmp_path / "cluster.toml").write_text(GOOD)

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 FORKED = """
 import os, re
 from actors.runtime.tuning import tune_garbage_collection
@@ -42,6 +44,7 @@ def test_forked_actor_shares_memory_of_imported_modules() -> None:
     assert private_kib < shared_kib / 4
 
 
+@pytest.mark.slow
 def test_preload_starts_no_threads_or_zmq_context() -> None:
     """Threads and ZeroMQ contexts do not survive a fork."""
     script = (
@@ -54,6 +57,7 @@ def test_preload_starts_no_threads_or_zmq_context() -> None:
     assert int(descriptors) <= 4, "standard input, output and error, and the listing itself"
 
 
+@pytest.mark.slow
 def test_preload_imports_modules_of_all_actors() -> None:
     """Otherwise each actor would have its own copy and start later."""
     script = "import sys, commands.launch; commands.launch.preload(); print(*sys.modules)"
@@ -69,6 +73,7 @@ def test_preload_imports_modules_of_all_actors() -> None:
     assert wanted <= set(done.stdout.split())
 
 
+@pytest.mark.slow
 def test_node_does_not_import_libraries_that_it_does_not_use() -> None:
     """They took 5 MiB in every node. Other commands in the same process can still import them."""
     script = "import sys, commands.node; commands.node.preload(); print(*sys.modules); import rich.console"
@@ -76,6 +81,7 @@ def test_node_does_not_import_libraries_that_it_does_not_use() -> None:
     assert {"rich", "pygments", "yaml", "jwt", "cryptography"} & set(done.stdout.split()) == set()
 
 
+@pytest.mark.slow
 def test_first_http_requests_import_nothing() -> None:
     """An import takes a second on a busy machine, which is too long for health checks."""
     parts = Path(__file__).parent.parent / "gateway"

@@ -41,6 +41,7 @@ def values(directory: Path) -> dict[bytes, bytes]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("etcd_ran_again", [False, True])
 def test_interrupted_takeover_is_completed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, etcd_ran_again: bool

@@ -47,6 +47,7 @@ def levels(store: SortedKeys, prefix: bytes, entries_max: int) -> list[Entry]:
     return asyncio.run(read())
 
 
+@pytest.mark.slow
 @given(
     st.sets(st.lists(st.sampled_from([b"/", b"a", b"b", b"\xff", b"\0"]), min_size=1, max_size=6).map(b"".join)),
     st.sampled_from([b"", b"/", b"a/", b"a", b"\xff"]),

@@ -55,6 +55,7 @@ def event(at: int, member: str, name: str, **fields: object) -> dict[str, object
     return {"type": "event", "at": at, "member": member, "event": name, "fields": fields}
 
 
+@pytest.mark.slow
 @pytest.mark.needs("node")
 def test_page_says_why_each_leader_was_lost() -> None:
     """The reason of an election is in the events of several members."""

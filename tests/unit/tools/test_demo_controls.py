@@ -63,6 +63,7 @@ def launcher() -> Iterator[SleepingNodes]:
     made._dashboard_end.close()
 
 
+@pytest.mark.slow
 def test_demo_writes_nothing_if_another_cluster_uses_its_addresses(tmp_path: Path) -> None:
     """It would be the other cluster that answers."""
     file = tmp_path / "cluster.toml"
