@@ -42,8 +42,9 @@ PATH_BYTES: Final = 2000
 """In a directory each file takes a round trip, which counts as so many bytes."""
 REASON_CHARACTERS_MAX: Final = 400
 ODD_NAME: Final = "; no listing works until that object is deleted"
-_ONE_FILE: Final = re.compile(r"body error|status code: 5\d\d(?!.*(SlowDown|ServerBusy)\b)")
-"""How servers can answer for a file that is damaged on their disk. The archive tries whether they deliver others."""
+_ONE_FILE: Final = re.compile(r"body error|500 Internal|/about/.*status code: 5\d\d")
+"""How servers answer for a file that is damaged on their disk. The archive tries whether they deliver others.
+Other errors pass more often, and count only for a note, which has a twin and is tried again."""
 _QUOTED_FILE: Final = re.compile(r"(?<=invalid type: string)(?!.*\$GOOGLE_SERVICE_ACCOUNT_KEY).*|(?<=file from )\{.*")
 """Credentials that were encoded twice, or given as a path, are quoted whole. Those from that variable are masked."""
 _SECRETS: Final = re.compile(r"(?<=\S)\?\S+|(?<=://)[^/\s]*@")

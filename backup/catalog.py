@@ -99,8 +99,7 @@ class About(BaseModel):
     is_successor: bool = False
     """A restore at the start has begun it, after its parent's silence. So it is no drill if that wakes up."""
     ceded_at: Count = 0
-    """The entry after which a successor has taken its place. Its later ones make no branch: they are expiries, or
-    writes that a crash would have lost too."""
+    """The entry after which a successor has taken its place. No client has made a later one, so they are no branch."""
     is_encrypted: bool = False
     """Whether it has recipients. Merged log files do not show that."""
     vanished_ms: Count = 0

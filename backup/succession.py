@@ -9,7 +9,7 @@ Invariant: that silence is found without comparing two clocks.
 
 import random
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -17,16 +17,15 @@ from backup.archive import Archive
 from backup.bucket import Bucket, BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, Catalog, History, Target
 from backup.names import FORMAT_DIR, FOUNDING, Generation
-from backup.witnesses import is_hash_check
-from protocol.entries import Entry, EntryKind, has_doubtful_time, time_of
+from protocol.commands import CommandKind, decode_batch
+from protocol.entries import Entry, EntryKind
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, may_be_same
-from protocol.types import COUNT_MAX, Index
+from protocol.types import Index
 
 BEAT_MS: Final = 5000
 BEAT_NAMES: Final = 16
 """Beats are the notes up to this number, which no member has. On a mount they take the names in turn."""
 SILENT_BEATS: Final = 3
-UPLOAD_MS: Final = 1000
 FOUNDING_MS: Final = 30_000
 """A founder has uploaded data within this time after its claim."""
 
@@ -211,20 +210,20 @@ def replacement_of(catalog: Catalog, own: History, lineage: Lineage, revision: i
     return found
 
 
-def last_write_ms(entries: Iterable[Entry]) -> int:
-    """Return the time of the last entry that a client can have made; the largest number if one has no sure time."""
-    writes = [each for each in entries if each.kind == EntryKind.COMMANDS and not is_hash_check(each)]
-    return max([COUNT_MAX if has_doubtful_time(each) else time_of(each) or COUNT_MAX for each in writes], default=0)
+def last_write(entries: list[Entry]) -> int:
+    """Return the index of the last entry in which a client can have changed something; 0 if there is none."""
+    for entry in reversed(entries):
+        commands = decode_batch(entry.data).commands if entry.kind == EntryKind.COMMANDS else ()
+        if any(kind not in (CommandKind.AS_NODE, CommandKind.COMPACT) for kind, _ in commands):
+            return entry.index
+    return 0
 
 
-def ceded_at(catalog: Catalog, own: History, successor: int, served_ms: int) -> int:
-    """Return `About.ceded_at` for a replaced node; 0 if it has served for longer than a crash would have lost.
-
-    `served_ms` is the time of its last write, less the interval of its uploads.
-    """
+def ceded_at(catalog: Catalog, own: History, successor: int, written: int) -> int:
+    """Return `About.ceded_at` for a replaced node; 0 if its successor lacks the entry `written`, its `last_write`."""
     other = catalog.histories.get(own.generation._replace(began_ms=successor))
     children = other.timelines_after(own)[:1] if other else ()
-    return next((each.last_inherited for each in children if served_ms <= each.branch_ms + UPLOAD_MS), 0)
+    return next((each.last_inherited for each in children if written <= each.last_inherited), 0)
 
 
 def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:

@@ -227,19 +227,21 @@ def read_settings(
     command_line = read_command_line(arguments, FLAGS)
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
     settings = _from_file(path, read_text) if path else _from_command_line(command_line, environment)
-    if settings.given.get("backup-url"):
-        variables = [key for key, value in environment.items() if value and key.startswith(("ETCD_", "ACTD_"))]
-        _check_backup_flags(settings, path, [*variables, *(f"--{name}" for name in command_line)])
+    variables = {key: value for key, value in environment.items() if value and key.startswith(("ETCD_", "ACTD_"))}
+    _check_backup_flags(settings, path, variables | {f"--{name}": value for name, value in command_line.items()})
     others = command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}
     if path and others - {"config-file"}:
         settings.warn("the configuration file is used instead of all other flags and variables", path=path)
     return settings
 
 
-def _check_backup_flags(settings: Settings, path: str, keys: Sequence[str]) -> None:
+def _check_backup_flags(settings: Settings, path: str, values: Mapping[str, str]) -> None:
     """Refuse a variable or flag that is meant for one of `NEEDED_BACKUP_FLAGS`, and would be passed over."""
-    missing = [name for name in NEEDED_BACKUP_FLAGS if f"backup-{name}" not in settings.given]
-    for key in keys:
+    given = {name: settings.given.get(f"backup-{name}") for name in NEEDED_BACKUP_FLAGS}
+    if not settings.given.get("backup-url"):
+        del given["keep"]  # scripts for etcd's snapshots have such a variable
+    for key, value in values.items():
+        missing = [name for name, taken in given.items() if taken is None or (path and taken != value)]
         for name in get_close_matches(key.lower().replace("_", "-").partition("backup-")[2], missing, 1, 0.8):
             remedy = f"set backup-{name} in {path}" if path else f"write {FLAGS[f'backup-{name}'].environment}"
             raise ConfigError(f"{key}: would be ignored; {remedy}")
