@@ -29,7 +29,7 @@ from actors.roles import ROLES
 from actors.runtime.logs import LEVELS, configure_logs, ignore_failed_output
 from actors.runtime.process import Role
 from actors.supervisor.data_dir import IDENTITY_FILE
-from actors.supervisor.force_new_cluster import force_new_cluster, note_unforced_start
+from actors.supervisor.force_new_cluster import force_new_cluster, note_start
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from actors.supervisor.ports import check_ports
 from actors.supervisor.process import die_with_parent
@@ -331,7 +331,7 @@ def launch(
     if force:
         force_new_cluster(directory_of(config, nodes[0], data_dir), config, nodes[0].name, config.founding())
     for entry in () if force else nodes:
-        note_unforced_start(directory_of(config, entry, data_dir))
+        note_start(directory_of(config, entry, data_dir), is_forced=False)
     preload()
     for entry in nodes:
         structlog.get_logger().info("modules_loaded", node=entry.name, actor="launcher", compiled=is_compiled())

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TextIO, cast
 from actors.gateway.services.usage.audit_file import check_audit_file
 from actors.runtime.logs import configure_logs, get_logger, ignore_failed_output, open_log
 from actors.supervisor.data_dir import IDENTITY_FILE, has_identity
-from actors.supervisor.force_new_cluster import force_new_cluster, note_unforced_start
+from actors.supervisor.force_new_cluster import force_new_cluster, note_start
 from actors.supervisor.log_file import RotatingLog
 from actors.supervisor.ports import check_ports, wait_for_previous_process
 from actors.supervisor.supervisor import Supervisor
@@ -34,6 +34,8 @@ from config.flags.table import FLAGS
 from config.flags.translation import LogPlan, NodePlan, advertise_own_address, plan
 from config.flags.values import Settings, data_dir_of
 from protocol.errors import ConfigError, NodeError
+from protocol.message import Message
+from protocol.messages.gateway_raft import LeadershipChanged
 
 if TYPE_CHECKING:
     from commands.pki.directory import NodeDirectory
@@ -239,12 +241,16 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
             log.error("node_failed", reason=f"--force-new-cluster: {error}")
             return EXIT_REFUSED
     else:
-        note_unforced_start(node.data_dir)
+        note_start(node.data_dir, is_forced=False)
     ready_notifier = ReadyNotifier(node.node, systemd)
+
+    def on_message(message: Message) -> None:
+        if node.force_new_cluster and isinstance(message, LeadershipChanged):  # a repair can have made the directory
+            note_start(node.data_dir, is_forced=True)
+        ready_notifier.on_message(message)
+
     roles = dict(PRODUCTION_ROLES)
-    supervisor = Supervisor(
-        node.config, node.node, node.data_dir, roles, None, node.founding, ready_notifier.on_message
-    )
+    supervisor = Supervisor(node.config, node.node, node.data_dir, roles, None, node.founding, on_message)
     supervisor.restore = restore_at_start
     supervisor.on_removed = lambda: erase_keys(settings, node.data_dir)
     status = supervisor.run()

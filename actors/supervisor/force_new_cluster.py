@@ -16,7 +16,7 @@ from actors.supervisor.process import run_in_child_process
 from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogPosition, highest_time, last_time
-from protocol.errors import StartRefused
+from protocol.errors import DiskFailed, StartRefused
 from protocol.files import replace_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, Times
@@ -37,7 +37,7 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
     A configuration is in force as soon as it is in the log (Raft thesis, section 4.1), so this member then elects
     itself. It keeps all its entries: those without a known commit can have been acknowledged to a client.
     It begins a timeline, unless an earlier start with the same flag has begun the present one. It does nothing if
-    the cluster has grown since then, unless `note_unforced_start` was called: the flag has been forgotten.
+    the cluster has grown since then, without a start that lacked the flag (`note_start`): that has been forgotten.
 
     Raises:
         StartRefused: the data directory is in use, belongs to another node, or has an unsupported version; or its
@@ -62,20 +62,23 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
             directory.remember(Memory(alone.lineage[-1].id))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
-        replace_file(path / FORCED_FILE, b"", 0o600)
+        note_start(path, is_forced=True)
     removed = tuple(member for member in latest.all_members() if member not in alone.members)
     structlog.get_logger().warning(
-        "this member is now the only one of its cluster; remove the flag before you add members",
+        "this member is now the only one of its cluster; restart it without the flag before you add members",
         flag="--force-new-cluster",
         removed=[f"{member:x}" for member in removed],
     )
     return removed
 
 
-def note_unforced_start(path: Path) -> None:
-    """Let the next `force_new_cluster` count again."""
-    with suppress(OSError):  # the start reports a directory that is not usable
-        (path / FORCED_FILE).unlink()
+def note_start(path: Path, *, is_forced: bool) -> None:
+    """Remember whether the node runs with the flag, for the next `force_new_cluster`."""
+    with suppress(OSError, DiskFailed):  # the start reports a directory that is not usable
+        if not is_forced:
+            (path / FORCED_FILE).unlink()
+        elif not (path / FORCED_FILE).exists():
+            replace_file(path / FORCED_FILE, b"", 0o600)
 
 
 def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster, prepare: Callable[[], None]) -> None:

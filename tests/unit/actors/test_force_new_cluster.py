@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from actors.supervisor.data_dir import DataDirectory, is_other_place, known_loss, place_of, read_timeline
-from actors.supervisor.force_new_cluster import force_new_cluster, fork, note_unforced_start
+from actors.supervisor.force_new_cluster import force_new_cluster, fork, note_start
 from commands.restore import write_directory
 from config.cluster import ClusterConfig
 from protocol.damage import Damage, Damaged
@@ -201,5 +201,5 @@ def test_a_forgotten_flag_does_not_split_the_cluster_that_has_grown_again(tmp_pa
         return len(force_new_cluster(tmp_path, config, "n1", config.founding()))
 
     assert [grow_and_force(), grow_and_force()] == [2, 0]
-    note_unforced_start(tmp_path)
+    note_start(tmp_path, is_forced=False)
     assert grow_and_force() == 2
