@@ -5,13 +5,13 @@ The gateway's entry point is in `actors.gateway`, which this module does not imp
 
 import os
 import random
-import zlib
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from actors.links.peers import PeerLinks
 from actors.raft.fence import Fence
+from actors.raft.handover import settings_of
 from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
 from storage.volumes import Volumes
 
@@ -20,13 +20,10 @@ def run_raft(context: ProcessContext) -> int:
     from actors.raft.actor import RaftActor
 
     rng = random.Random(os.urandom(16))
-    config, backup = context.config.raft, context.config.backup
-    if backup is not None and backup.restore_at_start:
-        config = config.model_copy(update={"disposable_disks": True})
-    actor = RaftActor(context.identity, config, rng, context.supervisor_link.progress.started)
+    actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
     actor.probes.start(context.unix_ms)
-    if backup is not None:
-        actor.backup.recipients = zlib.crc32(",".join(sorted(set(backup.recipients))).encode())
+    if (backup := context.config.backup) is not None:
+        actor.backup.settings = settings_of(backup)
         actor.fence = actor.backup.fence = Fence(actor, context.unix_ms) if backup.restore_at_start else None
     return run_actor_loop(
         context,

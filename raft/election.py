@@ -119,7 +119,7 @@ class Elections:
         if not can_campaign or self._is_unfit():
             self._reset_timeout()
             if state.member not in state.configuration.removed:
-                self._lose_leader()  # a removed member still believes its leader's notice
+                self.lose_leader()  # a removed member still believes its leader's notice
             if not can_campaign:
                 self.ask_whether_removed()
             return
@@ -132,7 +132,7 @@ class Elections:
             # This member may have been removed without its knowledge: the others then ignore its vote requests.
             self.ask_whether_removed()
         self._change_role(Cause.ELECTION_TIMED_OUT)
-        self._lose_leader()
+        self.lose_leader()
         self._request_votes(Term(state.term + 1), pre_vote=True, transfer=False)
         self._record_vote(state.member, granted=True)
 
@@ -142,7 +142,7 @@ class Elections:
         order = [voter for voter in state.configuration.all_voters() if voter != state.leader]
         if state.member not in order:
             return
-        self._lose_leader(is_gone=True)
+        self.lose_leader(is_gone=True)
         config = state.config
         lasts_ms = config.election_timeout_ms // 2
         if not self._is_unfit() and not self.avoids_leadership:
@@ -163,7 +163,7 @@ class Elections:
     def _takes_no_part(self) -> bool:
         return self.abstains or self.is_barred or self.has_twin
 
-    def _lose_leader(self, *, is_gone: bool = False) -> None:
+    def lose_leader(self, *, is_gone: bool = False) -> None:
         state = self._state
         if state.leader != NO_MEMBER and self.last_leader_message_at is not None:
             silent_ms = state.now - self.last_leader_message_at

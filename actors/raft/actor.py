@@ -194,7 +194,7 @@ class RaftActor(ActorEffects):
         self.backup = BackupFeed(self)
         self.probes = PeerProbes(self, self.backup, lambda: self.store_repair.damage is not None, LostDisks().wake)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
-        self.removal = OwnRemoval(self, self.timelines.on_replaced)
+        self.removal = OwnRemoval(self, self.timelines.on_replaced, lambda member: self.is_connected(member))
         self.repairs = Repairs(self, self.timelines.is_contested)
         self.store_repair = StoreRepair(self, self.repairs)
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
@@ -307,7 +307,7 @@ class RaftActor(ActorEffects):
         core.tick(now)
         self.scheduler.now = now
         if now - (self.probes.timer.due or now) >= ABSENT_MS + self.config.election_timeout_ms:
-            self.gate.after_absence(core, now)
+            self.gate.after_absence(core, now, was_paused=True)
         self.scheduler.wake()
         return self._take_effects()
 

@@ -68,8 +68,7 @@ class BackupFeed:
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.fence: Fence | None = None
-        self.recipients = 0
-        """As in `Fitness`."""
+        self.settings = Fitness()
         self._is_outvoted = False
         self._failing_since: Millis | None = None
         self.is_finishing = False
@@ -124,7 +123,8 @@ class BackupFeed:
     def _follow_leadership(self, core: Raft, now: Millis) -> None:
         """Start or stop the actor. It starts when the leader has applied an entry of its own term."""
         term = core.term if core.leading is not None else None
-        self._is_owed = self._term is not None and (not self._name or self._is_check) and not self._is_outvoted
+        self._is_owed = self._term is not None and (not self._name or self._is_check)
+        self._is_owed &= not self._is_outvoted or self.fence is not None  # without a disk, the writes would be lost
         if term != self._term:
             self._term, self._awaited, self._last_led = term, deque(), term or self._last_led
             self._began_old = self._began_old if term is None else core.version < V0_4
@@ -148,10 +148,10 @@ class BackupFeed:
 
     def fitness(self, now: Millis) -> Fitness:
         fails = self._failing_since is not None and now - self._failing_since >= FAILING_MS
-        return Fitness(recipients=self.recipients, fails_backup=fails, misses_backup=self._report.has_noted_late)
+        return self.settings._replace(fails_backup=fails, misses_backup=self._report.has_noted_late)
 
     def on_fitness(self, core: Raft, others: dict[MemberId, Fitness], now: Millis) -> None:
-        """Take what the voters that answer pings have said last."""
+        """Take what the other voters have said last."""
         self._is_outvoted = is_outvoted(core, self.fitness(now), others)
         if others.get(core.leader, Fitness()).fails_backup:
             self._check_at = min(self._check_at, Millis(self._spawned_at + FAILING_MS))

@@ -19,13 +19,13 @@ from typing import Any, TypeVar
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import Divergence, halt_for_loss
-from actors.raft.members import MembershipRequests, OwnRemoval
+from actors.raft.members import RECONNECT_MS, MembershipRequests, OwnRemoval
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission, Trust
 from actors.raft.probes import PeerProbes
 from actors.raft.recovery import Recovery, RecoveryMessage
 from actors.raft.repairs import Repairs
 from actors.raft.snapshots import SnapshotScheduler
-from actors.raft.timelines import QUORUM_ELECTION_TIMEOUTS, Timelines
+from actors.raft.timelines import Timelines
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt
@@ -232,15 +232,16 @@ class PeerGate:
     def _note_return(self, member: MemberId, core: Raft, now: Millis) -> None:
         is_cut_off = core.configuration.is_voter(member) and not self._timelines.has_quorum(core, now)
         if is_cut_off and self._probes.ends_silence(member, now) and not core.elections.abstains:
-            self.after_absence(core, now)
+            self.after_absence(core, now, was_paused=False)
 
-    def after_absence(self, core: Raft, now: Millis) -> None:
+    def after_absence(self, core: Raft, now: Millis, *, was_paused: bool) -> None:
         """Listen for a recovery as after a start: this member was paused or cut off, perhaps with most others."""
-        if len(core.configuration.voters) > 1:
+        if len(core.configuration.voters) > 1 and core.configuration.is_voter(core.member):
             if core.leading is not None:
                 core.elections.become_follower(core.term, NO_MEMBER, Cause.STEPPED_DOWN)
-            self._removal.abstain(core, now, QUORUM_ELECTION_TIMEOUTS)
-            self._timelines.after_absence(core, now)
+            core.elections.lose_leader()
+            self._removal.abstain(core, now, RECONNECT_MS)
+            self._timelines.after_absence(core, now, was_paused=was_paused)
 
     def _on_full(self, _message: peer.VolumeFull, source: Source, _core: Raft, now: Millis) -> None:
         self._probes.on_volume_full(source.member, now)

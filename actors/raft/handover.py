@@ -5,9 +5,11 @@ Invariant: a member does so at most once in `REST_MS`, because each new leader p
 outvoted, and so writes no backup.
 """
 
+import zlib
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from config.backup import BackupConfig
 from protocol.messages.peer import Fitness
 from protocol.types import NO_MEMBER, MemberId, Millis
 from raft.core import Raft
@@ -17,10 +19,15 @@ ROUNDS: Final = 6
 REST_MS: Final = 600_000
 
 
+def settings_of(config: BackupConfig) -> Fitness:
+    recipients = ",".join(sorted(set(config.recipients)))
+    return Fitness(url=zlib.crc32(config.url.rstrip("/").encode()), recipients=zlib.crc32(recipients.encode()))
+
+
 def is_outvoted(core: Raft, own: Fitness, others: dict[MemberId, Fitness]) -> bool:
     """Return whether most voters agree on other recipients: this member can have missed that a key has leaked."""
     votes = [each.recipients for each in others.values() if each.recipients not in (0, own.recipients)]
-    return own.recipients != 0 and any(2 * votes.count(each) > len(core.configuration.voters) for each in votes)
+    return own.url != 0 and any(2 * votes.count(each) > len(core.configuration.voters) for each in votes)
 
 
 class Handover:
@@ -31,13 +38,16 @@ class Handover:
         self._rounds = self._rest_until = 0
 
     def after_round(self, core: Raft, own: Fitness, others: dict[MemberId, Fitness], now: Millis) -> None:
-        """`others` are the voters that answer."""
+        """`others` is what the other voters have said last."""
+        missing = [member for member, each in others.items() if each.misses_backup]
         if is_outvoted(core, own, others):
-            reason, self._rest_until = "most voters have other recipients for the backup", 0
+            reason, self._rounds, self._rest_until = "most voters have other recipients for the backup", ROUNDS, 0
             fit = [member for member, each in others.items() if each.recipients not in (0, own.recipients)]
         elif own.fails_backup:
             reason = "it cannot write the backup"
-            fit = [member for member, each in others.items() if each.misses_backup]
+            fit = [at for at in missing if (others[at].url, others[at].recipients) == (own.url, own.recipients)]
+        elif not own.url and 2 * len(missing) > len(core.configuration.voters):
+            reason, fit = "most voters have a backup, and it has none", missing
         else:
             reason = "it does not hear all voters"
             fit = [member for member, each in others.items() if each.hears_all and not own.hears_all]

@@ -28,6 +28,8 @@ from raft.quorum import majority
 JOIN_ANSWER_INTERVAL_MS: Final = 20
 """Minimum time between answers to one joining node: anyone can send such requests."""
 
+RECONNECT_MS: Final = 3000
+"""Within this time a member of another timeline connects and shows who it is, also from a far site."""
 ANSWER_MS: Final = 4000
 """For so long and an election timeout after a start, a notice of removal counts as an answer."""
 
@@ -149,10 +151,12 @@ class MembershipRequests:
 class OwnRemoval:
     """What this member knows about its removal."""
 
-    def __init__(self, actor: ActorEffects, on_replaced: Callable[[Raft, Millis], None]) -> None:
+    def __init__(
+        self, actor: ActorEffects, on_replaced: Callable[[Raft, Millis], None], is_connected: Callable[[MemberId], bool]
+    ) -> None:
         """`on_replaced` takes over if the member may return under a new id."""
         self._actor = actor
-        self._on_replaced = on_replaced
+        self._on_replaced, self._is_connected = on_replaced, is_connected
         self._ask_timer = actor.timer("removal", self._ask_voters)
         self._stop_timer = actor.timer("removal", self._stop)
         self._notice_timer = actor.timer("removal", self._ask_about_notice)
@@ -170,18 +174,18 @@ class OwnRemoval:
         self._unheard: set[MemberId] = set()
 
     def on_start(self, core: Raft, now: Millis) -> None:
-        self.abstain(core, now, 1)
+        self.abstain(core, now, core.config.election_timeout_ms)
         self._answers_until = Millis(now + core.config.election_timeout_ms + ANSWER_MS)
 
-    def abstain(self, core: Raft, now: Millis, timeouts: int) -> None:
-        """Abstain until a leader or all other voters have spoken, but at most for so many election timeouts.
+    def abstain(self, core: Raft, now: Millis, wait_ms: int) -> None:
+        """Abstain until a leader or all other voters have spoken, or for `wait_ms`; longer if a silent one runs.
 
         Members that `actd recover` has removed can be a quorum of their old configuration. They must not elect a leader
         before a survivor has told them. And the leader can tell a member that runs on an older copy of its directory.
         """
         self._unheard = set(core.configuration.all_voters()) - {core.member}
         core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
-        self._abstains_until = Millis(now + timeouts * core.config.election_timeout_ms)
+        self._abstains_until = Millis(now + wait_ms)
         self._ask_timer.set(now if core.elections.abstains else None)
 
     def on_heard(self, core: Raft, sender: MemberId, message: peer.PeerMessage) -> None:
@@ -247,7 +251,8 @@ class OwnRemoval:
         assert (self._removal_reason is None) == (self._stop_timer.due is None), "only a removed member is to stop"
 
     def _ask_voters(self, core: Raft, now: Millis) -> None:
-        core.elections.abstains = now < self._abstains_until
+        may_answer = any(self._is_connected(member) for member in self._unheard)
+        core.elections.abstains = now < self._abstains_until + (RECONNECT_MS if may_answer else 0)
         if core.elections.abstains:
             self._ask_timer.set(Millis(now + core.config.heartbeat_interval_ms))
         core.elections.ask_whether_removed()

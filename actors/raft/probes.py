@@ -198,20 +198,19 @@ class PeerProbes:
     def _on_timer(self, core: Raft, now: Millis) -> None:
         self._ping(core, now)
         self._after_round(core, now)
-        others = self._answering_voters(core, now)
+        others = self._of_voters(core)
         self._backup.on_fitness(core, others, now)
         self._handover.after_round(core, self._fitness(core, now), others, now)
         heard_at = {member: link.replied_at for member, link in self._links.items()}
         for line in self.outages.after_round(heard_at, core.configuration, core.leader, now):
             self._actor.emit(line)
 
-    def _answering_voters(self, core: Raft, now: Millis) -> dict[MemberId, peer.Fitness]:
-        since, voters = now - SAMPLES * PING_INTERVAL_MS, core.configuration.voters
-        links = self._links.items()
-        return {at: link.fitness for at, link in links if at in voters and link.has_replied and link.replied_at > since}
+    def _of_voters(self, core: Raft) -> dict[MemberId, peer.Fitness]:
+        return {member: link.fitness for member, link in self._links.items() if member in core.configuration.voters}
 
     def _fitness(self, core: Raft, now: Millis) -> peer.Fitness:
-        hears_all = len(self._answering_voters(core, now)) + 1 >= len(core.configuration.voters)
+        links = [link for member, link in self._links.items() if member in core.configuration.voters]
+        hears_all = all(link.has_replied and now - link.replied_at < SAMPLES * PING_INTERVAL_MS for link in links)
         return self._backup.fitness(now)._replace(hears_all=hears_all)
 
     def _ping(self, core: Raft, now: Millis) -> None:
@@ -232,6 +231,7 @@ class PeerProbes:
             self._actor.send_peer(member, ping)
             if link.is_silent(now):
                 link.samples.clear()
+                link.fitness = peer.Fitness(url=link.fitness.url, recipients=link.fitness.recipients)
                 link.origins.clear()
         self._actor.metrics.status.links = tuple(link.status(member, now) for member, link in self._links.items())
 
@@ -252,7 +252,7 @@ class PeerProbes:
                 self._note_durable(core, sender, message)
                 link.fitness = message.fitness
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
-            self._backup.on_fitness(core, self._answering_voters(core, now), now)  # before a new leader's first upload
+            self._backup.on_fitness(core, self._of_voters(core), now)  # before a new leader's first upload
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
             link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))

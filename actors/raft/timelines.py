@@ -73,6 +73,8 @@ OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
 RESTORED_LISTENS_MS: Final = 4000
 """For so long a restored member asks the others before it first serves. It needs none of their votes."""
+STALE_MS: Final = 500
+"""What arrives so soon after a pause has waited in a socket, and shows no present leader."""
 CLOSED: Final = -1
 """No sender's timeline."""
 
@@ -102,11 +104,12 @@ class Rival:
         """Whether our timeline has left it. One that is still being founded only has the same flags as an ancestor."""
         return self.is_vouched and bool(self.comparison.ours) and is_named(self.report.timeline)
 
-    @property
-    def is_forced(self) -> bool:
-        """Whether one of our members has forced it. That removes all others, and names no directory."""
-        _, ours, theirs = self.comparison
-        return self.is_vouched and not ours and any(each.origin == Origin.FORCE for each in theirs)
+    def supersedes(self, own: TimelineId) -> bool:
+        """Whether it serves at a member's address, forced or restored from our timeline. Neither awaits a directory."""
+        ids = [each.id for each in self.report.lineage]
+        later = self.report.lineage[ids.index(own) + 1 :] if is_named(own) and own in ids else ()
+        is_new = any(each.origin in (Origin.FORCE, Origin.RESTORE) for each in later)
+        return is_new and self.is_vouched and self.report.has_leader
 
     def compare_logs(self, core: Raft, *, is_told: bool) -> None:
         """Count all our writes while the report puts the common past in doubt. `is_told`: it says so itself."""
@@ -145,10 +148,13 @@ class Timelines:
         self._removed_at: Millis | None = None
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
+        self._is_superseded = False
+        """A rival `supersedes` this timeline. That lasts when it falls silent, because it may only restart."""
         self._may_be_left = False
         """It can be at an address that its member has left, and nothing has reached it at the new one yet."""
         self._deaf_until: Millis | None = None
-        """For so long the others can still try the address that it has left, so what reaches it shows nothing."""
+        """For so long the others can still try the address that it has left, so what reaches it shows nothing.
+        Also for `STALE_MS`."""
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
@@ -185,8 +191,11 @@ class Timelines:
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         self.on_committed(core)
 
-    def after_absence(self, core: Raft, now: Millis) -> None:
+    def after_absence(self, core: Raft, now: Millis, *, was_paused: bool) -> None:
         self._has_had_leader = False
+        if was_paused:
+            self._deaf_until = Millis(max(self._deaf_until or 0, now + STALE_MS))
+            self._update_gate(core)
         self._hurry(core, now)
 
     def is_elsewhere(self, core: Raft) -> bool:
@@ -209,6 +218,7 @@ class Timelines:
             own = timeline.id
         if own != self.own:
             self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
+            self._is_superseded = False
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
@@ -395,8 +405,9 @@ class Timelines:
             self.speak(core)
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)
+        is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         if is_foreign := self._is_foreign(core, report):
-            if not self._is_called(report):
+            if not (self._is_called(report) or (is_vouched and _is_relative(core, report))):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             return
@@ -411,7 +422,6 @@ class Timelines:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
         if have_parted_by_fork(lineage, report.lineage) and not (report.has_leader and self._claims_us(core, report)):
             return  # a fork is another cluster on purpose, but not at an address of the other one
-        is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         is_proven = is_vouched or store_proof in report.proofs
         if is_proven and core.log.last.index == 0:  # it sends no tickets yet, and has nothing to lose
             known = {url for urls in self._addresses.addresses(core).values() for url in urls}
@@ -424,9 +434,9 @@ class Timelines:
         rival.compare_logs(core, is_told=self.own in report.rolled_back)
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
-        rival.is_removed |= store_proof in report.removed or rival.is_forced
+        rival.is_removed |= store_proof in report.removed
         # A restore gives its member a new directory, which the members of its parent cannot know.
-        is_relative = comparison.parting is not None and self._is_called(report)
+        is_relative = (comparison.parting is not None or _is_relative(core, report)) and self._is_called(report)
         if is_proven or is_relative or self._age_ms(core, now) is not None:
             urls = [*rival.urls, *connect_urls(parse_peer_urls(report.peer_urls) or ())]
             rival.urls = dict.fromkeys(urls[-RIVALS_MAX:])
@@ -521,10 +531,9 @@ class Timelines:
         )
         has_quorum = self.has_quorum(core, now)
         is_unrelated = parting is None or not (is_named(self.own) or has_quorum)  # a founding that has got stuck
-        is_forced_beside = rival.is_forced and report.timeline in memory.met  # that one would not take this member
         return Evidence(
             has_quorum=has_quorum,
-            is_removed=rival.is_removed and not rival.comparison.ours and not is_forced_beside,
+            is_removed=rival.is_removed and not rival.comparison.ours,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
             has_gone_on=report.timeline in memory.met or has_written_since,
@@ -541,14 +550,17 @@ class Timelines:
         self._has_had_leader |= _has_leader(core)
         has_quorum, is_about_to_leave = self.has_quorum(core, now), False
         for timeline, rival in self.rivals.items() if self.memory.withdrawn_for == NO_TIMELINE else ():
-            if _has_leader(core) and rival.is_removed:
+            if _has_leader(core) and (rival.is_removed or rival.supersedes(self.own)):
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
+            if not (self._has_had_leader or evidence.has_gone_on) and rival.supersedes(self.own):
+                self._note_superseded(rival.report)
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
-        self.abstains = is_about_to_leave and not self._has_had_leader
+        self._is_superseded &= not self._has_had_leader
+        self.abstains = (is_about_to_leave or self._is_superseded) and not self._has_had_leader
         self._update_gate(core)
         if self._removed_at is not None:
             # A member that has had no leader since its start need not wait for one: the notice is of its own cluster.
@@ -563,13 +575,20 @@ class Timelines:
                 departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
                 self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
+    def _note_superseded(self, report: peer.TimelineReport) -> None:
+        if not self._is_superseded:
+            reason = f"{report.name} has been forced or restored, and serves without this member"
+            remedy = f"`actd timeline keep {timeline_text(report.timeline)}` here; or stop that one, and restart this"
+            self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
+        self._is_superseded = True
+
     def on_replaced(self, core: Raft, now: Millis) -> None:
         """Note that the log of this timeline has replaced this directory, and lets its machine return."""
         if self._removed_at is None:
             self._removed_at = now
         self._judge(core, now)
 
-    def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage, *, is_chosen: bool = False) -> bool:
+    def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage, *, awaits_add: bool = False) -> bool:
         """Carry out a verdict; return whether the actor halts."""
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
         if verdict is Verdict.WITHDRAW:
@@ -584,8 +603,6 @@ class Timelines:
             self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
         elif verdict is Verdict.LEAVE:
             unshared_after = rival.writes.after if rival.writes.may_have_some else None
-            has_place = not set(self._actor.identity.peer_urls).isdisjoint(_view(rival).places)
-            awaits_add = (is_chosen or rival.is_forced) and not has_place
             departure = Departure(report.timeline, (*report.peer_urls, *report.addresses), unshared_after, awaits_add)
             reason = f"member {core.member:x} leaves timeline {own} for {other}, which {report.name} has"
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=damage, departure=departure))
@@ -614,7 +631,8 @@ class Timelines:
         if rival is not None:
             rival.writes.advance(core.log)
             verdict = decide(Evidence(is_chosen=True, is_foreign=rival.is_foreign))
-            self._act(core, rival, verdict, Damage.REMOVED, is_chosen=True)
+            awaits_add = set(self._actor.identity.peer_urls).isdisjoint(_view(rival).places)
+            self._act(core, rival, verdict, Damage.REMOVED, awaits_add=awaits_add)
         elif timeline != self.own:
             self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
         else:
@@ -658,18 +676,23 @@ class Timelines:
 
 
 def _is_unserved_restore(core: Raft) -> bool:
-    """Whether the log is as `actd restore URL` has left it. A restore at the start has asked, and has a generation."""
+    """Whether the log is as `actd restore` has left it. A restore at the start has asked, and has a generation."""
     timeline = core.configuration.lineage[-1]
-    is_restored = timeline.origin == Origin.RESTORE and timeline.is_named and not core.configuration.generation
+    is_restored = timeline.origin == Origin.RESTORE and not core.configuration.generation
     return is_restored and core.log.last.index == timeline.first and core.configuration.voters == (core.member,)
 
 
 def _is_second(core: Raft, report: peer.TimelineReport) -> bool:
     """Return `Evidence.is_second`. One old member without a quorum must not spoil a restore."""
-    ours, theirs = [each.id for each in core.configuration.lineage if each.is_named], report.lineage[-1]
-    is_relative = any(each.id in ours for each in report.lineage)
+    theirs = report.lineage[-1]
     is_sibling = theirs.origin == Origin.RESTORE and theirs.is_named and report.last.index == theirs.first
-    return _is_unserved_restore(core) and is_relative and (report.has_leader or is_sibling)
+    return _is_unserved_restore(core) and _is_relative(core, report) and (report.has_leader or is_sibling)
+
+
+def _is_relative(core: Raft, report: peer.TimelineReport) -> bool:
+    """Whether the two have a timeline in common, under any cluster id."""
+    ours = [each.id for each in core.configuration.lineage if each.is_named]
+    return any(each.id in ours for each in report.lineage)
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:

@@ -28,7 +28,7 @@ class Evidence(NamedTuple):
     has_quorum: bool = False
     """This member has a leader, or has had one a moment ago, or has not had the time to find one."""
     is_removed: bool = False
-    """The other log has removed this very data directory, and lets its machine return; or was forced without it."""
+    """The other log has removed this very data directory, and lets its machine return."""
     is_vouched: bool = False
     """The other cluster has this timeline, or answers at the address of one of this cluster's members. A copy of a
     member knows every id that the member knows, but does not get what is sent to that member."""

@@ -287,8 +287,9 @@ class Fitness(NamedTuple):
     """How well a member would lead (`actors.raft.handover`)."""
 
     hears_all: bool = False
+    url: Count = 0
     recipients: Count = 0
-    """A checksum of those of its backup; 0 without any."""
+    """Checksums of these settings of its backup; 0 if it has none."""
     fails_backup: bool = False
     """It leads, and has not been able to upload for a while."""
     misses_backup: bool = False

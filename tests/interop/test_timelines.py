@@ -201,7 +201,10 @@ def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running:
     for member in majority:
         member.start()
     for member in majority:
-        member.await_line("Add it again")
+        member.await_line("voting_stopped")
+    status, output = actd("timeline", "keep", timeline_of(forced)["timeline"], majority[0].data, "--yes")
+    assert status == 0, output
+    for member in majority:
         etcdctl(forced.endpoint, "member", "add", member.name, f"--peer-urls={member.peer_url}")
         member.await_line("repair_finished")
         assert get(member, "side") == b"forced"

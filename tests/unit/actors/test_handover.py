@@ -9,7 +9,7 @@ from protocol.messages.peer import Fitness
 from protocol.types import NO_MEMBER, Millis
 
 pytestmark = pytest.mark.sources
-WELL = Fitness(hears_all=True, recipients=1)
+WELL = Fitness(hears_all=True, url=1, recipients=1)
 DEAF, FAILING, REKEYED = (
     WELL._replace(**each) for each in ({"hears_all": False}, {"fails_backup": True}, {"recipients": 2})
 )
@@ -25,13 +25,16 @@ DEAF, FAILING, REKEYED = (
         (FAILING, [WELL, WELL._replace(misses_backup=True)], [{1, 2}]),
         (WELL, [WELL, REKEYED], []),
         (WELL, [WELL._replace(recipients=0)] * 2, []),
-        (WELL, [REKEYED, REKEYED], [{1}, {1}]),
+        (WELL, [REKEYED, REKEYED], [{1}] * 2 * ROUNDS),
+        (WELL._replace(recipients=0), [WELL, WELL], [{1}] * 2 * ROUNDS),
+        (FAILING, [WELL, WELL._replace(misses_backup=True, url=2)], []),
+        (Fitness(hears_all=True), [WELL._replace(misses_backup=True)] * 2, [{1}]),
     ],
 )
 def test_transfers(own: Fitness, others: list[Fitness], excluded: list[set[int]]) -> None:
     handover, core = Handover(Mock()), Mock(configuration=Mock(voters=(1, 2, 3), members=dict.fromkeys((1, 2, 3))))
     core.transfer.target, start = NO_MEMBER, core.transfer.start_to_whole
     for second in range(2 * ROUNDS):
-        assert second >= ROUNDS or not start.called
+        assert second >= ROUNDS or len(excluded) > 1 or not start.called
         handover.after_round(core, own, dict(enumerate(others, 2)), Millis(1000 * second))
     assert [call.kwargs["without"] for call in start.call_args_list] == excluded
