@@ -239,12 +239,12 @@ def _check_backup_flags(settings: Settings, path: str, values: Mapping[str, str]
     """Refuse a variable or flag that is meant for one of `NEEDED_BACKUP_FLAGS`, and would be passed over."""
     given = {name: settings.given.get(f"backup-{name}") for name in NEEDED_BACKUP_FLAGS}
     if not settings.given.get("backup-url"):
-        del given["keep"]  # scripts for etcd's snapshots have such a variable
+        del given["keep"], given["recipients"]  # scripts for etcd's snapshots have such variables
     for key, value in values.items():
         missing = [name for name, taken in given.items() if taken is None or (path and taken != value)]
         for name in get_close_matches(key.lower().replace("_", "-").partition("backup-")[2], missing, 1, 0.8):
             remedy = f"set backup-{name} in {path}" if path else f"write {FLAGS[f'backup-{name}'].environment}"
-            raise ConfigError(f"{key}: would be ignored; {remedy}")
+            raise ConfigError(f"{key}: would be ignored; unset it, or {remedy}")
 
 
 def _from_command_line(command_line: Mapping[str, str], environment: Mapping[str, str]) -> Settings:
