@@ -59,6 +59,12 @@ _OWN_STATES: Final = {
         "If its volume was not mounted, start it on that. Otherwise its log has the remedy, as serving_stopped:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
+    "superseded": (
+        "does not vote beside a newer timeline",
+        "While it had no leader, it has met a cluster that was forced or restored from its own.",
+        "If that one was a mistake, stop it and restart this member. To join it, run here:",
+        ("actd timeline show", "actd timeline keep TIMELINE"),
+    ),
     "copy": (
         "is not at its member's address",
         "It can be a copy whose original still runs, so it speaks to no other member.",

@@ -139,6 +139,7 @@ class Timelines:
         self.abstains = False
         self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
+        self._asked_about: list[TimelineId] = []
         self._ticket = 0
         self.echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
@@ -410,6 +411,7 @@ class Timelines:
             if not (self._is_called(report) or (is_vouched and _is_relative(core, report))):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
+            self._ask_about(core, report, now)
             return
         store_proof = _proof(identity.store, report.timeline, report.peer_urls)
         # A member that catches up does not have the lineage of its timeline yet. If it has lost its leader, it may
@@ -444,6 +446,13 @@ class Timelines:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
         self._judge(core, now)
+
+    def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
+        """Look for the rivals of another member, once: a forced one calls nobody, and each must `note_met` itself."""
+        named = frozenset([timeline for timeline, _ in report.writes[:RIVALS_MAX]])
+        if report.has_leader and not named.issubset(self._asked_about):
+            self._asked_about = [*self._asked_about, *named][-TICKETS_MAX:]
+            self._hurry(core, now)
 
     def _halt_if_lost(self, core: Raft, report: peer.TimelineReport) -> None:
         """Halt if this directory has started before it could hear that its cluster has another one at this address."""
@@ -666,7 +675,7 @@ class Timelines:
         status = self._actor.metrics.status
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
-        state = "replaced" if self._served_while_removed else state
+        state = "replaced" if self._served_while_removed else "superseded" if self._is_superseded else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

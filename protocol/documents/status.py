@@ -98,7 +98,7 @@ class DivergedLog(Document):
 
 
 class OwnTimeline(Document):
-    """This member's timeline, in which it is `active`, `withdrawn`, `replaced` or a `copy`."""
+    """This member's timeline, in which it is `active`, `withdrawn`, `superseded`, `replaced` or a `copy`."""
 
     timeline: str
     origin: str

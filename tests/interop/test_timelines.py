@@ -202,6 +202,7 @@ def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running:
         member.start()
     for member in majority:
         member.await_line("voting_stopped")
+        wait_until(lambda member=member: timeline_of(member)["state"] == "superseded", 120)
     status, output = actd("timeline", "keep", timeline_of(forced)["timeline"], majority[0].data, "--yes")
     assert status == 0, output
     for member in majority:
