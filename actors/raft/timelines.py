@@ -104,6 +104,12 @@ class Rival:
         """Whether our timeline has left it. One that is still being founded only has the same flags as an ancestor."""
         return self.is_vouched and bool(self.comparison.ours) and is_named(self.report.timeline)
 
+    @property
+    def joining(self) -> str:
+        """How an operator has this member join it."""
+        other = timeline_text(self.report.timeline)
+        return recovery.JOINING if self.is_foreign else f"`actd timeline keep {other}` here joins that one"
+
     def supersedes(self, own: TimelineId) -> bool:
         """Whether it serves at a member's address, forced or restored from our timeline. Neither awaits a directory."""
         ids = [each.id for each in self.report.lineage]
@@ -563,7 +569,7 @@ class Timelines:
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
             if not (self._has_had_leader or evidence.has_gone_on) and rival.supersedes(self.own):
-                self._note_superseded(rival.report)
+                self._note_superseded(rival)
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
@@ -584,10 +590,10 @@ class Timelines:
                 departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
                 self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
-    def _note_superseded(self, report: peer.TimelineReport) -> None:
+    def _note_superseded(self, rival: Rival) -> None:
         if not self._is_superseded:
-            reason = f"{report.name} has been forced or restored, and serves without this member"
-            remedy = f"`actd timeline keep {timeline_text(report.timeline)}` here; or stop that one, and restart this"
+            reason = f"{rival.report.name} has been forced or restored, and serves without this member"
+            remedy = f"{rival.joining}; or stop that one, and restart this member"
             self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
         self._is_superseded = True
 
@@ -601,12 +607,11 @@ class Timelines:
         """Carry out a verdict; return whether the actor halts."""
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
         if verdict is Verdict.WITHDRAW:
-            joining = recovery.JOINING if rival.is_foreign else f"`actd timeline keep {other}` here joins that one"
             they = f"{report.name} at {','.join(report.peer_urls)}"
             reason = f"this cluster was founded empty minutes ago, and {they} has the older timeline {other}"
             if _is_unserved_restore(core):
                 reason = f"a restore makes a new cluster, and {they} runs another one, with the timeline {other}"
-            remedy = f"{joining}; `actd timeline keep {own}` serves this one"
+            remedy = f"{rival.joining}; `actd timeline keep {own}` serves this one"
             self._remember(self.memory._replace(withdrawn_for=report.timeline))
             self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
             self._actor.halt(Halt(reason))  # the gateway serves nothing after a restart until there is a leader
