@@ -932,7 +932,10 @@ class BackupActor:
         try:
             last: Point = yield partial(self._replay, Replay.verify)
         except (ArchiveError, Corruption) as error:
-            if not self._is_whole or self._history((yield from self._look())).end.term > self._end.term:
+            if not self._is_whole:
+                return False
+            history = self._history((yield from self._look()))
+            if history.end.term > self._end.term or any(cut.number > self._last.index for cut in history.notes("cut")):
                 return False
             self._has_failed_verification = True
             self._is_doubted |= not isinstance(error, KeyMissing)  # no copy helps a wrong key
