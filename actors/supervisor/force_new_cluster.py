@@ -62,7 +62,7 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
             directory.remember(Memory(alone.lineage[-1].id))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
-        note_start(path, is_forced=True)
+        replace_file(path / FORCED_FILE, b"", 0o600)
     removed = tuple(member for member in latest.all_members() if member not in alone.members)
     structlog.get_logger().warning(
         "this member is now the only one of its cluster; restart it without the flag before you add members",
