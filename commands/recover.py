@@ -104,7 +104,7 @@ def survey(node: Node, addresses: dict[str, tuple[str, ...]], wait_s: float) -> 
 
 def plan_for(node: Node, states: States) -> Move | Restart:
     if node.circumstances.is_withdrawn:
-        raise RecoveryRefused("this member has stopped for an older timeline; `actd timeline show` has the choice")
+        raise RecoveryRefused("this member has stopped for another timeline; `actd timeline show` has the choice")
     return make_plan(next(iter(states)), states, has_plan=node.circumstances.has_plan)
 
 

@@ -62,7 +62,7 @@ _OWN_STATES: Final = {
     "superseded": (
         "does not vote beside a newer timeline",
         "While it had no leader, it has met a cluster that was forced or restored from its own.",
-        "If that one was a mistake, stop it and restart this member. To join it, run here:",
+        "Choose that one here; or if it was a mistake, stop it and choose this member's own:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
     "copy": (

@@ -16,7 +16,7 @@ from actors.links.poller import SocketPoller
 from actors.links.pull import AcceptTls, PullSocket
 from actors.links.push import PushSocket, has_listener
 from actors.links.sockets import Connect
-from actors.links.zmtp import packet_parts, total_bytes, unpack_packet
+from actors.links.zmtp import pack_packet, packet_parts, total_bytes, unpack_packet
 from actors.runtime.actor import ActorMetrics
 from protocol.checksum import CHECKSUM_BYTES, checksum_of, ends_with_checksum
 from protocol.codec import MESSAGE_BYTES_MAX
@@ -168,6 +168,15 @@ class PeerLinks:
         self._url_links[url] = (link, time.monotonic())
         if not link.send(self._parts(ANONYMOUS_HEADER if to == NO_MEMBER else self._head(to, "raft")[0], [body])):
             link.dial_now()
+
+    def take_answers(self) -> list[bytes]:
+        """Return the newest answer on each link of `send_to_url`."""
+        answers: list[bytes] = []
+        for link, _ in self._url_links.values():
+            if link.answer:
+                answers.append(link.answer)
+                link.answer = b""
+        return answers
 
     def stop_pinging(self) -> None:
         self._pings = False
@@ -378,6 +387,10 @@ class PeerListener:
         except PeerFault:
             return False
         return not is_from_joining_node(header) and self.is_known_member(header.sender, header.store)
+
+    def answer(self, call: bytes, body: bytes) -> None:
+        """Answer the anonymous message `call`, which `receive` has just returned."""
+        self.pull_socket.answer(pack_packet(ANONYMOUS_HEADER, [call]), body)
 
     def hears(self, member: MemberId) -> bool:
         """Whether a member has an open connection to this port."""

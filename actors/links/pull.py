@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from actors.links.poller import RECEIVE_BYTES, SocketPoller
 from actors.links.sockets import Connection, bind_tcp, enable_keepalive
-from actors.links.zmtp import ZmtpParser, handshake
+from actors.links.zmtp import ZmtpParser, frame_head, handshake
 from protocol.errors import PeerFault
 
 CONNECTIONS_MAX: Final = 1000
@@ -90,6 +90,8 @@ class PullSocket:
         self._senders: dict[int, _Sender] = {}
         self.arrived: list[bytes] = []
         """Messages that `take` has not returned yet."""
+        self._callers: dict[bytes, _Sender] = {}
+        """The connection of each message of an unknown sender, until the first one after its `take`."""
 
     def listen(self, address: str) -> None:
         """Listen on another address, `ipc://path`, `tcp://host:port` or `tls://host:port`.
@@ -123,6 +125,14 @@ class PullSocket:
             self.arrived = []
             self._unknown_bytes_left = self._unknown_bytes_max
         return arrived
+
+    def answer(self, call: bytes, message: bytes) -> None:
+        """Send `message` to the unknown sender of `call`, which `take` has just returned. Nothing is queued."""
+        sender = self._callers.pop(call, None)
+        if sender is None or self._senders.get(sender.connection.fileno()) is not sender:
+            return
+        if not try_send(sender.connection, frame_head(len(message)) + message):
+            self._disconnect(sender)
 
     def has_sender(self, name: str) -> bool:
         """Whether a known sender of this name has an open connection."""
@@ -198,7 +208,7 @@ class PullSocket:
                 return
             if messages and not sender.known:
                 if self._is_misdirected(messages[0]):
-                    self._keep_of_unknown(messages)
+                    self._keep_of_unknown(sender, messages)
                     self._disconnect(sender)
                     return
                 if self._is_trusted(messages[0]):
@@ -206,7 +216,7 @@ class PullSocket:
                     sender.known = True
                     sender.name = self._sender_of(messages[0])
             if not sender.known:
-                self._keep_of_unknown(messages)
+                self._keep_of_unknown(sender, messages)
             elif self.arrived:
                 self.arrived += messages
             elif messages:
@@ -222,11 +232,14 @@ class PullSocket:
             if not try_send(connection, reply):
                 self._disconnect(sender)
 
-    def _keep_of_unknown(self, messages: list[bytes]) -> None:
+    def _keep_of_unknown(self, sender: _Sender, messages: list[bytes]) -> None:
+        if self._unknown_bytes_left == self._unknown_bytes_max:
+            self._callers.clear()
         for message in messages:
             if len(message) <= self._unknown_bytes_left:
                 self._unknown_bytes_left -= len(message)
                 self.arrived.append(message)
+                self._callers[message] = sender
 
     def _count_buffered(self, sender: _Sender, buffered_bytes: int) -> None:
         """Update the memory that a connection's unfinished message uses. Above the limit, close the largest one."""

@@ -48,8 +48,8 @@ listener of a dead process after its connections, and until then it accepts new 
 PONG_TIMEOUT_S: Final = 5.0
 """From when the kernel has a ping. It doubles with each miss: a proxy can have a long queue."""
 PONG_TIMEOUT_S_MAX: Final = 160.0
-COMMAND_BYTES_MAX: Final = 4096
-"""Limit of a command from the PULL socket, which sends nothing else."""
+ANSWER_BYTES_MAX: Final = 65_536
+"""Limit of a command or an answer from the PULL socket."""
 _IN: Final = int(select.EPOLLIN)
 _OUT: Final = int(select.EPOLLOUT)
 
@@ -157,7 +157,9 @@ class PushSocket:
         self._attempt_ms = ATTEMPT_MS_MIN
         """The time before `dial_now` ends an attempt that is in progress."""
         self._connection: Connection | None = None
-        self._parser = ZmtpParser(COMMAND_BYTES_MAX)
+        self._parser = ZmtpParser(ANSWER_BYTES_MAX)
+        self.answer = b""
+        """The last message that the receiver has sent back (`PullSocket.answer`)."""
         self._pings = 0
         self._pong_due, self._pong_timeout_s = math.inf, PONG_TIMEOUT_S
         self._greeting_due = math.inf
@@ -279,7 +281,7 @@ class PushSocket:
 
     def use_connection(self, connection: Connection) -> None:
         self._connection = connection
-        self._parser = ZmtpParser(COMMAND_BYTES_MAX)
+        self._parser = ZmtpParser(ANSWER_BYTES_MAX)
         self._waits_to_write, self._pings, self._greeting_due = False, 0, math.inf
         self._window = SendWindow() if self._yielding and not self._address.startswith("ipc://") else None
         self._sockets.register(connection, _IN, self._on_ready)
@@ -298,8 +300,8 @@ class PushSocket:
         was_established = self._parser.established
         try:
             data = self._sockets.receive(connection)
-            if data:
-                self._parser.feed(data)
+            if data and (answers := self._parser.feed(data)):
+                self.answer = answers[-1]
         except BlockingIOError:
             return
         except (OSError, PeerFault):
@@ -379,7 +381,7 @@ class PushSocket:
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
-        self._parser = ZmtpParser(COMMAND_BYTES_MAX)
+        self._parser = ZmtpParser(ANSWER_BYTES_MAX)
         if connection is not None:
             self._sockets.unregister(connection.fileno())
             connection.close()

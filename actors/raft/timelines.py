@@ -1,7 +1,8 @@
 """This member's timeline, and its rivals: other timelines with its cluster id, or with its name and address.
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
-either may not know the other's ids. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
+either may not know the other's ids. A member calls only the addresses in its member table, and answers a call on its
+connection. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
 
 Anybody can send a report, so what it claims counts only with a proof: a hash of a secret together with the sender's
 timeline and URLs. One secret is the id of this data directory, which only members and their copies know. The other is a
@@ -23,7 +24,7 @@ from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
+from actors.runtime.effects import Answer, Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
 from protocol.documents.status import OtherTimeline, OwnTimeline
@@ -52,7 +53,7 @@ from protocol.timeline import (
     timeline_text,
 )
 from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, Index, Millis
-from protocol.urls import connect_urls, parse_peer_urls, parse_url
+from protocol.urls import parse_url
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -96,8 +97,6 @@ class Rival:
         """One of the two has used indexes again, and nothing tells since when. So no entry counts as shared."""
         self.shares_nothing = False
         """That, or its last member with a leader lacks entries before our branch. It may only be a slow follower."""
-        self.urls: dict[str, None] = {}
-        """Where its members want their answers, if they have shown that they were members here."""
 
     @property
     def is_left(self) -> bool:
@@ -155,7 +154,7 @@ class Timelines:
         self._removed_at: Millis | None = None
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
-        self._is_superseded = False
+        self.is_superseded = False
         """A rival `supersedes` this timeline. That lasts when it falls silent, because it may only restart."""
         self._may_be_left = False
         """It can be at an address that its member has left, and nothing has reached it at the new one yet."""
@@ -225,7 +224,7 @@ class Timelines:
             own = timeline.id
         if own != self.own:
             self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
-            self._is_superseded = False
+            self.is_superseded = False
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
@@ -340,28 +339,27 @@ class Timelines:
                 membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
         self._judge(core, now)
         self.echo.wake(core, now, self._may_be_left or self.is_elsewhere(core))
-        is_old = self._reported(core)[0] == BEFORE_UPGRADE.id
-        if (core.version < V0_4 and not is_old) or core.log.last.index == 0:
+        if not self._can_report(core):
             return
         # A member that runs release 0.3 would log each report as a fault.
-        tells_all = bool(self.rivals) or (not is_old and (is_eager or core.leader == NO_MEMBER))
+        tells_all = bool(self.rivals) or (core.version >= V0_4 and (is_eager or core.leader == NO_MEMBER))
         members = core.configuration.members
         asked = {
             each: record.name
             for each, record in (core.configuration.awaited() | members).items()
             if each != core.member and (tells_all or each not in members or is_silent(core, each))
         }
-        if not asked and not self.rivals:
+        if not asked:
             return
         addresses, self._ticket = self._addresses.addresses(core), self._ticket or self._random_bits(63) | 1
         called = {url: name for each, name in asked.items() for url in addresses.get(each, ())}
-        their_urls = dict.fromkeys([url for rival in self.rivals.values() for url in rival.urls if url not in called])
         report = self._report(core)
         for url, name in called.items():
             call = report.model_copy(update={"ticket": self._ticket, "called": (name, url)})
             self._actor.emit(SendToUrl(url, codec.encode(call)))
-        for url in their_urls:
-            self._actor.emit(SendToUrl(url, codec.encode(report)))
+
+    def _can_report(self, core: Raft) -> bool:
+        return core.log.last.index > 0 and (core.version >= V0_4 or self._reported(core)[0] == BEFORE_UPGRADE.id)
 
     def _reported(self, core: Raft) -> tuple[TimelineId, Lineage]:
         """Return this member's timeline and lineage, as others are to see them."""
@@ -445,12 +443,12 @@ class Timelines:
         rival.is_removed |= store_proof in report.removed
         # A restore gives its member a new directory, which the members of its parent cannot know.
         is_relative = (comparison.parting is not None or _is_relative(core, report)) and self._is_called(report)
-        if is_proven or is_relative or self._age_ms(core, now) is not None:
-            urls = [*rival.urls, *connect_urls(parse_peer_urls(report.peer_urls) or ())]
-            rival.urls = dict.fromkeys(urls[-RIVALS_MAX:])
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
+        may_know = is_proven or is_relative or self._age_ms(core, now) is not None
+        if report.ticket and may_know and self._can_report(core):
+            self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
@@ -568,14 +566,15 @@ class Timelines:
             if _has_leader(core) and (rival.is_removed or rival.supersedes(self.own)):
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
-            if not (self._has_had_leader or evidence.has_gone_on) and rival.supersedes(self.own):
+            goes_on = self._has_had_leader or evidence.has_gone_on or timeline in self.memory.kept
+            if rival.supersedes(self.own) and not goes_on:
                 self._note_superseded(rival)
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
-        self._is_superseded &= not self._has_had_leader
-        self.abstains = (is_about_to_leave or self._is_superseded) and not self._has_had_leader
+        self.is_superseded &= not self._has_had_leader
+        self.abstains = (is_about_to_leave or self.is_superseded) and not self._has_had_leader
         self._update_gate(core)
         if self._removed_at is not None:
             # A member that has had no leader since its start need not wait for one: the notice is of its own cluster.
@@ -591,11 +590,11 @@ class Timelines:
                 self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
     def _note_superseded(self, rival: Rival) -> None:
-        if not self._is_superseded:
+        if not self.is_superseded:
             reason = f"{rival.report.name} has been forced or restored, and serves without this member"
-            remedy = f"{rival.joining}; or stop that one, and restart this member"
+            remedy = f"{rival.joining}; `actd timeline keep {timeline_text(self.own)}` serves this one"
             self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
-        self._is_superseded = True
+        self.is_superseded = True
 
     def on_replaced(self, core: Raft, now: Millis) -> None:
         """Note that the log of this timeline has replaced this directory, and lets its machine return."""
@@ -652,6 +651,7 @@ class Timelines:
         else:
             kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for])
             kept.pop(NO_TIMELINE, None)
+            self.is_superseded = False
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -680,7 +680,7 @@ class Timelines:
         status = self._actor.metrics.status
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
-        state = "replaced" if self._served_while_removed else "superseded" if self._is_superseded else state
+        state = "replaced" if self._served_while_removed else "superseded" if self.is_superseded else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

@@ -84,6 +84,16 @@ class SendToUrl:
 
 
 @dataclass(frozen=True, slots=True)
+class Answer:
+    """Send `body` back on the connection of the `SendToUrl` that is being handled, which has named no member.
+
+    So it needs no address of the caller, whose name may not resolve yet.
+    """
+
+    body: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class DialPeer:
     """Connect to this member now instead of after the retry pause: a message from it has arrived."""
 
@@ -141,5 +151,5 @@ class Halt:
     departure: Departure | None = None
 
 
-PeerEffect = SendPeer | SendToUrl | UpdatePeers | UpdateTimeline | DialPeer
+PeerEffect = SendPeer | SendToUrl | Answer | UpdatePeers | UpdateTimeline | DialPeer
 Effect = Send | PeerEffect | RunInBackground | SpawnHelper | SendOperator | Log | Halt

@@ -21,6 +21,7 @@ from actors.links.local import LocalLinks
 from actors.links.peers import HEADERS_CACHED_MAX, PEER_WARNING_INTERVAL_MS, PeerLinks, PeerListener
 from actors.runtime.actor import METRICS_INTERVAL_MS, Actor, Source
 from actors.runtime.effects import (
+    Answer,
     DialPeer,
     Effect,
     Halt,
@@ -42,7 +43,7 @@ from protocol.errors import Corruption, DiskFailed, InvariantViolation, PeerFaul
 from protocol.message import Message
 from protocol.messages import lifecycle, peer
 from protocol.messages.raft_wal import PeerReached
-from protocol.peer_header import PeerHeader
+from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.types import NO_MEMBER, MemberId, Millis
 
 RECENT_EVENTS_MAX: Final = 50
@@ -209,6 +210,8 @@ class ActorLoop(BaseActorLoop):
         self._reported: tuple[dict[str, float], dict[str, float], dict[str, object]] = ({}, {}, {})
         self._warned_at: dict[tuple[str, MemberId], Millis] = {}
         self._peer_sources: dict[PeerHeader, Source] = {}
+        self._call = b""
+        """The peer message that is being handled."""
         self._sockets = links.sockets
         self._supervisor_link_fileno = supervisor_link.fileno()
         for descriptor in (self._supervisor_link_fileno, self._wake_read):
@@ -291,6 +294,8 @@ class ActorLoop(BaseActorLoop):
         arrived = peer_listener.receive()
         if self._peers is not None and (peer_listener.connected or self._peers.unreachable):
             self._dial_senders(self._peers, peer_listener, arrived)
+        if self._peers is not None and (answers := self._peers.take_answers()):
+            arrived.append((PeerHeader.unpack(ANONYMOUS_HEADER), answers))
         for header, bodies in arrived:
             if header.actor != self._actor.name:
                 self._relay(peer_listener, header, bodies, now)
@@ -302,6 +307,7 @@ class ActorLoop(BaseActorLoop):
                 except PeerFault as error:
                     self._report_peer_fault(header.sender, str(error), now)
                     continue
+                self._call = body
                 self._handle_message(message, source, now)
         if self._peers is not None and self._peers.refusing:
             # After the packets: a member's last ones would count as a sign of life.
@@ -396,6 +402,8 @@ class ActorLoop(BaseActorLoop):
             peers.update_timeline(effect.timeline)
         elif isinstance(effect, SendToUrl):
             peers.send_to_url(effect.url, effect.to, effect.body)
+        elif isinstance(effect, Answer) and self._peer_listener is not None:
+            self._peer_listener.answer(self._call, effect.body)
         elif isinstance(effect, DialPeer):
             peers.dial_now(effect.member)
 

@@ -11,7 +11,7 @@ from scenario_words import effect_line, position_word, text_of
 
 from actors.raft.actor import RaftActor
 from actors.runtime.actor import Source
-from actors.runtime.effects import Effect, Halt, Log, Send, SendOperator, SendPeer, SendToUrl, SpawnHelper
+from actors.runtime.effects import Answer, Effect, Halt, Log, Send, SendOperator, SendPeer, SendToUrl, SpawnHelper
 from protocol import codec
 from protocol.entries import Entry, HardState, LogMark
 from protocol.message import Message
@@ -115,6 +115,8 @@ class Node:
                 self.world.send(self.member, effect.to, codec.decode(effect.body), effect.actor)
             elif isinstance(effect, SpawnHelper):
                 self._spawn(effect)
+            elif isinstance(effect, Answer):
+                self.world.send(self.member, self.world.caller, codec.decode(effect.body), "raft")
             elif isinstance(effect, SendToUrl):
                 for node in self.world.nodes.values():
                     if node.name == parse_url(effect.url).host:

@@ -33,6 +33,7 @@ class World:
         self.now = Millis(0)
         self.initial_members: tuple[InitialMember, ...] = ()
         self.nodes: dict[MemberId, Node] = {}
+        self.caller = NO_MEMBER
         self.wire: list[WireMessage] = []
         self.links_cut: set[frozenset[MemberId]] = set()
         self.later: list[tuple[Node, Message]] = []
@@ -71,7 +72,7 @@ class World:
 
     def arrive(self, sent: WireMessage) -> None:
         """Deliver a message if its node runs."""
-        node = self.nodes[sent.to]
+        node, self.caller = self.nodes[sent.to], sent.sender
         if node.up:
             sender = NO_MEMBER if sent.message.kind in JOINING_NODE_KINDS else sent.sender
             node.deliver(sent.message, "raft", sender, sent.timeline)

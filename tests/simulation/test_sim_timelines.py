@@ -116,3 +116,36 @@ def test_founder_whose_first_entry_is_never_committed_gives_way(monkeypatch: pyt
     monkeypatch.setattr("testing.simulator.runs.timelines.GROWN_CHANCE", 0)
     options = Options(nodes=3, faults=frozenset(), ticks=400)
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), gave_way=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_lost_majority_elects_nobody_although_the_survivor_cannot_call_it(
+    monkeypatch: pytest.MonkeyPatch, is_forced: bool
+) -> None:
+    def return_under_stale_names(accidents: Accidents) -> Script:
+        world = accidents._world
+        survivor, *majority = world.sites
+        for site in majority:
+            next(accidents._absence(site, 0, is_wiped=False))
+        yield 3
+        if is_forced:
+            world.counts["fault_force_in_place"] += 1
+            survivor.node.lose_power("script")
+            survivor.replace_directory(survivor.directory().forced(1 << 63, survivor.node.unix_ms()))
+            survivor.node.boot()
+        else:
+            yield from recover(world, survivor)
+        yield 3
+        world.peers.with_stale_names = [survivor.node]
+        for site in majority:
+            site.come_back()
+        for _ in range(30):
+            yield 1
+            assert world.quorums() == [[survivor]]
+        world.peers.with_stale_names = []
+        world.counts["stayed_out"] += 1
+
+    monkeypatch.setitem(ACCIDENTS, "story", return_under_stale_names)
+    options = Options(nodes=3, faults=frozenset(), ticks=600)
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), stayed_out=1)

@@ -17,6 +17,7 @@ from actors.gateway.core.dispatcher import CoreInterface
 from actors.links.peers import Addresses, merge_addresses
 from actors.runtime.actor import Actor, Source
 from actors.runtime.effects import (
+    Answer,
     Effect,
     Halt,
     Log,
@@ -67,6 +68,8 @@ class MailboxItem(NamedTuple):
     source: Source
     body: bytes
     call: Call | None = None
+    answer: Callable[[bytes], None] | None = None
+    """Carries out an `Answer`."""
 
 
 class ProcessObserver(Protocol):
@@ -350,7 +353,11 @@ class Process:
         if world.fault_plan.skipped_fast_paths and not getattr(actor, "keeps_backlog", False):
             received, message = message, skip_fast_paths(message, self._rng, world.fault_plan.skipped_fast_paths)
             world.counts["fault_skipped_fast_paths"] += message != received
-        effects += actor.handle(message, item.source, now)
+        for effect in actor.handle(message, item.source, now):
+            if not isinstance(effect, Answer):
+                effects.append(effect)
+            elif item.answer is not None:
+                item.answer(effect.body)
 
     def _decode(self, item: MailboxItem) -> Message | None:
         """Decode an item as the actor loop does; return None for an invalid message of a peer.

@@ -7,6 +7,7 @@ relayed to helpers. Also injects flipped bits in snapshot chunks and frames that
 
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from actors.runtime.actor import Source
@@ -35,6 +36,8 @@ class PeerTraffic:
         self._rng = world.rng("peers")
         self.hosts: list[Host] = []
         """All machines that have listened."""
+        self.with_stale_names: list[Host] = []
+        """These reach nobody, and can be reached."""
         self._node_by_url: dict[str, Host] = {}
         self._accepted_headers: dict[tuple[MemberId, bytes], PeerHeader] = {}
         """Accepted headers by receiver, so that each is checked only once."""
@@ -60,7 +63,7 @@ class PeerTraffic:
 
     def send_to_url(self, process: Process, effect: SendToUrl, leave_us: int) -> None:
         world, node, receiver = self._world, process.node, self._node_by_url.get(effect.url)
-        if receiver is None or receiver is node:
+        if receiver is None or receiver is node or node in self.with_stale_names:
             return
         header = PeerHeader(
             PEER_WIRE_VERSION, world.cluster, node.member, effect.to, node.store, process.timeline, "raft"
@@ -77,7 +80,7 @@ class PeerTraffic:
         for url in process.addresses.get(effect.to, ()):
             if receiver is None or receiver.member != effect.to:  # a link goes on to the next address
                 receiver = self._node_by_url.get(url, receiver)
-        if receiver is None:
+        if receiver is None or process.node in self.with_stale_names:
             world.counts["frames_to_unknown_address"] += 1
             return
         world.counts["frames"] += 1
@@ -127,9 +130,13 @@ class PeerTraffic:
 
     def _arrive(self, sender: Process, receiver: Host, head: bytes, body: bytes, left_us: int) -> None:
         if sender.alive or sender.died_us >= left_us:
-            self.receive(receiver, head, body)
+            self.receive(receiver, head, body, sender)
 
-    def receive(self, receiver: Host, head: bytes, body: bytes) -> None:
+    def _answer(self, node: Host, caller: Process, body: bytes) -> None:
+        for at_us in self._world.network.arrivals(self._world.now_us, node.link, caller.node.link, bulk=False):
+            self._world.at(at_us, caller.deliver, MailboxItem(Source("raft"), body))
+
+    def receive(self, receiver: Host, head: bytes, body: bytes, sender: Process | None = None) -> None:
         """Handle a frame that arrives at a node's peer port."""
         world = self._world
         if receiver.joining_node is not None:
@@ -144,7 +151,8 @@ class PeerTraffic:
             return
         if is_from_joining_node(header):
             if self._is_valid(body, JOINING_NODE_KINDS):
-                raft.deliver(MailboxItem(Source("raft"), body))
+                answer = None if sender is None else partial(self._answer, receiver, sender)
+                raft.deliver(MailboxItem(Source("raft"), body, answer=answer))
         elif header.actor == "raft":
             raft.deliver(MailboxItem(Source("raft", header.sender, header.store, header.timeline), body))
         elif header.actor in HELPER_KINDS:

@@ -27,7 +27,7 @@ from protocol.errors import PeerFault, StartRefused
 from protocol.node import NodeIdentity
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import NO_TIMELINE, TimelineId
-from protocol.types import ClusterId, Incarnation, MemberId, StoreId
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 
 Sender = Callable[..., LocalLinks]
 ONE, TWO = MemberId(0x11), MemberId(0x22)
@@ -322,6 +322,22 @@ class PeerPair:
     def receive_packets(self) -> list[tuple[PeerHeader, list[bytes]]]:
         assert arrives(self.sockets, self.peer_listener), "nothing arrived"
         return self.peer_listener.receive()
+
+
+def test_anonymous_call_is_answered_on_its_connection(sockets: SocketPoller) -> None:
+    pair, answers = PeerPair(sockets), list[bytes]()
+
+    def is_answered() -> bool:
+        pair.links.send_to_url(pair.address, NO_MEMBER, b"call")
+        sockets.wait(5)
+        for _, (call,) in pair.peer_listener.receive():
+            pair.peer_listener.answer(call, call * 5000)
+            pair.peer_listener.answer(b"of nobody", b"lost")
+        answers.extend(pair.links.take_answers())
+        return bool(answers)
+
+    wait_until(is_answered, 10)
+    assert (answers, pair.links.take_answers()) == ([b"call" * 5000], [])
 
 
 def test_peer_packets_contain_the_senders_identity(sockets: SocketPoller) -> None:
