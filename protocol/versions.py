@@ -55,7 +55,8 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         "command": "ASSIGN_HASHED_TOKEN FEED",
         "message": (
             "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement "
-            "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull DurablePingReply LedPing"
+            "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull DurablePingReply LedPing "
+            "ForwardSlowProposal"
         ),
         "change": "ALLOW_REPAIR",
         "format": "hash-check/2 store-origin/1 entry-time/2",

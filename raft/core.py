@@ -94,6 +94,7 @@ class Raft(MemberState):
         self._on(peer.HeartbeatReply, self.replication.on_heartbeat_reply)
         self._on(peer.UnverifiedHeartbeatReply, self.replication.on_heartbeat_reply)
         self._on(peer.ForwardProposal, self.proposals.on_forward_proposal)
+        self._on(peer.ForwardSlowProposal, self.proposals.on_forward_proposal)
         self._on(peer.ForwardProposalReply, self.proposals.on_forward_proposal_reply)
         self._on(peer.ProbeProposal, self.proposals.on_probe_proposal)
         self._on(peer.ProposalMissing, self.proposals.on_proposal_missing)
@@ -141,10 +142,10 @@ class Raft(MemberState):
             check_term_step(self, sender, message)
         handler(sender, message)
 
-    def submit(self, batch_number: int, data: bytes, now: Millis) -> None:
+    def submit(self, batch_number: int, data: bytes, now: Millis, wait_ms: int = 0) -> None:
         """Propose a batch, here or at the leader; refusals appear in `proposals.refused`."""
         self.note_clients(now)
-        self.proposals.submit(batch_number, data)
+        self.proposals.submit(batch_number, data, wait_ms)
 
     def note_clients(self, now: Millis) -> None:
         self._advance(now)
@@ -261,6 +262,7 @@ class Raft(MemberState):
         self._advance(now)
         if self.reads.unsent:
             self.reads.ask()
+        self.proposals.slow.advance()
         if self.leading is not None:
             self.replication.send_appends()
         pending_writes, log = self.pending_writes, self.log

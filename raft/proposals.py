@@ -8,14 +8,22 @@ missing: on a slow link it is probably still on its way.
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import ClassVar, Final
 
 from protocol.entries import STEP_MS_MAX, Entry, EntryKind, with_time, without_time
 from protocol.errors import ErrorCode
-from protocol.messages.peer import ForwardProposal, ForwardProposalReply, ProbeProposal, ProposalMissing
+from protocol.messages.peer import (
+    ForwardProposal,
+    ForwardProposalReply,
+    ForwardSlowProposal,
+    ProbeProposal,
+    ProposalMissing,
+)
 from protocol.types import NO_MEMBER, MemberId, Term
 from protocol.versions import V0_4
 from raft.forwarding import Request, RequestTable
+from raft.slow_batches import SlowBatches
 from raft.state import MemberState
 from raft.transfer import LeadershipTransfer
 
@@ -52,14 +60,20 @@ class SeenWindow:
         return True
 
 
-class ProposalQueue(RequestTable[bytes]):
-    """This member's forwarded batches that are not in its log yet, and the contexts that it decided as leader."""
+class ProposalQueue(RequestTable[tuple[bytes, int]]):
+    """This member's forwarded batches that are not in its log yet, and the contexts that it decided as leader.
+
+    The body of a request is the `data` and the `wait_ms` of `submit`.
+    """
 
     is_bound_to_term: ClassVar[bool] = True
 
     def __init__(self, state: MemberState, transfer: LeadershipTransfer, first_context: int) -> None:
         super().__init__(state, first_context)
         self._transfer = transfer
+        self.slow = SlowBatches(state)
+        self._owner = 0
+        """Changes when batch numbers are used again."""
         self._led_term = Term(0)
         self._decided: dict[MemberId, SeenWindow] = {}
 
@@ -67,6 +81,7 @@ class ProposalQueue(RequestTable[bytes]):
         """Start without decided contexts in the new `term`."""
         self._led_term = term
         self._decided = {}
+        self.slow.forget()
 
     def _first_time(self, sender: MemberId, message: ForwardProposal) -> bool:
         """Whether this member has certainly not decided this batch before.
@@ -80,40 +95,53 @@ class ProposalQueue(RequestTable[bytes]):
 
     # --- batches of this member -------------------------------------------------------------------
 
-    def submit(self, batch_number: int, data: bytes) -> None:
-        """Append a batch, forward it to the leader, or refuse it."""
+    def submit(self, batch_number: int, data: bytes, wait_ms: int = 0) -> None:
+        """Append a batch, forward it to the leader, or refuse it. `wait_ms` is that of `ForwardSlowProposal`."""
         state = self._state
         if state.leading is None and state.leader != NO_MEMBER:
-            self._add([batch_number], data)
-            return
-        code = self._propose(data)
-        if code is not ErrorCode.OK:
-            self.refused.append((batch_number, code))
+            self._add([batch_number], (data, wait_ms))
+        elif wait_ms and state.leading is not None:
+            self.slow.add(wait_ms, partial(self._decide_own, self._owner, batch_number, data))
+        else:
+            self._decide_own(self._owner, batch_number, data, True)
+
+    def _decide_own(self, owner: int, batch_number: int, data: bytes, is_in_time: bool) -> None:
+        if owner == self._owner:
+            code = self._propose(data) if is_in_time else ErrorCode.TOO_MANY_REQUESTS
+            if code is not ErrorCode.OK:
+                self.refused.append((batch_number, code))
+
+    def forget_batches(self) -> None:
+        super().forget_batches()
+        self._owner += 1
 
     def appended(self, entries: Iterable[Entry]) -> None:
         """End the requests whose batches are in the log now: the leader replies only to refuse one."""
         origins = {without_time(entry.data[: 2 * ORIGIN_BYTES])[:ORIGIN_BYTES] for entry in entries}
         for request in list(self.pending.values()):
-            if request.body[:ORIGIN_BYTES] in origins:
+            if request.body[0][:ORIGIN_BYTES] in origins:
                 self._end(request.context)
 
     def _give_up(self, context: int, code: ErrorCode) -> None:
         # No refusal: the batch may be in the leader's log, and the owner would submit it again.
         self._end(context)
 
-    def _retry_delay_ms(self, request: Request[bytes]) -> int:
+    def _retry_delay_ms(self, request: Request[tuple[bytes, int]]) -> int:
         return super()._retry_delay_ms(request) << request.retries
 
-    def _send(self, request: Request[bytes]) -> None:
-        if request.retries and len(request.body) > REPEATED_BYTES_MAX:
+    def _send(self, request: Request[tuple[bytes, int]]) -> None:
+        if request.retries and len(request.body[0]) > REPEATED_BYTES_MAX:
             probe = ProbeProposal(term=request.term, context=request.context, copies=request.copies)
             self._state.send(self._state.leader, probe, bulk=True)
         else:
             self._send_copy(request)
 
-    def _send_copy(self, request: Request[bytes]) -> None:
+    def _send_copy(self, request: Request[tuple[bytes, int]]) -> None:
         request.copies += 1
-        message = ForwardProposal(term=request.term, context=request.context, data=request.body)
+        data, wait_ms = request.body
+        message = ForwardProposal(term=request.term, context=request.context, data=data)
+        if wait_ms and self._state.version >= V0_4:
+            message = ForwardSlowProposal(term=request.term, context=request.context, data=data, wait_ms=wait_ms)
         self._state.send(self._state.leader, message, bulk=True)
 
     def on_proposal_missing(self, sender: MemberId, message: ProposalMissing) -> None:
@@ -181,8 +209,15 @@ class ProposalQueue(RequestTable[bytes]):
         """Propose a follower's batch; reply only to refuse it. Copies get no reply."""
         if not self._first_time(sender, message):
             return
-        state = self._state
-        code = self._propose(message.data) if message.term == state.term else ErrorCode.NO_LEADER
+        if isinstance(message, ForwardSlowProposal) and self._state.leading is not None:
+            self.slow.add(message.wait_ms, partial(self._decide_forwarded, sender, message))
+        else:
+            self._decide_forwarded(sender, message, True)
+
+    def _decide_forwarded(self, sender: MemberId, message: ForwardProposal, is_in_time: bool) -> None:
+        state, code = self._state, ErrorCode.NO_LEADER
+        if message.term == state.term:
+            code = self._propose(message.data) if is_in_time else ErrorCode.TOO_MANY_REQUESTS
         if code is ErrorCode.OK:
             # A client of that follower waits until the follower applies this entry.
             assert state.leading is not None, "only a leader accepts proposals"

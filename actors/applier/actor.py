@@ -684,7 +684,7 @@ class ApplierActor:
                 crc=crc32(without_time(entry.data)),
             )
             effects.append(Send("gateway", answer))
-        self._throttle.on_applied(scheduler.clock() - began)
+        self._throttle.on_applied(scheduler.clock() - began, has_more=bool(self._inbox))
         if self.keeps_backlog:
             effects += self._checkpoints.backlog.add((entry,), store.size_in_use)
         if store.has_hash_checks:

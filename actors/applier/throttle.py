@@ -16,6 +16,8 @@ from protocol.types import MemberId, Millis
 
 PAUSE_RATIO: Final = 0.5
 """The pause after work, relative to its duration, if one member is behind. It grows with the square of their number."""
+LAG_MS: Final = 1000
+"""From this delay on the gateway is told, which then refuses the calls that have less time."""
 
 
 class Throttle:
@@ -27,6 +29,7 @@ class Throttle:
         self._timer = Timer(scheduler, self._resume)
         self.tasks = [applying]
         self._report_at = 0
+        self._is_lagging = False
         self._behind_until: dict[MemberId, int] = {}
         self._owed_ms = 0.0
 
@@ -35,11 +38,17 @@ class Throttle:
             self._behind_until[message.member] = self._scheduler.now + 3 * REPORT_DELAY_MS
         return []
 
-    def on_applied(self, took_s: float) -> None:
+    def on_applied(self, took_s: float, *, has_more: bool) -> None:
         now, behind_ms = self._scheduler.now, self._applying.behind_ms
         if behind_ms > REPORT_DELAY_MS and now >= self._report_at:
             self._report_at = now + REPORT_DELAY_MS
             self._scheduler.send("raft", EntriesDelayed(behind_ms=behind_ms))
+            if has_more and behind_ms > LAG_MS:
+                self._is_lagging = True
+                self._scheduler.send("gateway", EntriesDelayed(behind_ms=behind_ms))
+        if self._is_lagging and not (has_more and behind_ms > LAG_MS):
+            self._is_lagging = False
+            self._scheduler.send("gateway", EntriesDelayed(behind_ms=0))
         self.note_work(took_s)
 
     def note_work(self, took_s: float) -> None:

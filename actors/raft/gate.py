@@ -104,7 +104,7 @@ class PeerGate:
         self._add(Trust.LEADER, self._step, peer.AppendEntries, peer.ChainedAppend, peer.Heartbeat, peer.SoleHeartbeat)
         self._add(Trust.LEADER, self._on_snapshot_offer, peer.OfferSnapshot)
         self._add(Trust.FOR_USERS, self._on_request, peer.ForwardProposal, peer.ForwardLeaseRequests)
-        self._add(Trust.FOR_USERS, self._on_request, peer.ForwardMemberChange)
+        self._add(Trust.FOR_USERS, self._on_request, peer.ForwardSlowProposal, peer.ForwardMemberChange)
         self._add(Trust.FOR_USERS, self._step, peer.ProbeProposal)
         self._add(Trust.FOR_OPERATOR, self._on_recovery, peer.RequestLogState)
         self._add(Trust.FOR_OPERATOR, self._on_recovery, peer.LogState, peer.DamagedLogState)

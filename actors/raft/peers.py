@@ -656,5 +656,6 @@ def _check_change(message: peer.ForwardMemberChange, sender: MemberId) -> None:
 CHECKS: Final["Handlers[[MemberId], None]"] = Handlers()
 """A check gets the message and its sender, and raises `PeerFault` for a malformed request."""
 CHECKS.add(peer.ForwardProposal, _check_proposal)
+CHECKS.add(peer.ForwardSlowProposal, _check_proposal)
 CHECKS.add(peer.ForwardLeaseRequests, _check_lease_requests)
 CHECKS.add(peer.ForwardMemberChange, _check_change)

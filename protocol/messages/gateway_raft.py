@@ -14,12 +14,13 @@ class ProposeBatch(LocalMessage):
     """Append `data` (a `protocol.commands`) to the log, here or at the leader, at most once.
 
     With `after`, the gateway already knows the responses, provided that no entry comes between the entry `after` and
-    this batch. Raft then reports the commit (`BatchCommitted`).
+    this batch. Raft then reports the commit (`BatchCommitted`). `wait_ms` marks a slow one (`ForwardSlowProposal`).
     """
 
     batch_number: int
     data: bytes
     after: Index | None = None
+    wait_ms: int = 0
 
 
 class RequestReads(LocalMessage):

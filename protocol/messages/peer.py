@@ -139,6 +139,12 @@ class ForwardProposal(PeerMessage):
     data: bytes
 
 
+class ForwardSlowProposal(ForwardProposal):
+    """The same for a batch that takes long to apply. It is refused if it waits over `wait_ms` for others like it."""
+
+    wait_ms: Count
+
+
 class ForwardProposalReply(PeerMessage):
     """The batch `context` was not proposed, and `code` says why."""
 
@@ -532,6 +538,7 @@ PEER_KINDS: Final = frozenset(
         "TimelineChosen",
         "DurablePingReply",
         "LedPing",
+        "ForwardSlowProposal",
     }
     | {"Announcement", "ApplierBehind", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )

@@ -145,7 +145,7 @@ class EntriesApplied(LocalMessage):
 
 
 class EntriesDelayed(LocalMessage):
-    """Entries wait for `behind_ms`: to raft in this member's applier, to the applier in that of `member`."""
+    """Entries wait for `behind_ms`: in this member's applier, or if sent to the applier, in that of `member`."""
 
     behind_ms: int
     member: MemberId = NO_MEMBER

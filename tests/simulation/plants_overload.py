@@ -19,6 +19,7 @@ import pytest
 from actors.applier import throttle
 from actors.gateway.core import admission
 from actors.runtime import scheduler
+from raft.slow_batches import SlowBatches
 from testing.simulator.runs.overload import WORKLOADS, run_overload_seed
 
 LOADS: Final = (2, 2, 2)
@@ -61,6 +62,20 @@ def admits_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("members that ignore a slower one", "applier keeps up", "costly txns beside a slower follower")
 def outruns_follower(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(throttle, "PAUSE_RATIO", 0)
+
+
+@planted("a leader that takes a slow batch of each member at once", "goodput holds", "slow txns through all members")
+def takes_all_slow_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SlowBatches, "add", lambda _self, _wait_ms, decide: decide(True))
+
+
+@planted(
+    "a member that takes calls which it answers too late",
+    "a slow member refuses",
+    "large puts beside a very slow follower",
+)
+def hides_its_lag(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(throttle, "LAG_MS", 1 << 30)
 
 
 if __name__ == "__main__":

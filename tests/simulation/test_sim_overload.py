@@ -30,7 +30,10 @@ def run_with(*workload_and_defect: str) -> Report:
     return Report.from_json(python("tests/simulation/plants_overload.py", *workload_and_defect))
 
 
-@pytest.mark.parametrize("workload", ["large puts through all members", "costly txns beside a slower follower"])
+@pytest.mark.parametrize(
+    "workload",
+    ["large puts through all members", "costly txns beside a slower follower", "slow txns through all members"],
+)
 def test_all_rules_hold_without_a_defect(workload: str) -> None:
     report = run_with(workload)
     assert report.failure is None, str(report.failure)

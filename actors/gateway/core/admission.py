@@ -25,6 +25,8 @@ from protocol.types import Millis
 
 DELAY_MS: Final = 50
 """How long a batch should stay in a busy applier."""
+SLOW_MS: Final = 2 * DELAY_MS
+"""A call that takes longer fills more than the window by itself."""
 STANDING_MS: Final = 1000
 """A queue that empties within this time is a burst. Measurements are good for as long."""
 TURN_US: Final = TURN_S * 1e6
@@ -33,6 +35,7 @@ UNKNOWN_COST_US: Final = 1000.0
 """Far more than most calls take, so that only a few of an unknown kind are tried at first."""
 READS_PER_UNKNOWN: Final = 32
 """A command with so many reads never counts as less than an unknown one: cheap ones say nothing about the next."""
+LARGE_BYTES: Final = 65_536
 NOISE_FACTOR: Final = 5
 NOISE_US: Final = 100_000.0
 """A cost follows a smaller factor or a shorter time only gradually, because the applier can lose its core."""
@@ -51,6 +54,11 @@ def _kind_of(call: Call) -> Hashable:
 def _weight_us(call: Call) -> float:
     """Return the part of a full batch that a call takes, by its time, number or size."""
     return max(call.cost.us, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
+
+
+def slack_ms(call: Call, now: Millis) -> int:
+    """Return how much longer a call can wait, if it then takes half as long again as expected."""
+    return call.awaited_until(now) - now - int(1.5 * call.cost.us / 1000)
 
 
 class StandingQueue:
@@ -139,7 +147,7 @@ class Admission:
             if len(self._costs) >= COSTS_MAX:
                 del self._costs[next(iter(self._costs))]
             us_min = self.unknown_cost_us * (1 << call.reads.bit_length()) / READS_PER_UNKNOWN if call.reads else 1.0
-            cost = self._costs[key] = Cost(0.0, min(us_min, TURN_US))
+            cost = self._costs[key] = Cost(0.0, min(us_min, DELAY_MS * 1000.0))
         elif now - cost.measured_at <= STANDING_MS or cost.waiting:
             return cost
         # In a fleet of rare callers every cost is a guess, so each learns from the one before.
@@ -152,6 +160,9 @@ class Admission:
             cost.us = max(cost.own_us, cost.us_min, self.unknown_cost_us)
             if call.credentials.holder.excess and not cost.own_us:  # a blind guess causes no first refusal
                 cost.sure_us = cost.us
+            is_large = call.reads >= READS_PER_UNKNOWN or len(call.body) > LARGE_BYTES
+            if is_large and call.method.name == "Txn" and not cost.own_us:
+                cost.us = DELAY_MS * 1000.0  # it can take seconds, so one is tried alone
         return cost
 
     def measure(self, calls: list[Call], took_us: int, now: Millis) -> None:
@@ -255,6 +266,9 @@ class Admission:
         holder has enough new ones. Young calls of a small holder are tried, and so is the last one of each.
         """
         holder, queue = call.credentials.holder, self.queue
+        has_waited = call.cost.sure_us > SLOW_MS * 1000 and now - call.queued_at > SLOW_MS
+        if has_waited and call.can_be_refused and slack_ms(call, now) < 0:
+            return True
         if not queue.is_standing or call.due <= now:
             return call.due <= now
         is_doomed = call.awaited_until(now) < now + self._round_trip_ms
@@ -288,7 +302,7 @@ class Admission:
             self.backlog.popleft()
         self.drop(call)
 
-    def take_sparse(self, room_us: float, now: Millis) -> list[Call]:
+    def take_sparse(self, room_us: float, now: Millis, *, passes_slow: bool) -> list[Call]:
         """Remove the calls of small holders that fit into `room_us`, which pass a full window, as in RFC 8290.
 
         If other members fill the log, the window is a single batch, and each holder's turn takes a round trip.
@@ -299,7 +313,7 @@ class Admission:
             call = self.backlog.first_beside(last)
             own, rivals = self.backlog.standing_of(holder.path)
             if (
-                rivals == 1
+                (rivals == 1 and not passes_slow)
                 or _weight_us(call) > TURN_US
                 or self.is_too_late(call, now)
                 or not self._is_small(own, rivals, call.cost)

@@ -9,13 +9,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from actors.gateway.core.admission import STANDING_MS, TURN_US, Admission
+from actors.gateway.core.admission import SLOW_MS, STANDING_MS, TURN_US, Admission
 from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Calls, Cost
 from actors.runtime.effects import SendOperator
 from actors.runtime.scheduler import Scheduler, Timer, TurnHook
 from protocol.caller import encode_with_identity
 from protocol.commands import BATCH_BYTES_MAX, COMMANDS_PER_BATCH_MAX, Origin, encode_batch
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_raft import BatchRefused
 from protocol.messages.lifecycle import IncarnationRaised
 from protocol.node import NodeIdentity
@@ -45,6 +45,8 @@ class Batch:
             self.size += len(call.request)
             self.cost_us += call.cost.us
             call.sent_at = now
+        self.is_slow = False
+        """For commands: it has one call, which waits at the leader for others like it (`raft.slow_batches`)."""
         self.sent_at = now
         self.ahead_us = 0.0
         """The work that was in flight when it was sent."""
@@ -150,6 +152,7 @@ class Batcher:
         self._backlog = self.admission.backlog
         """The calls that did not fit into the last batch."""
         self._progress_at = Millis(0)
+        self._behind_ms = self._behind_until = 0
         self._scheduler = calls.scheduler
         self._hook = TurnHook(calls.scheduler, self._send_batches)
         self._timer = Timer(calls.scheduler)
@@ -160,12 +163,14 @@ class Batcher:
         return len(self._queue) + len(self._backlog)
 
     def add(self, call: Call, kind: int, body: bytes) -> None:
-        """Queue the next step of an open call, or refuse it."""
+        """Queue the next step of an open call, or refuse it. Raise `ClientError` if this member is too far behind."""
         now = call.queued_at = self._scheduler.now
         call.cost = self._fixed_cost or self.admission.cost_of(call, now)
         if self.admission.queue.is_standing and call.can_be_refused and self.admission.refuses(call, call.cost, now):
             self._calls.refuse(call)
             return
+        if now < self._behind_until and call.can_be_refused and self._behind_ms > call.due - now:
+            raise ClientError(ErrorCode.UNHEALTHY)  # after which clients try another member
         if call.identity.revision and self._as_user is not None:
             kind, body = self._as_user, encode_with_identity(call.identity, kind, body)
         call.kind, call.request = kind, body
@@ -192,6 +197,10 @@ class Batcher:
         """Send as soon as there is a leader, and refuse nothing for the wait."""
         self.paused_until = Millis(0)
         self.admission.queue.forget()
+
+    def note_behind(self, behind_ms: int) -> None:
+        """Note how long entries wait in this member's applier. The others fill the log, so no window shortens that."""
+        self._behind_ms, self._behind_until = behind_ms, self._scheduler.now + STANDING_MS
 
     def pause(self) -> None:
         """Send nothing for `RETRY_MS`, because a batch was refused."""
@@ -227,17 +236,22 @@ class Batcher:
             calls = self._take(now)
             if calls:
                 self._progress_at, is_delaying = now, False
-                self._launch(self._numbers.new_batch(calls, now))
+                batch = self._numbers.new_batch(calls, now)
+                # Past a full window: the others may be lost, or take seconds, and then so can this one.
+                batch.is_slow = batch.cost_us > (TURN_US if is_full else SLOW_MS * 1000) and calls[0].can_be_refused
+                self._launch(batch)
         return None
 
     def _send_sparse(self, now: Millis) -> None:
         """Such batches together have the work of a full one. Each counts as a tenth at least, for its messages."""
         if not self.admission.arrivals or self.unanswered_bytes > self._bytes_max:
             return
-        room_us = TURN_US
+        room_us, has_slow = TURN_US, False
         for batch in self.inflight.values():
             room_us -= batch.sparse_us
-        if calls := self.admission.take_sparse(min(room_us, TURN_US * self._calls_max / COMMANDS_PER_BATCH_MAX), now):
+            has_slow |= batch.is_slow
+        room_us = min(room_us, TURN_US * self._calls_max / COMMANDS_PER_BATCH_MAX)
+        if calls := self.admission.take_sparse(room_us, now, passes_slow=has_slow):
             batch = self._numbers.new_batch(calls, now)
             batch.cost_us, batch.sparse_us = 0.0, max(batch.cost_us, TURN_US / 10)
             self._launch(batch)
@@ -369,8 +383,9 @@ class Batcher:
 
     def _forget_overtaken(self, answered: int) -> None:
         for batch in [batch for batch in self.inflight.values() if batch.number < answered]:
-            self._inflight_us -= batch.cost_us
-            batch.cost_us = 0.0
+            if not batch.is_slow:
+                self._inflight_us -= batch.cost_us
+                batch.cost_us = 0.0
             if batch.is_abandoned:
                 self.done(batch.number)
 

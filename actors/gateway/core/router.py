@@ -54,6 +54,7 @@ from protocol.messages.gateway_raft import (
 )
 from protocol.messages.lifecycle import ActorStarted, StopActor
 from protocol.messages.membership import MemberView
+from protocol.messages.raft_applier import EntriesDelayed
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, MemberId, Millis, Revision, Term
@@ -138,6 +139,10 @@ class Core:
         self._election_timer = Timer(self.scheduler, self._on_cut_off)
 
         self.handlers: Handlers[[], None] = Handlers()
+        self._add_handlers(late)
+
+    def _add_handlers(self, late: LateAnswers) -> None:
+        self.handlers.add(EntriesDelayed, self._on_delayed)
         self.handlers.add(BatchCommitted, self.writes.on_committed)
         self.handlers.add(CommandsApplied, self.writes.on_applied)
         self.handlers.add(ProposalRefused, self.writes.on_refused)
@@ -467,6 +472,10 @@ class Core:
     def _refusal_of_stream(self, method: StreamMethod) -> ErrorCode | None:
         is_refused = self._is_restricted and not self._learner_serves(method.at_learner, None)
         return ErrorCode.NOT_SUPPORTED_FOR_LEARNER if is_refused else None
+
+    def _on_delayed(self, message: EntriesDelayed) -> None:
+        self.writes.batcher.note_behind(message.behind_ms)
+        self.reads.linearizable.note_behind(message.behind_ms)
 
     def _on_store_progressed(self, message: StoreProgressed) -> None:
         if message.applied == self.watermark.applied:

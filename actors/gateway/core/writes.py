@@ -7,6 +7,7 @@ applier runs only the first copy in the log (`storage.dedup`), so its answer is 
 from collections.abc import Callable
 from zlib import crc32
 
+from actors.gateway.core.admission import SLOW_MS, slack_ms
 from actors.gateway.core.batches import Batch, Batcher, BatchNumbers
 from actors.gateway.core.calls import Call, Calls
 from actors.gateway.core.early_replies import EarlyReplies
@@ -74,7 +75,9 @@ class Writes:
     def _send(self, batch: Batch, after: Index | None) -> None:
         data = batch.encode()
         batch.crc = crc32(data)
-        self._scheduler.send("raft", ProposeBatch.make(batch_number=batch.number, data=data, after=after))
+        wait_ms = max(SLOW_MS, slack_ms(batch.calls[0], self._scheduler.now)) if batch.is_slow else 0
+        message = ProposeBatch.make(batch_number=batch.number, data=data, after=after, wait_ms=wait_ms)
+        self._scheduler.send("raft", message)
 
     def on_committed(self, message: BatchCommitted) -> None:
         batch = self.batcher.inflight.get(message.batch_number)

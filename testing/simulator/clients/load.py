@@ -48,6 +48,14 @@ def costly_txn(rng: random.Random, number: bytes) -> Request:
     return Request("txn", txn, txn.SerializeToString(), writes=True)
 
 
+def slow_txn(rng: random.Random, number: bytes) -> Request:
+    """Return a txn that takes a third of its deadline, because it looks up many keys."""
+    absent = [rpc.Compare(key=bytes([key + 1])) for key in range(120)]
+    put = rpc.PutRequest(key=_key(rng.randrange(KEYS)), value=number)
+    txn = rpc.TxnRequest(compare=absent, success=[rpc.RequestOp(request_put=put)])
+    return Request("txn", txn, txn.SerializeToString(), writes=True)
+
+
 def _key(number: int) -> bytes:
     return PREFIX + b"%d" % number
 

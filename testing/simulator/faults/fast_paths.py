@@ -24,7 +24,7 @@ _RECOGNISED_BY_BYTES: Final = (CommandKind.PUT, CommandKind.TXN, ReadKind.RANGE)
 def skip_fast_paths(message: Message, rng: random.Random, chance: float) -> Message:
     """Return `message`, changed so that each fast path which it could take is skipped with `chance`."""
     if isinstance(message, ProposeBatch) and rng.random() < chance:  # no early reply
-        return ProposeBatch(batch_number=message.batch_number, data=message.data)
+        return ProposeBatch(batch_number=message.batch_number, data=message.data, wait_ms=message.wait_ms)
     if isinstance(message, HeartbeatReply) and rng.random() < chance:  # the leader delays nothing for a lazy follower
         return message.model_copy(update={"serving_clients": True})
     if isinstance(message, CommandsApplied):  # the applier can have got other bytes than the gateway has sent

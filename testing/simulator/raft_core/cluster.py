@@ -347,9 +347,9 @@ class CoreCluster:
         assert member.core.role is Role.LEADER, f"{number} was not elected"
         return member
 
-    def propose(self, number: int, data: bytes, batch_number: int = 1) -> None:
+    def propose(self, number: int, data: bytes, batch_number: int = 1, wait_ms: int = 0) -> None:
         member = self[number]
-        member.core.submit(batch_number, data, self.now)
+        member.core.submit(batch_number, data, self.now, wait_ms)
         member.turn()
 
     def read(self, number: int, batch_number: int) -> None:

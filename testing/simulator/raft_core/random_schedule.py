@@ -119,7 +119,7 @@ class RandomSchedule:
             return
         data = f"{self.batch_number}".encode()
         self.proposed.add(data)
-        self.cluster.propose(member.member, data, self.batch_number)
+        self.cluster.propose(member.member, data, self.batch_number, 0 if self.batch_number % 8 else 300)
 
     def _cut_log_or_install(self, member: CoreMember) -> None:
         rng, cluster = self.rng, self.cluster

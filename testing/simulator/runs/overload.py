@@ -25,6 +25,7 @@ from testing.simulator.clients.load import (
     Load,
     costly_txn,
     large_put,
+    slow_txn,
     small_put,
 )
 from testing.simulator.clients.membership_administrator import machine_peer_urls, make_request
@@ -75,6 +76,7 @@ class Workload(NamedTuple):
     """The writes come through all of three members, instead of one member of one or three."""
     follower_factor: float = 1
     """The store of one follower of three members takes so many times as long."""
+    store_factor: int = STORE_FACTOR
 
 
 WORKLOADS: Final = {
@@ -85,6 +87,7 @@ WORKLOADS: Final = {
     "small puts": Workload(small_put, 32),
     "costly txns beside a slower follower": Workload(costly_txn, 8, follower_factor=1.25),
     "large puts beside a very slow follower": Workload(large_put, 32, follower_factor=10),
+    "slow txns through all members": Workload(slow_txn, 2, is_spread=True, store_factor=700),
 }
 """Seeds take these in turn, first with retries and then without."""
 
@@ -163,7 +166,7 @@ class Scenario:
         """Start the members, and wait until the watcher is served."""
         world = self.world
         for node in world.nodes:
-            node.cpu.store_factor = STORE_FACTOR
+            node.cpu.store_factor = self.workload.store_factor
             node.boot()
         self._sample()
         limit_us = time_limit_us(world, LIVE_WITHIN_TIMEOUTS)
@@ -171,7 +174,7 @@ class Scenario:
             raise SimulationFailed("every watcher is served", "the cluster has not started")
         self._compact(0)
         for node in [node for node in self._members[1:] if _core(node).leading is None][:1]:
-            node.cpu.store_factor = int(STORE_FACTOR * self.workload.follower_factor)
+            node.cpu.store_factor = int(self.workload.store_factor * self.workload.follower_factor)
             if self.workload.follower_factor > HOPELESS_FACTOR:
                 self._members.remove(node)
         for number, node in enumerate(self._members, OPERATOR + 1):
@@ -228,6 +231,16 @@ class Scenario:
             longest_turn_ms=world.longest_turn_us / 1000,
             backlogs_s=self.backlogs_s(),
         )
+
+    def check_hopeless_member(self) -> None:
+        """Check that a member which is far behind refuses a write at once, instead of leaving its outcome unknown."""
+        world, codes = self.world, list[int]()
+        for node in [node for node in world.nodes if node not in self._members and node is not self._joiner]:
+            put = make_request("put", rpc.PutRequest(key=MODEST_KEY))
+            self.callers.call(OPERATOR, put, DEADLINE_MS, codes.append, node)
+            world.run_until(world.now_us + SAMPLE_US)
+            if codes != [ErrorCode.UNHEALTHY]:
+                raise SimulationFailed("a slow member refuses", f"{node.name} has answered {codes}")
 
     # --- backlogs ----------------------------------------------------------------------------------
 
@@ -380,6 +393,8 @@ def run_overload_seed(
             broken.append(SimulationFailed("load causes no election", f"term {scenario.term} follows {term}"))
         if broken:
             raise SimulationFailed(broken[0].rule, "; ".join([broken[0].text, *map(str, broken[1:])]))
+        if not options.faults:
+            scenario.check_hopeless_member()
         scenario.recover(report)
         converge(world, report)
         scenario.check_outcomes()

@@ -211,6 +211,30 @@ def test_leader_limits_unapplied_entries(config: RaftConfig) -> None:
     assert len(cluster.commands(1)) == 9
 
 
+def test_slow_batches_enter_the_log_one_at_a_time_or_are_refused() -> None:
+    cluster = CoreCluster()
+    leader = cluster.elect(1)
+    cluster.isolate(1)
+    for number, (data, wait_ms) in enumerate([(b"first", 100), (b"late", 100), (b"patient", 5000), (b"quick", 0)]):
+        cluster.propose(1, data, number, wait_ms)
+    cluster.advance(300)
+    assert leader.refused == [(1, ErrorCode.TOO_MANY_REQUESTS)]
+    cluster.heal()
+    cluster.advance(500)
+    assert cluster.commands(1) == [b"first", b"quick", b"patient"]
+
+
+def test_waiting_batch_of_previous_gateway_is_dropped() -> None:
+    cluster = CoreCluster()
+    leader = cluster.elect(1)
+    cluster.isolate(1)
+    cluster.propose(1, b"first", 1, 100)
+    cluster.propose(1, b"late", 2, 100)
+    leader.core.forget_batches()
+    cluster.advance(300)
+    assert not leader.refused
+
+
 def test_seen_window_reports_context_as_new_once() -> None:
     """A context is new once, in any order, unless it is too far below the highest one."""
     window = SeenWindow()
