@@ -40,7 +40,8 @@ class Throttle:
 
     def on_applied(self, took_s: float, *, has_more: bool) -> None:
         now, behind_ms = self._scheduler.now, self._applying.behind_ms
-        if behind_ms > REPORT_DELAY_MS and now >= self._report_at:
+        # Its own pauses delay entries too, and equal members would keep each other paused.
+        if behind_ms > REPORT_DELAY_MS * (3 if self._behind_until else 1) and now >= self._report_at:
             self._report_at = now + REPORT_DELAY_MS
             self._scheduler.send("raft", EntriesDelayed(behind_ms=behind_ms))
             if has_more and behind_ms > LAG_MS:
