@@ -240,11 +240,13 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
         except NodeError as error:
             log.error("node_failed", reason=f"--force-new-cluster: {error}")
             return EXIT_REFUSED
+    else:
+        note_start(node.data_dir, is_forced=False)
     ready_notifier = ReadyNotifier(node.node, systemd)
 
     def on_message(message: Message) -> None:
-        if isinstance(message, LeadershipChanged):  # a refused start is none, and a repair can have made the directory
-            note_start(node.data_dir, is_forced=node.force_new_cluster)
+        if node.force_new_cluster and isinstance(message, LeadershipChanged):  # a repair can have made the directory
+            note_start(node.data_dir, is_forced=True)
         ready_notifier.on_message(message)
 
     roles = dict(PRODUCTION_ROLES)

@@ -203,8 +203,6 @@ class OwnRemoval:
         """
         new = sender not in self._removal_confirmed
         self._removal_confirmed.add(sender)
-        # At cluster version 0.3 this one voice is all that the old majority hears of --force-new-cluster.
-        self._abstains_until = Millis(max(self._abstains_until, now + RECONNECT_MS))
         has_asked = now < self._answers_until or self._asked_in == (core.term, core.elections.last_leader_message_at)
         if _is_led(core) or not has_asked:
             if self._notice_timer.due is None:

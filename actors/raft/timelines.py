@@ -154,8 +154,8 @@ class Timelines:
         self._removed_at: Millis | None = None
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
-        self.is_superseded = False
-        """A rival `supersedes` this timeline. That lasts when it falls silent, because it may only restart."""
+        self.superseded_by = NO_TIMELINE
+        """The rival that `supersedes` this timeline. That lasts when it falls silent, because it may only restart."""
         self._may_be_left = False
         """It can be at an address that its member has left, and nothing has reached it at the new one yet."""
         self._deaf_until: Millis | None = None
@@ -224,7 +224,7 @@ class Timelines:
             own = timeline.id
         if own != self.own:
             self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
-            self.is_superseded = False
+            self.superseded_by = NO_TIMELINE
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
@@ -573,8 +573,8 @@ class Timelines:
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
-        self.is_superseded &= not self._has_had_leader
-        self.abstains = (is_about_to_leave or self.is_superseded) and not self._has_had_leader
+        self.superseded_by = NO_TIMELINE if self._has_had_leader else self.superseded_by
+        self.abstains = (is_about_to_leave or bool(self.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
         if self._removed_at is not None:
             # A member that has had no leader since its start need not wait for one: the notice is of its own cluster.
@@ -590,11 +590,11 @@ class Timelines:
                 self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
     def _note_superseded(self, rival: Rival) -> None:
-        if not self.is_superseded:
+        if not self.superseded_by:
             reason = f"{rival.report.name} has been forced or restored, and serves without this member"
             remedy = f"{rival.joining}; `actd timeline keep {timeline_text(self.own)}` serves this one"
             self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
-        self.is_superseded = True
+        self.superseded_by = rival.report.timeline
 
     def on_replaced(self, core: Raft, now: Millis) -> None:
         """Note that the log of this timeline has replaced this directory, and lets its machine return."""
@@ -649,9 +649,9 @@ class Timelines:
         elif timeline != self.own:
             self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
         else:
-            kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for])
+            kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, self.superseded_by])
             kept.pop(NO_TIMELINE, None)
-            self.is_superseded = False
+            self.superseded_by = NO_TIMELINE
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -680,7 +680,7 @@ class Timelines:
         status = self._actor.metrics.status
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
-        state = "replaced" if self._served_while_removed else "superseded" if self.is_superseded else state
+        state = "replaced" if self._served_while_removed else "superseded" if self.superseded_by else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

@@ -164,7 +164,7 @@ def _is_withdrawn(site: Site) -> bool:
     if site.core is None:
         return False
     timelines = cast("RaftActor", site.node.processes["raft"].actor).timelines
-    return bool(site.node.memory.withdrawn_for) or timelines.is_superseded
+    return bool(site.node.memory.withdrawn_for or timelines.superseded_by)
 
 
 def _knows_of_lost_cluster(world: TimelineWorld) -> bool:
