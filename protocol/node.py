@@ -57,6 +57,12 @@ class Memory(NamedTuple):
     """The member has had the cluster's data. Until then its directory is no substitute for what a repair has kept."""
     has_moved: bool = False
     """The node has other peer URLs than when it last had a leader. That is all that shows of the clone of a disk."""
+    superseded_by: TimelineId = NO_TIMELINE
+    """The forced or restored timeline beside which this member does not vote, until it has a leader."""
+
+    @property
+    def awaits_choice(self) -> bool:
+        return bool(self.withdrawn_for or self.superseded_by)
 
 
 class NodeIdentity(NamedTuple):

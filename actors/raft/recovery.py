@@ -67,7 +67,7 @@ class Recovery:
             is_copy=timelines.memory.is_copy,
             is_elsewhere=timelines.is_elsewhere(core),
             is_replaced=timelines.is_replaced,
-            is_withdrawn=bool(timelines.memory.withdrawn_for or timelines.superseded_by),
+            is_withdrawn=timelines.memory.awaits_choice,
             has_plan=self._addresses.has_plan(core),
             listening=tuple([member for member in members if self._actor.is_connected(member)]),
             repairs=self._repairs.causes(),

@@ -141,7 +141,7 @@ class Timelines:
         self.own = self.memory.timeline
         self.accepted: int = CLOSED
         """Packets with this timeline need no `admits`."""
-        self.abstains = False
+        self.abstains = bool(self.memory.superseded_by)
         self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
         self._asked_about: list[TimelineId] = []
@@ -154,8 +154,6 @@ class Timelines:
         self._removed_at: Millis | None = None
         """When a member of this timeline last said that this directory is replaced."""
         self._served_while_removed = False
-        self.superseded_by = NO_TIMELINE
-        """The rival that `supersedes` this timeline. That lasts when it falls silent, because it may only restart."""
         self._may_be_left = False
         """It can be at an address that its member has left, and nothing has reached it at the new one yet."""
         self._deaf_until: Millis | None = None
@@ -195,6 +193,8 @@ class Timelines:
             remedy = "if it has moved: `actdctl member update`, or without a quorum `actd recover`; else `actd fork`"
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
+        if self.memory.superseded_by:
+            self._log_superseded()
         self.on_committed(core)
 
     def after_absence(self, core: Raft, now: Millis, *, was_paused: bool) -> None:
@@ -224,7 +224,7 @@ class Timelines:
             own = timeline.id
         if own != self.own:
             self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
-            self.superseded_by = NO_TIMELINE
+            self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
@@ -567,14 +567,16 @@ class Timelines:
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
             goes_on = self._has_had_leader or evidence.has_gone_on or timeline in self.memory.kept
-            if rival.supersedes(self.own) and not goes_on:
-                self._note_superseded(rival)
+            if rival.supersedes(self.own) and not (goes_on or self.memory.superseded_by):
+                self._remember(self.memory._replace(superseded_by=timeline))
+                self._log_superseded()
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
-        self.superseded_by = NO_TIMELINE if self._has_had_leader else self.superseded_by
-        self.abstains = (is_about_to_leave or bool(self.superseded_by)) and not self._has_had_leader
+        if self._has_had_leader:
+            self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
+        self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
         if self._removed_at is not None:
             # A member that has had no leader since its start need not wait for one: the notice is of its own cluster.
@@ -589,12 +591,11 @@ class Timelines:
                 departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
                 self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
-    def _note_superseded(self, rival: Rival) -> None:
-        if not self.superseded_by:
-            reason = f"{rival.report.name} has been forced or restored, and serves without this member"
-            remedy = f"{rival.joining}; `actd timeline keep {timeline_text(self.own)}` serves this one"
-            self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
-        self.superseded_by = rival.report.timeline
+    def _log_superseded(self) -> None:
+        own, other = timeline_text(self.own), timeline_text(self.memory.superseded_by)
+        reason = f"timeline {other} was forced or restored from this one, and has served without this member"
+        remedy = f"`actd timeline keep {other}` here joins that one; `actd timeline keep {own}` serves this one"
+        self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
 
     def on_replaced(self, core: Raft, now: Millis) -> None:
         """Note that the log of this timeline has replaced this directory, and lets its machine return."""
@@ -649,9 +650,9 @@ class Timelines:
         elif timeline != self.own:
             self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
         else:
-            kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, self.superseded_by])
+            kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, memory.superseded_by])
             kept.pop(NO_TIMELINE, None)
-            self.superseded_by = NO_TIMELINE
+            memory = memory._replace(superseded_by=NO_TIMELINE)
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -680,7 +681,7 @@ class Timelines:
         status = self._actor.metrics.status
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
-        state = "replaced" if self._served_while_removed else "superseded" if self.superseded_by else state
+        state = "replaced" if self._served_while_removed else "superseded" if self.memory.superseded_by else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

@@ -89,7 +89,7 @@ NODE_FILE_NAMES: Final = frozenset((
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
-_REMEMBERED: Final = ("met", "kept", "withdrawn_for")
+_REMEMBERED: Final = ("met", "kept", "withdrawn_for", "superseded_by")
 AT_FDCWD: Final = -100
 STATX_BTIME: Final = 0x800
 _STATX: Final = Struct("=I76xqI")
@@ -703,10 +703,15 @@ class DataDirectory:
             self.voters = tuple(int(each, 16) for each in known.get("voters", ()))
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
             self._origin_urls = list(map(str, known.get("origin_urls", ())))
-            met, kept, withdrawn = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
+            met, kept, withdrawn, superseded = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = is_other_place(self._place, self.path)
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
-            facts = (is_copy, bool(known.get("has_caught_up")), self._led_urls not in ([], self._own_urls))
+            facts = (
+                is_copy,
+                bool(known.get("has_caught_up")),
+                self._led_urls not in ([], self._own_urls),
+                sum(superseded),
+            )
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
@@ -805,7 +810,7 @@ class DataDirectory:
             self._place = place_of(self.path)
         if not memory.has_moved and self._incarnation:
             self._led_urls = self._own_urls
-        remembered = (memory.met, memory.kept, filter(None, [memory.withdrawn_for]))
+        remembered = (memory.met, memory.kept, {memory.withdrawn_for} - {0}, {memory.superseded_by} - {0})
         text = json.dumps(
             {
                 "cluster": f"{self.founding.cluster:x}",

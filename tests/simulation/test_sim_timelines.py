@@ -143,6 +143,13 @@ def test_lost_majority_elects_nobody_although_the_survivor_cannot_call_it(
         for _ in range(30):
             yield 1
             assert world.quorums() == [[survivor]]
+        if is_forced:  # they have not joined it, and remember it
+            for site in world.sites:
+                next(accidents._absence(site, 0, is_wiped=False))
+            for site in majority:
+                site.come_back()
+            yield 10
+            assert not world.quorums()
         world.peers.with_stale_names = []
         world.counts["stayed_out"] += 1
 

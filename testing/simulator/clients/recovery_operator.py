@@ -76,7 +76,7 @@ def choose(world: TimelineWorld, winner: Site) -> None:
     A site that waits for a repair by another timeline is treated as its log says. A drill that holds one is ended.
     """
     timeline = TimelineId(winner.timeline)
-    if winner.node.memory.withdrawn_for:
+    if winner.node.memory.awaits_choice:
         sites = [winner]
     elif any(winner in quorum for quorum in world.quorums()):
         others = [site for site in world.sites if site.node.memory.timeline not in (NO_TIMELINE, timeline)]

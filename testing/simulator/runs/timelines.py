@@ -6,9 +6,8 @@ these have ended, the operator chooses a timeline, and one cluster must have all
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Final, cast
+from typing import Final
 
-from actors.raft.actor import RaftActor
 from config.backup import BackupConfig
 from protocol.errors import ErrorCode
 from storage.wal.reader import WAL_DIR
@@ -145,7 +144,7 @@ def _reunite(world: TimelineWorld) -> None:
                 if world.counts["fault_force_in_place"] and world.now_us > by_hand_us:
                     by_hand_us = world.now_us + 3 * NOTICED_WITHIN_TIMEOUTS * world.timeout_us // 2
                     join_by_hand(world, winner)
-            elif withdrawn := [site for site in world.sites if _is_withdrawn(site)]:
+            elif withdrawn := [site for site in world.sites if site.node.memory.awaits_choice and site.core]:
                 choose(world, withdrawn[0])
             elif running := [site for site in world.sites if site.core is not None and site.core.log.last.index]:
                 for pause in recover(world, rng.choice(running)):
@@ -158,13 +157,6 @@ def _reunite(world: TimelineWorld) -> None:
     if not any(_is_served(world) for _ in range(3)):
         raise SimulationFailed("serves writes after faults end", _describe(world))
     world.check_ledger(world.sites[0], acknowledged)
-
-
-def _is_withdrawn(site: Site) -> bool:
-    if site.core is None:
-        return False
-    timelines = cast("RaftActor", site.node.processes["raft"].actor).timelines
-    return bool(site.node.memory.withdrawn_for or timelines.superseded_by)
 
 
 def _knows_of_lost_cluster(world: TimelineWorld) -> bool:
