@@ -212,7 +212,6 @@ class RaftActor(ActorEffects):
             self.probes,
             self.snapshots,
             self.recovery,
-            self.backup,
         )
         self._trace = RaftTrace(identity)
         self._is_traced = False
@@ -466,7 +465,7 @@ class RaftActor(ActorEffects):
         core.applied_to(message.applied, now)
 
     def _on_delayed(self, message: raft_applier.EntriesDelayed, core: Raft, now: Millis) -> None:
-        self.backup.on_behind(core.member, message.behind_ms, core, now)
+        self.probes.handover.on_behind(core.member, message.behind_ms, core, now)
         for member in sorted(core.configuration.members.keys() - {core.member}):
             self.send_peer(member, peer.ApplierBehind(behind_ms=message.behind_ms))
 

@@ -49,9 +49,6 @@ RESTART_MS_MAX: Final = 60_000
 """The pause before the actor starts again doubles with each crash, until one has run for this long."""
 CHECK_MS: Final = 600_000
 """Between two checks that this member sees the backup, if the last one has passed."""
-BEHIND_MS: Final = 1000
-BEHIND_FOR_MS: Final = 3000
-"""A leader whose applier is that far behind for this long hands over, because the backup gets only applied entries."""
 AWAITED_MAX: Final = 3600
 FAILING_MS: Final = 10_000
 """When a leader's uploads have failed for so long, the others check whether theirs would."""
@@ -98,9 +95,6 @@ class BackupFeed:
         self._checked = self._checked_term = 0
         """The generation and the term of the last check. Each leader can write to another place."""
         self._check_at = Millis(0)
-        self._behind: dict[MemberId, tuple[Millis, Millis]] = {}
-        """The first and the last time of the present or last stretch in which a voter's applier was behind."""
-        self._handover_at = Millis(0)
         self._hook = actor.hook("backup", self._end_turn)
         """Planned from the first point on."""
 
@@ -155,20 +149,6 @@ class BackupFeed:
         self._is_outvoted = is_outvoted(core, self.fitness(now), others)
         if others.get(core.leader, Fitness()).fails_backup:
             self._check_at = min(self._check_at, Millis(self._spawned_at + FAILING_MS))
-
-    def on_behind(self, member: MemberId, behind_ms: int, core: Raft, now: Millis) -> None:
-        """Note how long entries wait in a voter's applier, and let one that keeps up lead."""
-        if not self.points or behind_ms < BEHIND_MS:
-            return
-        first, last = self._behind.get(member, (now, now))
-        first = first if now - last <= behind_ms else now
-        self._behind[member] = first, now
-        if member != core.member or core.leading is None or now < max(first + BEHIND_FOR_MS, self._handover_at):
-            return
-        slow = [each for each, (_, at) in self._behind.items() if now - at < BEHIND_FOR_MS]
-        if core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=slow):
-            self._handover_at = Millis(now + BEHIND_FOR_MS)
-            self._actor.log("slow_leader_transfers", {"behind_ms": behind_ms})
 
     def finish(self, now: Millis) -> bool:
         """Have the last entries archived, because raft is to stop. Return whether that has ended."""

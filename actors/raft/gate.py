@@ -16,7 +16,6 @@ Invariant: a kind without a `Route` reaches no handler, even if its base class h
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import Divergence, halt_for_loss
 from actors.raft.members import RECONNECT_MS, MembershipRequests, OwnRemoval
@@ -70,10 +69,8 @@ class PeerGate:
         probes: PeerProbes,
         snapshots: SnapshotScheduler,
         recovery: Recovery,
-        backup: BackupFeed,
     ) -> None:
         self._actor = actor
-        self._backup = backup
         self._addresses = addresses
         self._removal = removal
         self._timelines = timelines
@@ -250,7 +247,7 @@ class PeerGate:
         """All learners count as one member, because any number of them can be catching up."""
         member = source.member if core.configuration.is_voter(source.member) else NO_MEMBER
         self._actor.scheduler.send("applier", EntriesDelayed(behind_ms=message.behind_ms, member=member))
-        self._backup.on_behind(member, message.behind_ms, core, now)
+        self._probes.handover.on_behind(member, message.behind_ms, core, now)
 
     def _on_description(self, message: peer.ClusterDescription, source: Source, core: Raft, _now: Millis) -> None:
         self._addresses.on_described(core, source.member, message)

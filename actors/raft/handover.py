@@ -1,8 +1,8 @@
-"""A leader hands over to a voter that can do what it cannot: hear all voters, or write the backup as most would.
+"""A leader hands over to a voter that can do what it cannot: keep up, hear all voters, or write the backup.
 
-The evidence is the `Fitness` in the replies to pings.
+The evidence is the `Fitness` in the replies to pings, and the delays that appliers report.
 Invariant: a member does so at most once in `REST_MS`, because each new leader prolongs all leases; unless it is
-outvoted, and so writes no backup.
+outvoted, and so writes no backup. For being behind, once in `BEHIND_REST_MS`.
 """
 
 import zlib
@@ -12,11 +12,16 @@ from actors.raft.effects import ActorEffects
 from config.backup import BackupConfig
 from protocol.messages.peer import Fitness
 from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.versions import V0_4
 from raft.core import Raft
 
 ROUNDS: Final = 6
 """So many rounds of pings in a row must show it. After a restart, the members connect up to four seconds apart."""
 REST_MS: Final = 600_000
+BEHIND_MS: Final = 1000
+BEHIND_FOR_MS: Final = 3000
+"""A leader whose applier is so far behind for so long hands over: leases, slow writes and the backup wait for it."""
+BEHIND_REST_MS: Final = 30_000
 
 
 def settings_of(config: BackupConfig) -> Fitness:
@@ -35,7 +40,24 @@ class Handover:
 
     def __init__(self, actor: ActorEffects) -> None:
         self._actor = actor
-        self._rounds = self._rest_until = 0
+        self._rounds = self._rest_until = self._behind_rest_until = self._behind_since = 0
+        self._behind_at: dict[MemberId, Millis] = {}
+
+    def on_behind(self, member: MemberId, behind_ms: int, core: Raft, now: Millis) -> None:
+        """Note how long entries wait in a voter's applier. Under overload all are behind, and none hands over."""
+        if behind_ms < (BEHIND_MS if member == core.member else BEHIND_MS // 2):
+            return
+        last, self._behind_at[member] = self._behind_at.get(member), now
+        if member != core.member:
+            return
+        if last is None or now - last > behind_ms:
+            self._behind_since = now
+        if core.version < V0_4 or now < max(self._behind_since + BEHIND_FOR_MS, self._behind_rest_until):
+            return
+        slow = [each for each, at in self._behind_at.items() if now - at < BEHIND_FOR_MS + now - (last or now)]
+        if core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=slow):
+            self._behind_rest_until = now + BEHIND_REST_MS
+            self._actor.log("slow_leader_transfers", {"behind_ms": behind_ms})
 
     def after_round(self, core: Raft, own: Fitness, others: dict[MemberId, Fitness], now: Millis) -> None:
         """`others` is what the other voters have said last."""

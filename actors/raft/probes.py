@@ -79,7 +79,7 @@ class PeerProbes:
         self._told: set[MemberId] = set()
         """Those to whom this process has named an entry. What others know of is from before its start."""
         self.timer = actor.timer("probes", self._on_timer)
-        self._twin, self._handover, self._backup = Twin(actor), Handover(actor), backup
+        self._twin, self.handover, self._backup = Twin(actor), Handover(actor), backup
         self.outages = Outages()
         self._is_started = False
         self._own_origin_ms = 0
@@ -200,7 +200,7 @@ class PeerProbes:
         self._after_round(core, now)
         others = self._of_voters(core)
         self._backup.on_fitness(core, others, now)
-        self._handover.after_round(core, self._fitness(core, now), others, now)
+        self.handover.after_round(core, self._fitness(core, now), others, now)
         heard_at = {member: link.replied_at for member, link in self._links.items()}
         for line in self.outages.after_round(heard_at, core.configuration, core.leader, now):
             self._actor.emit(line)

@@ -497,17 +497,16 @@ def test_stopping_leader_takes_no_part_any_more_while_its_backup_finishes(driver
 
 
 @pytest.mark.parametrize(("also_slow", "target"), [((N2,), N3), ((N2, N3), NO_MEMBER)])
-def test_leader_whose_store_holds_the_backup_up_hands_over_to_one_that_keeps_up(
+def test_leader_whose_store_is_behind_hands_over_to_one_that_keeps_up(
     driver: RaftDriver, also_slow: tuple[MemberId, ...], target: MemberId
 ) -> None:
     driver.lead()
     core = driver.actor.core
     assert core is not None
-    driver.turn(PointApplied(point=(core.log.last.index, core.term, 1, 0, 0)))
     for second in range(4):
         assert core.transfer.target == NO_MEMBER
         for member in (*also_slow, core.member):
-            driver.actor.backup.on_behind(member, 2000, core, Millis(core.now + 1000 * second))
+            driver.actor.probes.handover.on_behind(member, 2000, core, Millis(core.now + 1000 * second))
     assert core.transfer.target == target
 
 
