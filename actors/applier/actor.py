@@ -62,7 +62,6 @@ from protocol.messages.raft_applier import (
     ApplyEntries,
     CheckpointAttempted,
     CheckpointDamaged,
-    CompactionFlushed,
     CopyCompared,
     EntriesDelayed,
     FlushStore,
@@ -80,6 +79,7 @@ from protocol.messages.raft_applier import (
     StoreOpened,
     StoreScrubbed,
     UpkeepRefused,
+    WorkFlushed,
 )
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
@@ -88,7 +88,7 @@ from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
-from storage.engine.engine import APPLY, SLICE_ROWS, Engine, ProgressCallback, no_report
+from storage.engine.engine import APPLY, SLICE_ROWS, SLICE_S, Engine, ProgressCallback, no_report
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
@@ -97,14 +97,14 @@ from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_sta
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
 
-COMPACTION_SLICES_PER_FLUSH: Final = 5000
-"""A crash loses this much of a compaction: a few seconds. Its deletions are so small that they fill no memtable."""
+SLICES_PER_FLUSH: Final = 5000
+"""A start after a crash repeats this much work: a few seconds. Compactions and costly entries may fill no memtable."""
 
 SLOW_APPLY_S: Final = 0.1
 """etcd's default of --warning-apply-duration."""
 _ALARM: Final = "etcd_debugging_server_alarms{"
 
-BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, CompactionFlushed, TableDefragmented, StoreJobFailed)
+BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, WorkFlushed, TableDefragmented, StoreJobFailed)
 """Results of background jobs; other messages may wait for them."""
 DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ScrubStore, ServeLeaseRequests)
 """Raft sends these until it has heard of the damage."""
@@ -297,8 +297,8 @@ class ApplierActor:
         self._add_bulk_work(self._v2_waits.has_work, self._v2_waits.advance)
         self._add_bulk_work(lambda _store: self._hash_checks.busy, self._hash_checks.advance)
         self._add_bulk_work(self._may_compact, self._advance_compaction, self._is_walk_behind)
-        self.compaction_slices_per_flush = COMPACTION_SLICES_PER_FLUSH
-        self._unflushed_slices = 0
+        self.slices_per_flush = SLICES_PER_FLUSH
+        self._unflushed_slices = 0.0
         self._is_walk_blocked = False
         """The compaction has met a damaged block."""
         self._walk_began: tuple[int, int] | None = None
@@ -342,7 +342,7 @@ class ApplierActor:
         handlers.add(UpkeepRefused, self._on_upkeep_refused)
         handlers.add(StoreFlushed, self._on_store_flushed)
         handlers.add(CheckpointAttempted, self._on_checkpoint_attempted)
-        handlers.add(CompactionFlushed, self._on_compaction_flushed)
+        handlers.add(WorkFlushed, self._on_work_flushed)
         handlers.add(TableDefragmented, self._on_table_defragmented)
         handlers.add(InstallSnapshot, self._on_install_snapshot)
         handlers.add(StoreCompared, self._on_store_compared)
@@ -646,6 +646,8 @@ class ApplierActor:
                 self._held_for_job += inbox.take_all()
         elif entry is not None and not self._is_store_lost:
             self._apply(self._require_store(), entry, is_answered=entry.index == message.answered)
+        if not inbox:
+            self._throttle.on_caught_up()
         return bool(inbox)
 
     def _apply(self, store: MvccStore, entry: Entry, *, is_answered: bool) -> None:
@@ -672,6 +674,7 @@ class ApplierActor:
             effects += [reports.update_gateway(store, scheduler.now), *self._defragment(store)]
         if self._leases.lessor.leader_term is not None:
             self._update_lease_timers(store, entry, effects)
+        took_s = scheduler.clock() - began
         if applied is not None and applied.results and not is_answered:
             answer = CommandsApplied.make(
                 incarnation=applied.origin.incarnation,
@@ -684,7 +687,8 @@ class ApplierActor:
                 crc=crc32(without_time(entry.data)),
             )
             effects.append(Send("gateway", answer))
-        self._throttle.on_applied(scheduler.clock() - began, has_more=bool(self._inbox))
+        self._throttle.on_applied(took_s)
+        self._note_unflushed(took_s / SLICE_S, effects)
         if self.keeps_backlog:
             effects += self._checkpoints.backlog.add((entry,), store.size_in_use)
         if store.has_hash_checks:
@@ -786,13 +790,16 @@ class ApplierActor:
         if not store.compacting:
             self._walk_began = None
             effects.append(Log("info", "compaction_finished", {"revision": store.finished}))
-        self._unflushed_slices += 1
-        if self._unflushed_slices >= self.compaction_slices_per_flush and not self._held_for_job:
-            self._unflushed_slices = 0
-            effects += self._checkpoints.flush(CompactionFlushed())
+        self._note_unflushed(1.0, effects)
         return effects
 
-    def _on_compaction_flushed(self, _message: CompactionFlushed) -> list[Effect]:
+    def _note_unflushed(self, slices: float, effects: list[Effect]) -> None:
+        self._unflushed_slices += slices
+        if self._unflushed_slices >= self.slices_per_flush and not (self._held_for_job or self._checkpoints.flushing):
+            self._unflushed_slices = 0.0
+            effects += self._checkpoints.flush(WorkFlushed())
+
+    def _on_work_flushed(self, _message: WorkFlushed) -> list[Effect]:
         self._checkpoints.flushing -= 1
         return self._handle_after_background()
 

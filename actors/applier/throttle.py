@@ -38,19 +38,21 @@ class Throttle:
             self._behind_until[message.member] = self._scheduler.now + 3 * REPORT_DELAY_MS
         return []
 
-    def on_applied(self, took_s: float, *, has_more: bool) -> None:
+    def on_applied(self, took_s: float) -> None:
         now, behind_ms = self._scheduler.now, self._applying.behind_ms
         # Its own pauses delay entries too, and equal members would keep each other paused.
         if behind_ms > REPORT_DELAY_MS * (3 if self._behind_until else 1) and now >= self._report_at:
             self._report_at = now + REPORT_DELAY_MS
             self._scheduler.send("raft", EntriesDelayed(behind_ms=behind_ms))
-            if has_more and behind_ms > LAG_MS:
-                self._is_lagging = True
-                self._scheduler.send("gateway", EntriesDelayed(behind_ms=behind_ms))
-        if self._is_lagging and not (has_more and behind_ms > LAG_MS):
+            if behind_ms > LAG_MS or self._is_lagging:
+                self._is_lagging = behind_ms > LAG_MS
+                self._scheduler.send("gateway", EntriesDelayed(behind_ms=behind_ms * self._is_lagging))
+        self.note_work(took_s)
+
+    def on_caught_up(self) -> None:
+        if self._is_lagging:
             self._is_lagging = False
             self._scheduler.send("gateway", EntriesDelayed(behind_ms=0))
-        self.note_work(took_s)
 
     def note_work(self, took_s: float) -> None:
         """Count an entry, or bulk work for which entries wait. That pauses too, or it would only fill their pauses."""

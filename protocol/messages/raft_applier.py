@@ -192,8 +192,8 @@ class CheckpointAttempted(LocalMessage):
     is_damaged: bool = False
 
 
-class CompactionFlushed(LocalMessage):
-    """From the applier's background thread to the applier: the progress of the compaction is durable."""
+class WorkFlushed(LocalMessage):
+    """From the applier's background thread to the applier: its work so far is durable."""
 
 
 class SnapshotBuilt(LocalMessage):

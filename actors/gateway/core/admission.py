@@ -181,7 +181,7 @@ class Admission:
             self._learn(cost, count, cost.us * took_us / expected_us, now)
 
     def _learn(self, cost: Cost, count: int, each_us: float, now: Millis) -> None:
-        old_us = cost.us
+        old_us, cost.last_us = cost.us, each_us
         if cost.guessed_as is not None:
             self._guesses[cost.guessed_as], cost.guessed_as = (each_us, now), None
             old_us = min(old_us, max(each_us, cost.own_us or self.unknown_cost_us))

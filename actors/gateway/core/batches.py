@@ -170,6 +170,7 @@ class Batcher:
             self._calls.refuse(call)
             return
         if now < self._behind_until and call.can_be_refused and self._behind_ms > call.due - now:
+            self._calls.meter.count_overload(call.credentials.holder)
             raise ClientError(ErrorCode.UNHEALTHY)  # after which clients try another member
         if call.identity.revision and self._as_user is not None:
             kind, body = self._as_user, encode_with_identity(call.identity, kind, body)
@@ -238,7 +239,8 @@ class Batcher:
                 self._progress_at, is_delaying = now, False
                 batch = self._numbers.new_batch(calls, now)
                 # Past a full window: the others may be lost, or take seconds, and then so can this one.
-                batch.is_slow = batch.cost_us > (TURN_US if is_full else SLOW_MS * 1000) and calls[0].can_be_refused
+                if batch.cost_us > TURN_US and calls[0].can_be_refused:
+                    batch.is_slow = is_full or calls[0].cost.last_us > SLOW_MS * 1000
                 self._launch(batch)
         return None
 

@@ -53,6 +53,8 @@ class Cost:
         self.us = us
         self.own_us = 0.0
         """`us` after the last measurement."""
+        self.last_us = 0.0
+        """That measurement itself."""
         self.usual_us = 0.0
         """`us` before the last batch, if that was long. It may be a stall, unless it began before `slow_until`."""
         self.slow_until = 0

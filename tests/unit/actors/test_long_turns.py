@@ -450,9 +450,21 @@ def test_long_read_gets_several_slices_beside_writes_that_never_pause(images: di
     assert turns < 4000 // SLICE_ROWS, "with one slice in every second turn it takes twice as many"
 
 
+def test_costly_entries_are_not_applied_again_after_a_crash(images: dict[str, Any]) -> None:
+    applier = opened(images["small values"])
+    applier.actor.slices_per_flush, opened_at = 10, applier.store.applied
+    compare = rpc.Compare(**ALL, result=rpc.Compare.GREATER, version=0)
+    txn = rpc.TxnRequest(compare=[compare], success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"other"))])
+    for _ in range(10):
+        applier.write(CommandKind.TXN, txn)
+        applier.finish()
+    applier.disk.crash()
+    assert Applier(applier.disk).store.applied > opened_at + 5
+
+
 def test_compaction_continues_after_a_crash_and_the_first_read_does_not_wait(images: dict[str, Any]) -> None:
     applier = opened(images["small values"])
-    applier.actor.compaction_slices_per_flush = 10
+    applier.actor.slices_per_flush = 10
     applier.compact()
     flushed_cursor = 0
     while not flushed_cursor or applier.store.cursor == flushed_cursor:

@@ -17,7 +17,7 @@ def test_one_slow_member_takes_a_third_of_the_rate_and_two_take_more(behind: int
     while scheduler.now < 3000:
         for member in range(behind):
             throttle.on_delayed(EntriesDelayed(behind_ms=500, member=MemberId(member + 1)))
-        throttle.on_applied(0.01, has_more=False)
+        throttle.on_applied(0.01)
         applied += 1
         scheduler.now = Millis(max(scheduler.now + 10, scheduler.deadline or 0))
     assert applied == entries
