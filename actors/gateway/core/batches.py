@@ -20,6 +20,7 @@ from protocol.messages.gateway_raft import BatchRefused
 from protocol.messages.lifecycle import IncarnationRaised
 from protocol.node import NodeIdentity
 from protocol.types import Incarnation, Index, Millis
+from storage.dedup import WINDOW_BITS
 
 BATCH_STALL_MS: Final = 50
 """A small batch waits for an answer to the others for at most this time, because they may be lost."""
@@ -89,6 +90,10 @@ class BatchNumbers:
             self._scheduler.effects.append(SendOperator(IncarnationRaised(incarnation=self._incarnation)))
         elif incarnation == self._incarnation and number > self._last:
             self._last = number
+
+    def would_outdate(self, batch: Batch) -> bool:
+        """Whether the store takes `batch` for a duplicate if the next one comes first."""
+        return self._last + 1 - batch.number >= WINDOW_BITS
 
     def new_batch(self, calls: list[Call], now: Millis) -> Batch:
         self._last += 1
@@ -223,6 +228,8 @@ class Batcher:
         if self._is_for_log and len(self.inflight) >= UNANSWERED_BATCHES_MAX:
             self.forget_abandoned()
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
+            if self._is_for_log and self._must_await_slow():
+                return Millis(now + BATCH_STALL_MS)
             is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes > self._bytes_max
             can_grow = not self._backlog and self._queue_us < TURN_US
             stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
@@ -243,6 +250,14 @@ class Batcher:
                     batch.is_slow = is_full or calls[0].cost.last_us > SLOW_MS * 1000
                 self._launch(batch)
         return None
+
+    def _must_await_slow(self) -> bool:
+        for batch in self.inflight.values():
+            if not self._numbers.would_outdate(batch):
+                break
+            if batch.is_slow and not batch.is_abandoned:
+                return True
+        return False
 
     def _send_sparse(self, now: Millis) -> None:
         """Such batches together have the work of a full one. Each counts as a tenth at least, for its messages."""

@@ -23,6 +23,7 @@ from protocol.messages.gateway_raft import ProposeBatch
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Millis
+from storage.dedup import WINDOW_BITS
 from storage.mvcc.key_count import headroom_for
 
 OK, REFUSED = ErrorCode.OK, ErrorCode.TOO_MANY_REQUESTS
@@ -454,3 +455,20 @@ def test_denied_puts_do_not_add_up_to_the_quota() -> None:
         gateway.submit(call_id, method("Put"), put(b"k", bytes(30_000)), Millis(0), None)
         tell(gateway, "applier", applied(turn(gateway)[0].batch_number, int(ErrorCode.PERMISSION_DENIED)))
     assert [code for _, code, _ in gateway.answers] == [ErrorCode.PERMISSION_DENIED] * 10
+
+
+@pytest.mark.parametrize(("other_batches", "passes"), [(0, True), (WINDOW_BITS, False)])
+def test_small_write_passes_a_slow_one_unless_that_would_then_count_as_a_duplicate(
+    other_batches: int, passes: bool
+) -> None:
+    member, slow = Member(), Client("slow", 0, 500_000)
+    for duration_ms in (2000, 50):
+        member.call(slow)
+        member.run(duration_ms)
+    for _ in range(other_batches):
+        member.gateway.batch_numbers.new_batch([], Millis(0))
+    member.call(modest := Client("modest", 0, 10))
+    member.run(50)
+    assert [batch.is_slow for batch in member.gateway.writes.batcher.inflight.values()] == [True] + [False] * passes
+    member.run(1000)
+    assert modest.codes == {OK: 1}
