@@ -154,7 +154,7 @@ class Admission:
         cost.guessed_as = _shape_of(call)
         guess = self._guesses.get(cost.guessed_as)
         if guess is not None and now - guess[1] <= STANDING_MS:
-            cost.us = max(cost.own_us, cost.us_min, guess[0])
+            cost.us = max(cost.own_us, cost.us_min, min(guess[0], TURN_US) if cost.own_us else guess[0])
             cost.sure_us = cost.sure_us if cost.own_us else cost.us
         else:
             cost.us = max(cost.own_us, cost.us_min, self.unknown_cost_us)
