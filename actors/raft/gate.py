@@ -224,6 +224,8 @@ class PeerGate:
 
     def _on_ping(self, message: peer.Ping | peer.PingReply, source: Source, core: Raft, now: Millis) -> None:
         self._note_return(source.member, core, now)
+        if core.elections.abstains and not core.configuration.is_voter(source.member):
+            self._removal.on_heard(core, source.member, message)
         self._probes.on_probe(core, source.member, message, now)
 
     def _note_return(self, member: MemberId, core: Raft, now: Millis) -> None:

@@ -17,6 +17,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Halt, Log, Send
 from protocol.damage import empty_directory
 from protocol.errors import ErrorCode
+from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, Millis
@@ -178,18 +179,19 @@ class OwnRemoval:
         self._answers_until = Millis(now + core.config.election_timeout_ms + ANSWER_MS)
 
     def abstain(self, core: Raft, now: Millis, wait_ms: int) -> None:
-        """Abstain until a leader or all other voters have spoken, or for `wait_ms`; longer if a silent one runs.
+        """Abstain until a leader or all other members have spoken, or for `wait_ms`; longer if a silent one runs.
 
         Members that `actd recover` has removed can be a quorum of their old configuration. They must not elect a leader
         before a survivor has told them. And the leader can tell a member that runs on an older copy of its directory.
         """
-        self._unheard = set(core.configuration.all_voters()) - {core.member}
+        with_data = [member for member, record in core.configuration.members.items() if record.store != NO_STORE]
+        self._unheard = {*core.configuration.all_voters(), *with_data} - {core.member}  # a learner can survive too
         core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
         self._abstains_until = Millis(now + wait_ms)
         self._ask_timer.set(now if core.elections.abstains else None)
 
-    def on_heard(self, core: Raft, sender: MemberId, message: peer.PeerMessage) -> None:
-        """Note a raft message: nobody sends one to a member whose removal it knows."""
+    def on_heard(self, core: Raft, sender: MemberId, message: Message) -> None:
+        """Note a raft message, or a learner's ping: nobody sends one to a member whose removal it knows."""
         self._unheard.discard(sender)
         if not self._unheard or (isinstance(message, peer.Heartbeat) and message.term >= core.term):
             core.elections.abstains = False

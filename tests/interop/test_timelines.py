@@ -478,6 +478,21 @@ def test_only_voter_moves_while_its_learner_is_down(running: Running, tmp_path: 
         assert get(moved, "precious") == b"data"
 
 
+def test_only_voter_that_returns_after_a_recovery_at_its_learner_joins_that(running: Running, tmp_path: Path) -> None:
+    (voter,) = running(1, "--heartbeat-interval=100", "--election-timeout=1000")
+    peers = {voter.name: voter.peer_url, "learner": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    etcdctl(voter.endpoint, "member", "add", "learner", "--learner", f"--peer-urls={peers['learner']}")
+    with closing(Member(tmp_path, "learner", peers, "--initial-cluster-state=existing")) as learner:
+        learner.start()
+        wait_until(lambda: "unstarted" not in etcdctl(voter.endpoint, "member", "list"), 120)
+        voter.stop()
+        recover(learner)
+        etcdctl(learner.endpoint, "put", "side", "learner")
+        voter.start()
+        voter.await_line("repair_finished")
+        assert get(voter, "side") == b"learner"
+
+
 def test_young_cluster_goes_on_beside_a_forgotten_machine_that_claims_a_members_address(
     running: Running, tmp_path: Path
 ) -> None:
