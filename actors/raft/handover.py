@@ -41,6 +41,7 @@ class Handover:
     def __init__(self, actor: ActorEffects) -> None:
         self._actor = actor
         self._rounds = self._rest_until = self._behind_rest_until = self._behind_since = 0
+        self._less_fit: list[MemberId] = []
         self._behind_at: dict[MemberId, Millis] = {}
 
     def on_behind(self, member: MemberId, behind_ms: int, core: Raft, now: Millis) -> None:
@@ -55,12 +56,15 @@ class Handover:
         if core.version < V0_4 or now < max(self._behind_since + BEHIND_FOR_MS, self._behind_rest_until):
             return
         slow = [each for each, at in self._behind_at.items() if now - at < BEHIND_FOR_MS + now - (last or now)]
-        if core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=slow):
+        if core.transfer.target == NO_MEMBER and core.transfer.start_to_whole(without=slow + self._less_fit):
             self._behind_rest_until = now + BEHIND_REST_MS
             self._actor.log("slow_leader_transfers", {"behind_ms": behind_ms})
 
     def after_round(self, core: Raft, own: Fitness, others: dict[MemberId, Fitness], now: Millis) -> None:
         """`others` is what the other voters have said last."""
+        self._less_fit = [
+            at for at, each in others.items() if each.hears_all < own.hears_all or own.url not in (0, each.url)
+        ]
         missing = [member for member, each in others.items() if each.misses_backup]
         if is_outvoted(core, own, others):
             reason, self._rounds, self._rest_until = "most voters have other recipients for the backup", ROUNDS, 0
