@@ -639,7 +639,7 @@ class ApplierActor:
         if not inbox or self._stopped:
             return False
         self._applying.behind_since = inbox.oldest_at
-        message, source, entry = inbox.pop()
+        message, source, entry = inbox.pop(self._scheduler.now)
         if not isinstance(message, ApplyEntries):
             self._dispatch(message, source)
             if self._held_for_job:
@@ -898,7 +898,7 @@ class ApplierActor:
             return False
         lessor, renewed = self._leases.lessor, self._leases.lessor.renewed
         effects = self._on_serve_lease_requests(message)
-        if message.had_round or self._inbox.can_refuse_renewal():
+        if message.had_round or self._inbox.can_refuse_renewal(message.data):
             lessor.renewed = renewed
             return False
         self._emit(effects)

@@ -19,7 +19,8 @@ How it works:
 
 Invariants: the lessor receives every lease change in log order, from the first entry of the leader's term on; a lease
 whose expiry is proposed cannot be renewed; a keep-alive succeeds only if leadership was confirmed within the last
-election timeout; at most one upkeep entry is in progress, with at most `UPKEEP_ITEMS_MAX` leases.
+election timeout, not counting its wait in the `Inbox`; at most one upkeep entry is in progress, with at most
+`UPKEEP_ITEMS_MAX` leases.
 """
 
 from collections import deque

@@ -9,6 +9,7 @@ import msgpack
 import pytest
 
 from actors.applier.actor import ApplierActor
+from actors.applier.inbox import Inbox
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, RunInBackground, Send
 from config.cluster import ClusterConfig
@@ -370,7 +371,7 @@ def test_keep_alive_and_serializable_read_pass_a_backlog_of_entries_unless_it_re
         return encode_batch(Origin(IDENTITY.member, Incarnation(1), number), _flat(kind, [request]))
 
     batches = [batch(number, CommandKind.PUT, rpc.PutRequest(key=b"%d" % number)) for number in range(2, 22)]
-    batches += [batch(22, CommandKind.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=LEASE))] * is_revoked
+    batches += [batch(22, CommandKind.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=LEASE if is_revoked else LEASE + 1))]
     entries = tuple(Entry(Term(1), Index(index), EntryKind.COMMANDS, data) for index, data in enumerate(batches, 2))
     renewal = batch(30, ReadKind.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=LEASE))
     read = ServeReads(batch_number=31, data=batch(31, ReadKind.RANGE, rpc.RangeRequest(key=b"2")))
@@ -383,6 +384,15 @@ def test_keep_alive_and_serializable_read_pass_a_backlog_of_entries_unless_it_re
         applier.turn()
     assert [each.applied for each in applier.sent if isinstance(each, ReadsServed)] == [entries[-1].index]
     assert any(each.kind == "ConfirmLeaseRequests" for each in applier.sent) == is_revoked
+
+
+@pytest.mark.parametrize("has_stepped_down", [False, True])
+def test_confirmation_of_a_lease_request_does_not_age_behind_entries(*, has_stepped_down: bool) -> None:
+    inbox, raft = Inbox(), Source("raft")
+    request = ServeLeaseRequests(requester=None, context=1, data=b"", confirmed_at=Millis(0), had_round=False)
+    for message in [request] + [OwnLeadershipChanged(term=Term(2), leads=False)] * has_stepped_down:
+        inbox.add(message, raft, Millis(100))
+    assert inbox.pop(Millis(3000))[0].confirmed_at == (0 if has_stepped_down else 2900)
 
 
 @pytest.mark.slow
