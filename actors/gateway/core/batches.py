@@ -11,6 +11,7 @@ from typing import Final
 
 from actors.gateway.core.admission import SLOW_MS, STANDING_MS, TURN_US, Admission
 from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Calls, Cost
+from actors.gateway.core.sharing import Holder
 from actors.runtime.effects import SendOperator
 from actors.runtime.scheduler import Scheduler, Timer, TurnHook
 from protocol.caller import encode_with_identity
@@ -46,6 +47,8 @@ class Batch:
             self.size += len(call.request)
             self.cost_us += call.cost.us
             call.sent_at = now
+        self.ordered: set[Holder] = set()
+        """For commands: the connections in it whose writes keep their order."""
         self.is_slow = False
         """For commands: it has one call, which waits at the leader for others like it (`raft.slow_batches`)."""
         self.sent_at = now
@@ -227,7 +230,7 @@ class Batcher:
         is_delaying = self._is_for_log and self.waiting < self.unanswered
         if self._is_for_log and len(self.inflight) >= UNANSWERED_BATCHES_MAX:
             self.forget_abandoned()
-        while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX:
+        while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX and self._is_ready():
             if self._is_for_log and self._must_await_slow():
                 return Millis(now + BATCH_STALL_MS)
             is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes > self._bytes_max

@@ -134,7 +134,16 @@ class Core:
         self.quota = Quota(identity.member, config.storage.quota_bytes, calls, self.raise_alarm)
         self.order = WriteOrder(calls, self.ask)
         self._lookups = Lookups(config.limits, calls, self.quota, self.ask)
-        self.writes = Writes(calls, numbers, watermark, late, self._early, self.quota, self.has_leader)
+        self.writes = Writes(
+            calls,
+            numbers,
+            watermark,
+            late,
+            self._early,
+            self.quota,
+            self.has_leader,
+            lambda: self._alone_from is not None,
+        )
         self.reads = Reads(calls, numbers, watermark, late, self.metrics, election_timeout_ms, self.has_leader)
         self._election_timer = Timer(self.scheduler, self._on_cut_off)
 

@@ -2,6 +2,7 @@
 
 Invariants: a batch is proposed again after a refusal or a change of the leader, always with the same number. The
 applier runs only the first copy in the log (`storage.dedup`), so its answer is the true outcome.
+A batch that is repeated can be overtaken, so a connection that keeps its order has only one on its way.
 """
 
 from collections.abc import Callable
@@ -34,12 +35,13 @@ class Writes:
         early: EarlyReplies,
         quota: Quota,
         has_leader: Callable[[], bool],
+        is_alone: Callable[[], bool],
     ) -> None:
         self.batcher = Batcher(
             calls,
             numbers,
             self._propose,
-            is_ready=has_leader,
+            is_ready=lambda: has_leader() and not self._keeps_waiting(),
             inflight_max=8,
             as_user=int(CommandKind.AS_USER),
             is_for_log=True,
@@ -50,7 +52,10 @@ class Writes:
         self._late = late
         self._early = early
         self._quota = quota
-        self._has_leader = has_leader
+        self._has_leader, self._is_alone = has_leader, is_alone
+        self._unsent: Batch | None = None
+        """It waits for an earlier batch of one of its connections. Meanwhile the next one grows."""
+        self._unsent_hook = TurnHook(calls.scheduler, self._keeps_waiting)
         self._to_repeat: set[int] = set()
         """The numbers of batches in flight that are to be proposed again."""
         # Before new batches, whose numbers could move the applier's window past the old ones.
@@ -70,7 +75,30 @@ class Writes:
     def _propose(self, batch: Batch) -> None:
         for call in batch.calls:
             call.can_take_effect = True
-        self._send(batch, self._early.offer(batch, is_alone=len(self.batcher.inflight) == 1))
+            if call.credentials.holder.has_one_queue:
+                batch.ordered.add(call.credentials.holder)
+        if batch.ordered and self._can_overtake(batch):
+            self._unsent = batch
+            self._unsent_hook.plan()
+        else:
+            self._send(batch, self._early.offer(batch, is_alone=len(self.batcher.inflight) == 1))
+
+    def _can_overtake(self, batch: Batch) -> bool:
+        for each in () if self._is_alone() else self.batcher.inflight.values():
+            if each is not batch and not each.ordered.isdisjoint(batch.ordered) and not each.is_abandoned:
+                return True
+        return False
+
+    def _keeps_waiting(self) -> bool:
+        batch = self._unsent
+        if batch is not None and not self._can_overtake(batch):
+            self._unsent = None
+            if batch.is_abandoned:
+                self.batcher.done(batch.number)
+            else:
+                batch.sent_at = self._scheduler.now
+                self._send(batch, None)
+        return self._unsent is not None
 
     def _send(self, batch: Batch, after: Index | None) -> None:
         data = batch.encode()
@@ -119,7 +147,7 @@ class Writes:
     def on_leader_changed(self) -> None:
         """Propose all batches again as soon as there is a leader, because the previous one may have lost them."""
         for batch in self.batcher.inflight.values():
-            if batch.number not in self._to_repeat:
+            if batch.number not in self._to_repeat and batch is not self._unsent:
                 batch.is_in_doubt = True
                 self._to_repeat.add(batch.number)
         self.batcher.leader_changed()

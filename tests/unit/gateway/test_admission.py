@@ -472,3 +472,13 @@ def test_small_write_passes_a_slow_one_unless_that_would_then_count_as_a_duplica
     assert [batch.is_slow for batch in member.gateway.writes.batcher.inflight.values()] == [True] + [False] * passes
     member.run(1000)
     assert modest.codes == {OK: 1}
+
+
+def test_ordered_connection_has_one_batch_on_its_way_and_the_next_one_grows() -> None:
+    member, client = Member(commit_ms=150), Client("pipeline", 200, 10)
+    client.holder.has_one_queue = True
+    for _ in range(300):
+        member.run(2 * STEP_MS, client)
+        assert len(member.answers) <= 1
+    assert set(client.codes) == {OK}
+    assert max(client.latencies_ms[OK][-100:]) < 500
