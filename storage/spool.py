@@ -4,7 +4,7 @@ The applier writes a large response to a file while it reads it, and sends only 
 file, removes its name, and reads a piece whenever the client has room for one. So neither process has the response in
 memory, small responses pass it, and a slow client holds nothing of the store. The files are never synced, and most are
 deleted before the kernel writes them to the disk.
-Invariants: a spool leaves `FREE_BYTES_MIN` and its own size free for the log and the store; an error of the disk fails
+Invariants: a spool takes half of `usable_bytes` at most, because of log and store; an error of the disk fails
 only the response.
 """
 
@@ -13,7 +13,8 @@ from contextlib import suppress
 from typing import Final
 
 from protocol.errors import ClientError, DiskFailed, ErrorCode
-from storage.engine.disk import Disk, DiskFile
+from storage.engine.disk import Disk, DiskFile, PosixDisk
+from storage.volumes import ALARM_RESERVES, RESERVES_PER_VOLUME_MIN, UNLIMITED_BYTES, volume_bytes
 
 SPOOL_DIR: Final = "spool"
 IN_MEMORY_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -23,6 +24,14 @@ _WRITE_BYTES_MIN: Final = 128 * 1024
 WHOLE_BYTES_MAX: Final = 48 * 1024 * 1024
 FREE_BYTES_MIN: Final = 320 * 1024 * 1024
 """Room for the next file of the log above what raises NOSPACE (`storage.volumes`), or reads could stop the writes."""
+
+
+def usable_bytes(disk: Disk) -> int:
+    """Return the room for files that are not essential. A small volume has smaller reserves, and keeps less free."""
+    reserve_bytes = (
+        volume_bytes(disk.root) if isinstance(disk, PosixDisk) else UNLIMITED_BYTES
+    ) // RESERVES_PER_VOLUME_MIN
+    return disk.free_bytes() - min(FREE_BYTES_MIN, ALARM_RESERVES * reserve_bytes + reserve_bytes // 2)
 
 
 class SpoolUnreadable(Exception):
@@ -136,7 +145,7 @@ class SpoolDirectory:
 
     def write(self, file: SpoolFile, offset: int, data: bytes) -> None:
         """Write to a file; raise `DiskFailed` also if too little of the disk would remain."""
-        if self.disk.free_bytes() - len(data) < FREE_BYTES_MIN + offset + len(data):
+        if usable_bytes(self.disk) - len(data) < offset + len(data):
             raise DiskFailed(f"{SPOOL_DIR}: too little would be free for the log and the store")
         file.file.write_at(offset, data)
 

@@ -2,8 +2,8 @@
 
 The transfer of a large store takes minutes, in which the log in memory is cut many times. The files are not synced,
 because a restart ends the leadership and its transfers.
-Invariants: a backlog has no gap, and ends with the last applied entry; it leaves `FREE_BYTES_MIN` and its own size free
-for the log and the store; an error of the disk ends only the backlog.
+Invariants: a backlog has no gap, and ends with the last applied entry; it takes half of `usable_bytes` at most;
+an error of the disk ends only the backlog.
 """
 
 from bisect import bisect_right
@@ -22,7 +22,7 @@ from raft.follower import ENTRY_OVERHEAD_BYTES
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_BYTES, SLICE_S
 from storage.snapshot_dirs import snapshot_path
-from storage.spool import FREE_BYTES_MIN
+from storage.spool import usable_bytes
 from storage.wal.format import Frame, pack_frame, read_frame, unpack_frame
 
 BLOCK_BYTES: Final = 1 << 20
@@ -84,7 +84,7 @@ class Backlog:
     def _write_block(self) -> None:
         assert self.name is not None, "entries are kept"
         data, _ = pack_frame(Frame(False, None, None, tuple(self._tail)), 0, 0, 0)
-        if self._disk.free_bytes() - len(data) < FREE_BYTES_MIN + self._size_bytes:
+        if usable_bytes(self._disk) - len(data) < self._size_bytes:
             raise DiskFailed("too little of the disk would be free for the log and the store")
         block = Block(self._previous, self._tail[-1].index, len(data))
         self._disk.make_dir(snapshot_path(self.name))

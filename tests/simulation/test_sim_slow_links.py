@@ -1,7 +1,6 @@
 """Slow and long links: data uses most of the link, crosses it once, lets heartbeats pass, and outlasts an outage."""
 
 import random
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
@@ -227,7 +226,7 @@ def test_follower_gets_another_snapshot_if_the_backlog_is_lost(event: str, monke
     else:
         with monkeypatch.context() as patch:
             if event == "full disk":
-                patch.setattr(backlog, "FREE_BYTES_MIN", sys.maxsize)
+                patch.setattr(backlog, "usable_bytes", lambda _disk: 0)
             else:
                 patch.setattr(backlog, "LIMIT_BYTES_MIN", 0)
                 add = backlog.Backlog.add

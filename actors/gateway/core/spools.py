@@ -12,7 +12,7 @@ from actors.gateway.core.sharing import Holder, SharedLimit
 from protocol.errors import ClientError, DiskFailed, ErrorCode
 from protocol.node import NodeIdentity
 from storage.engine.disk import Disk
-from storage.spool import FREE_BYTES_MIN, Body, Spool, SpoolDirectory, Spooled, SpoolFile, SpoolUnreadable
+from storage.spool import Body, Spool, SpoolDirectory, Spooled, SpoolFile, SpoolUnreadable, usable_bytes
 
 SPOOL_FILES_MAX: Final = 1000
 """Each file needs a descriptor, so it counts at least as this part of the limit."""
@@ -78,7 +78,7 @@ class ClientSpools:
             del self._files[number]
         if self._files or uncounted_bytes:
             with suppress(DiskFailed):
-                spare = self.directory.disk.free_bytes() - FREE_BYTES_MIN + self._limit.total + uncounted_bytes
+                spare = usable_bytes(self.directory.disk) + self._limit.total + uncounted_bytes
                 self._limit.change(max(0, min(self._bytes_max, spare // 2)))
 
     def _count(self, holder: Holder, file: SpoolFile, size: int) -> None:

@@ -2,6 +2,7 @@
 
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,8 @@ from actors.supervisor.sizing import fit
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.errors import ClientError
 from protocol.protobuf.rpc_pb2 import TxnRequest
-from storage.spool import FREE_BYTES_MIN
+from storage.engine.disk import PosixDisk
+from storage.spool import FREE_BYTES_MIN, usable_bytes
 from storage.volumes import ALARM_RESERVES, RESERVE_FILE, UNLIMITED_BYTES, Volumes, full_reserve_bytes
 
 MIB = 1 << 20
@@ -89,3 +91,11 @@ def test_small_node_refuses_a_txn_that_no_replay_would_survive() -> None:
         txn = TxnRequest(success=[{"request_txn": txn}] * 25)
     with pytest.raises(ClientError, match="too many operations"):
         list(check_txn_in_steps(txn.SerializeToString(), limits.max_txn_ops, limits.max_nested_txn_ops))
+
+
+@pytest.mark.parametrize(("total_mib", "usable_mib"), [(1024, 140), (8192, -20)])
+def test_large_responses_have_room_until_the_alarm_is_near(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, total_mib: int, usable_mib: int
+) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _path: SimpleNamespace(total=total_mib << 20, free=300 << 20))
+    assert usable_bytes(PosixDisk(tmp_path)) == usable_mib << 20
