@@ -494,8 +494,9 @@ class Core:
         self._early.takes_puts = not message.alarms and not message.is_following
         self.batch_numbers.skip(*message.last_batch)
         voters = [view.member for view in self.members if not view.is_learner]
-        self.quota.on_progressed(message, voters)
+        self.spools.headroom_bytes = message.headroom_bytes
         self.spools.fit_to_disk()
+        self.quota.on_progressed(message, voters)
         for on_progress in self.on_progress:
             on_progress(message)
 

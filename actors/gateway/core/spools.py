@@ -12,7 +12,16 @@ from actors.gateway.core.sharing import Holder, SharedLimit
 from protocol.errors import ClientError, DiskFailed, ErrorCode
 from protocol.node import NodeIdentity
 from storage.engine.disk import Disk
-from storage.spool import Body, Spool, SpoolDirectory, Spooled, SpoolFile, SpoolUnreadable, usable_bytes
+from storage.spool import (
+    WHOLE_BYTES_MAX,
+    Body,
+    Spool,
+    SpoolDirectory,
+    Spooled,
+    SpoolFile,
+    SpoolUnreadable,
+    usable_bytes,
+)
 
 SPOOL_FILES_MAX: Final = 1000
 """Each file needs a descriptor, so it counts at least as this part of the limit."""
@@ -28,6 +37,8 @@ class ClientSpools:
 
     def __init__(self, directory: SpoolDirectory, bytes_max: int) -> None:
         self.directory = directory
+        self.headroom_bytes = 0
+        """What must stay free for deletions, or NOSPACE is raised."""
         self._bytes_max = bytes_max
         self._limit: SharedLimit[int] = SharedLimit(bytes_max, self._evict)
         self._files: dict[int, ReferenceType[SpoolFile]] = {}
@@ -79,6 +90,7 @@ class ClientSpools:
         if self._files or uncounted_bytes:
             with suppress(DiskFailed):
                 spare = usable_bytes(self.directory.disk) + self._limit.total + uncounted_bytes
+                spare = max(spare - self.headroom_bytes, min(spare, 2 * WHOLE_BYTES_MAX))  # lists precede deletions
                 self._limit.change(max(0, min(self._bytes_max, spare // 2)))
 
     def _count(self, holder: Holder, file: SpoolFile, size: int) -> None:

@@ -29,12 +29,12 @@ from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.lease import KEEP_ALIVE
 from actors.runtime.effects import Send
 from protocol.commands import ReadKind, decode_batch
-from protocol.errors import ErrorCode
+from protocol.errors import ClientError, ErrorCode
 from protocol.messages import gateway_raft, lifecycle
 from protocol.messages.gateway_applier import CallAnswered, DropCalls, ResumeCall, Ticket
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, Millis, Revision
-from storage.spool import FREE_BYTES_MIN, SPOOL_DIR, SpoolUnreadable, whole
+from storage.spool import FREE_BYTES_MIN, SPOOL_DIR, Spooled, SpoolUnreadable, whole
 
 SPOOL_BYTES_MAX = 1 << 20
 FIRST, SECOND = Holder("10.0.0.1"), Holder("10.0.0.2")
@@ -175,6 +175,15 @@ def test_spools_leave_half_of_the_disk_to_the_store_and_the_largest_holder_loses
     free[0] = FREE_BYTES_MIN
     progress(gateway, 10)
     assert readable() == [True, False, False, False, True]
+
+
+def test_spools_leave_the_headroom_for_deletions_free() -> None:
+    spools, holder = make_core().spools, Holder("reader")
+    spools.directory.disk.capacity_bytes = FREE_BYTES_MIN + (1 << 30)
+    spools.admit(holder, Spooled(spools.directory.create(), 0, 200 << 20))
+    spools.headroom_bytes = 900 << 20
+    with pytest.raises(ClientError):
+        spools.admit(holder, Spooled(spools.directory.create(), 0, 200 << 20))
 
 
 def test_unread_responses_of_a_connection_share_a_file_while_there_is_room() -> None:
