@@ -464,8 +464,7 @@ class RaftActor(ActorEffects):
     def _on_applied(self, message: raft_applier.EntriesApplied, core: Raft, now: Millis) -> None:
         core.applied_to(message.applied, now)
 
-    def _on_delayed(self, message: raft_applier.EntriesDelayed, core: Raft, now: Millis) -> None:
-        self.probes.handover.on_behind(core.member, message.behind_ms, core, now)
+    def _on_delayed(self, message: raft_applier.EntriesDelayed, core: Raft, _now: Millis) -> None:
         for member in sorted(core.configuration.members.keys() - {core.member}):
             self.send_peer(member, peer.ApplierBehind(behind_ms=message.behind_ms))
 

@@ -245,11 +245,10 @@ class PeerGate:
     def _on_full(self, _message: peer.VolumeFull, source: Source, _core: Raft, now: Millis) -> None:
         self._probes.on_volume_full(source.member, now)
 
-    def _on_behind(self, message: peer.ApplierBehind, source: Source, core: Raft, now: Millis) -> None:
+    def _on_behind(self, message: peer.ApplierBehind, source: Source, core: Raft, _now: Millis) -> None:
         """All learners count as one member, because any number of them can be catching up."""
         member = source.member if core.configuration.is_voter(source.member) else NO_MEMBER
         self._actor.scheduler.send("applier", EntriesDelayed(behind_ms=message.behind_ms, member=member))
-        self._probes.handover.on_behind(member, message.behind_ms, core, now)
 
     def _on_description(self, message: peer.ClusterDescription, source: Source, core: Raft, _now: Millis) -> None:
         self._addresses.on_described(core, source.member, message)

@@ -79,9 +79,10 @@ class PeerProbes:
         self._told: set[MemberId] = set()
         """Those to whom this process has named an entry. What others know of is from before its start."""
         self.timer = actor.timer("probes", self._on_timer)
-        self._twin, self.handover, self._backup = Twin(actor), Handover(actor), backup
+        self._twin, self._handover, self._backup = Twin(actor), Handover(actor), backup
         self.outages = Outages()
-        self._is_started = False
+        self._is_started = self._keeps_up = False
+        self._last_commit = 0
         self._own_origin_ms = 0
         """This machine's wall clock less its monotonic one."""
         self._origin_ms: int | None = None
@@ -196,11 +197,12 @@ class PeerProbes:
             self._ping(core, now)
 
     def _on_timer(self, core: Raft, now: Millis) -> None:
+        self._keeps_up, self._last_commit = core.applied >= self._last_commit, core.commit
         self._ping(core, now)
         self._after_round(core, now)
         others = self._of_voters(core)
         self._backup.on_fitness(core, others, now)
-        self.handover.after_round(core, self._fitness(core, now), others, now)
+        self._handover.after_round(core, self._fitness(core, now), others, now)
         heard_at = {member: link.replied_at for member, link in self._links.items()}
         for line in self.outages.after_round(heard_at, core.configuration, core.leader, now):
             self._actor.emit(line)
@@ -211,7 +213,7 @@ class PeerProbes:
     def _fitness(self, core: Raft, now: Millis) -> peer.Fitness:
         links = [link for member, link in self._links.items() if member in core.configuration.voters]
         hears_all = all(link.has_replied and now - link.replied_at < SAMPLES * PING_INTERVAL_MS for link in links)
-        return self._backup.fitness(now)._replace(hears_all=hears_all)
+        return self._backup.fitness(now)._replace(hears_all=hears_all, keeps_up=self._keeps_up)
 
     def _ping(self, core: Raft, now: Millis) -> None:
         """Ping the other members, and update the status of their links."""

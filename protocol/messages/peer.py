@@ -300,6 +300,8 @@ class Fitness(NamedTuple):
     """It leads, and has not been able to upload for a while."""
     misses_backup: bool = False
     """It has just noted in the bucket that its leader's files are late, so it can write there."""
+    keeps_up: bool = False
+    """At its last ping it had applied all that was committed at the one before."""
 
 
 class DurablePingReply(PingReply):

@@ -7,7 +7,6 @@ import pytest
 from actors.raft.handover import ROUNDS, Handover
 from protocol.messages.peer import Fitness
 from protocol.types import NO_MEMBER, Millis
-from protocol.versions import V0_4
 
 pytestmark = pytest.mark.sources
 WELL = Fitness(hears_all=True, url=1, recipients=1)
@@ -21,6 +20,9 @@ DEAF, FAILING, REKEYED = (
     [
         (WELL, [WELL, DEAF], []),
         (DEAF, [DEAF], []),
+        (WELL, [WELL._replace(keeps_up=True), DEAF._replace(keeps_up=True)], [{1, 3}]),
+        (DEAF, [DEAF._replace(keeps_up=True)], [{1, 3}]),
+        (WELL._replace(keeps_up=True), [WELL._replace(keeps_up=True)], []),
         (DEAF, [WELL], [{1, 3}]),
         (FAILING, [WELL, WELL], []),
         (FAILING, [WELL, WELL._replace(misses_backup=True)], [{1, 2}]),
@@ -39,12 +41,3 @@ def test_transfers(own: Fitness, others: list[Fitness], excluded: list[set[int]]
         assert second >= ROUNDS or len(excluded) > 1 or not start.called
         handover.after_round(core, own, dict(enumerate(others, 2)), Millis(1000 * second))
     assert [call.kwargs["without"] for call in start.call_args_list] == excluded
-
-
-def test_leader_that_is_behind_spares_a_voter_that_hears_fewer() -> None:
-    handover, core = Handover(Mock()), Mock(member=1, version=V0_4, configuration=Mock(voters=(1, 2, 3)))
-    core.transfer.target = NO_MEMBER
-    handover.after_round(core, WELL, {2: DEAF, 3: WELL}, Millis(0))
-    for second in range(10):
-        handover.on_behind(1, 2000, core, Millis(1000 * second))
-    core.transfer.start_to_whole.assert_called_once_with(without=[1, 2])

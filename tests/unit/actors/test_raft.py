@@ -496,20 +496,6 @@ def test_stopping_leader_takes_no_part_any_more_while_its_backup_finishes(driver
     assert [halt.failed for halt in driver.halts()] == [False]
 
 
-@pytest.mark.parametrize(("also_slow", "target"), [((N2,), N3), ((N2, N3), NO_MEMBER)])
-def test_leader_whose_store_is_behind_hands_over_to_one_that_keeps_up(
-    driver: RaftDriver, also_slow: tuple[MemberId, ...], target: MemberId
-) -> None:
-    driver.lead()
-    core = driver.actor.core
-    assert core is not None
-    for second in range(4):
-        assert core.transfer.target == NO_MEMBER
-        for member in (*also_slow, core.member):
-            driver.actor.probes.handover.on_behind(member, 2000, core, Millis(core.now + 1000 * second))
-    assert core.transfer.target == target
-
-
 @pytest.mark.sources
 def test_lag_of_the_backup_is_the_age_of_the_oldest_commit_that_it_lacks(driver: RaftDriver) -> None:
     driver.lead()
