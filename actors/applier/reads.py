@@ -31,6 +31,8 @@ LARGE_BYTES_MIN: Final = 64 * 1024
 BATCH_SLICES_MAX: Final = 4
 """A read must be tried to find out whether it is short. When the long reads of a batch and its large responses add up
 to this many slices, or after the time for which others can wait, only surely short ones are tried."""
+EQUAL_JOBS_MAX: Final = 4
+"""The long reads of one connection, and one more."""
 _PENDING: Final = int(ErrorCode.PENDING)
 _QUEUED: Final = int(ErrorCode.QUEUED)
 
@@ -51,6 +53,8 @@ class ReadQueue:
         self._spools = spools
         self._response_bytes_max = response_bytes_max
         self._errors = errors
+        self._slices = 0
+        self._favourite: Ticket | None = None
         self._jobs: dict[Ticket, _Job] = {}
         """The one whose turn is next comes first."""
         self._postponed: dict[Ticket, ReadJob] = {}
@@ -163,7 +167,7 @@ class ReadQueue:
             self._read_again(store, ticket, waiting.pop(ticket), status)
         if not self._jobs:
             return []
-        ticket = next(iter(self._jobs))
+        ticket = self._next_job()
         job = self._jobs.pop(ticket)
         timings = store.engine.timings
         holds_compaction = store.compacting and NO_COMPACTION < job.read.compaction_max < store.compacted
@@ -176,6 +180,15 @@ class ReadQueue:
         if code:
             _stop(job)
         return [answered(store, ticket, int(ErrorCode.RESPONSE_LOST) if code and job.is_command else code, response)]
+
+    def _next_job(self) -> Ticket:
+        """Jobs take turns. But many would all miss their deadlines, so a young one then gets most slices to its end."""
+        jobs, self._slices = self._jobs, self._slices + 1
+        if len(jobs) <= EQUAL_JOBS_MAX or self._slices % 3 == 0:
+            return next(iter(jobs))
+        if self._favourite is None or self._favourite not in jobs:
+            self._favourite = max(jobs, key=lambda ticket: jobs[ticket].began)
+        return self._favourite
 
     def drop(self, tickets: Sequence[Ticket]) -> None:
         """Forget calls that nobody waits for."""

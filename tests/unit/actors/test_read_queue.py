@@ -276,3 +276,15 @@ def test_resumed_read_begins_only_in_its_turn() -> None:
     reader.driver.put(b"k", b"v")
     reader.work()
     assert reader.response(ticket).count == 1
+
+
+def test_one_of_many_long_reads_ends_early(reader: Reader) -> None:
+    def steps_to_first_answer(reads: int) -> int:
+        tickets, steps = reader.read(*[ALL] * reads), 0
+        while reader.answers.keys().isdisjoint(tickets):
+            reader.step()
+            steps += 1
+        reader.work()
+        return steps
+
+    assert steps_to_first_answer(10) < 3 * steps_to_first_answer(1)
