@@ -51,6 +51,13 @@ def _kind_of(call: Call) -> Hashable:
     return holder.user, holder.address, _shape_of(call)
 
 
+def _can_be_slow(call: Call) -> bool:
+    name = call.method.name
+    if name == "Txn":
+        return call.reads >= READS_PER_UNKNOWN or len(call.body) > LARGE_BYTES
+    return name == "LeaseRevoke" or (name == "DeleteRange" and call.reads > 0)
+
+
 def _weight_us(call: Call) -> float:
     """Return the part of a full batch that a call takes, by its time, number or size."""
     return max(call.cost.us, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
@@ -160,9 +167,8 @@ class Admission:
             cost.us = max(cost.own_us, cost.us_min, self.unknown_cost_us)
             if call.credentials.holder.excess and not cost.own_us:  # a blind guess causes no first refusal
                 cost.sure_us = cost.us
-            is_large = call.reads >= READS_PER_UNKNOWN or len(call.body) > LARGE_BYTES
-            if is_large and call.method.name == "Txn" and not cost.own_us:
-                cost.us = DELAY_MS * 1000.0  # it can take seconds, so one is tried alone
+            if not cost.own_us and _can_be_slow(call):
+                cost.us = max(cost.us, DELAY_MS * self.unknown_cost_us)  # so one is tried alone
         return cost
 
     def measure(self, calls: list[Call], took_us: int, now: Millis) -> None:

@@ -361,6 +361,8 @@ class Calls:
         """As `evict`, for an open call that has not begun. One that must not be repeated gets its timeout."""
         is_refused = call.can_be_refused and self.scheduler.now < call.due
         code = ErrorCode.TOO_MANY_REQUESTS if is_refused else self._buckets[call.bucket][call]
+        if not is_refused and call.credentials.holder.has_one_queue:  # nothing else shows its overload
+            self.meter.count_overload(call.credentials.holder)
         self.close(call)
         self._expire_at(call, 0, code)
 

@@ -482,3 +482,14 @@ def test_ordered_connection_has_one_batch_on_its_way_and_the_next_one_grows() ->
         assert len(member.answers) <= 1
     assert set(client.codes) == {OK}
     assert max(client.latencies_ms[OK][-100:]) < 500
+
+
+@pytest.mark.parametrize(("range_end", "sent"), [(b"", 30), (b"z", 1)])
+def test_first_deletion_of_a_range_is_tried_alone(range_end: bytes, sent: int) -> None:
+    member, client = Member(commit_ms=100), Client("clean-up", 0, 0, call="DeleteRange")
+    client.body = rpc.DeleteRangeRequest(key=b"10", range_end=range_end).SerializeToString()
+    member.call(client, 30)
+    member.run(20)
+    assert member.applied == sent
+    member.run(500)
+    assert client.codes == {OK: 30}

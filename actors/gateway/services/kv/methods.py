@@ -61,7 +61,7 @@ def _check_delete(body: bytes, _operations_max: int) -> Route:
     request = rpc.DeleteRangeRequest.FromString(body)
     _require(validation.check_delete(request))
     if request.range_end:
-        return _DELETE._replace(lookup=Lookup(deleted_ranges=((request.key, request.range_end),)))
+        return _DELETE._replace(lookup=Lookup(deleted_ranges=((request.key, request.range_end),)), reads=1)
     return _DELETE
 
 
