@@ -171,6 +171,14 @@ class Admission:
                 cost.us = max(cost.us, DELAY_MS * self.unknown_cost_us)  # so one is tried alone
         return cost
 
+    def guess_again(self, call: Call) -> None:
+        """Let a waiting call that was to be tried alone learn from one that has been, or a fleet goes one by one."""
+        cost = call.cost
+        if cost.us > TURN_US and not cost.own_us and (guess := self._guesses.get(cost.guessed_as)):
+            us = max(cost.us_min, self.unknown_cost_us, guess[0]) if guess[1] >= call.queued_at else cost.us
+            self._backlog_us += (us - cost.us) * cost.waiting
+            cost.us = us
+
     def measure(self, calls: list[Call], took_us: int, now: Millis) -> None:
         """Divide the time of a batch among its calls as was expected.
 

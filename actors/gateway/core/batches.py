@@ -307,6 +307,7 @@ class Batcher:
         while backlog and len(chosen) < self._calls_max:
             call = backlog.peek()
             self._calls.renew(call)
+            admission.guess_again(call)
             if not call.is_open or admission.is_too_late(call, now):
                 admission.drop(call)
                 if call.is_open:

@@ -493,3 +493,12 @@ def test_first_deletion_of_a_range_is_tried_alone(range_end: bytes, sent: int) -
     assert member.applied == sent
     member.run(500)
     assert client.codes == {OK: 30}
+
+
+def test_fleet_learns_from_the_first_deletion_that_is_tried() -> None:
+    member, fleet = Member(commit_ms=100), [Client(f"10.0.0.{host}:1", 0, 0, call="DeleteRange") for host in range(200)]
+    for client in fleet:
+        client.body = rpc.DeleteRangeRequest(key=b"10", range_end=b"z").SerializeToString()
+        member.call(client)
+    member.run(1000)
+    assert all(client.codes == {OK: 1} for client in fleet)
