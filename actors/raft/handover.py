@@ -48,13 +48,13 @@ class Handover:
             fit = [at for at in missing if (others[at].url, others[at].recipients) == (own.url, own.recipients)]
         elif not own.url and 2 * len(missing) > len(core.configuration.voters):
             reason, fit = "most voters have a backup, and it has none", missing
-        elif not own.keeps_up and (own.hears_all or not any(each.hears_all for each in others.values())):
-            reason = "its applier is behind"  # leases, slow writes and the backup wait for that
-            fit = [at for at, each in others.items() if each.keeps_up and own.url in (0, each.url)]
-            fit = [at for at in fit if others[at].hears_all >= own.hears_all]
         else:
             reason = "it does not hear all voters"
             fit = [member for member, each in others.items() if each.hears_all and not own.hears_all]
+        if not fit and not own.keeps_up:
+            reason = "its applier is behind"  # leases, slow writes and the backup wait for that
+            fit = [at for at, each in others.items() if each.keeps_up and own.url in (0, each.url)]
+            fit = [at for at in fit if others[at].hears_all >= own.hears_all]
         self._rounds = self._rounds + 1 if fit and core.leading is not None else 0
         is_due = self._rounds >= ROUNDS and now >= self._rest_until and core.transfer.target == NO_MEMBER
         if is_due and core.transfer.start_to_whole(without=core.configuration.members.keys() - fit):

@@ -109,18 +109,10 @@ class Rival:
         other = timeline_text(self.report.timeline)
         return recovery.JOINING if self.is_foreign else f"`actd timeline keep {other}` here joins that one"
 
-    def supersedes(self, own: TimelineId, core: Raft) -> bool:
-        """Whether it serves at a member's address, and was forced or restored: from our timeline, or after its end.
-
-        Neither awaits a directory. A restore can be of an ancestor.
-        """
-        lineage = self.report.lineage if is_named(own) else ()
-        ids, ours = [each.id for each in lineage], core.configuration.lineage
-        if own in ids:
-            later = list(lineage[ids.index(own) + 1 :])
-        else:
-            ended_ms = core.log.unix_ms and max(core.log.unix_ms, ours[-1].unix_ms)
-            later = [each for each in lineage if each not in ours and 0 < ended_ms < each.unix_ms]
+    def supersedes(self, own: TimelineId) -> bool:
+        """Whether it serves at a member's address, forced or restored from our timeline. Neither awaits a directory."""
+        ids = [each.id for each in self.report.lineage]
+        later = self.report.lineage[ids.index(own) + 1 :] if is_named(own) and own in ids else ()
         is_new = any(each.origin in (Origin.FORCE, Origin.RESTORE) for each in later)
         return is_new and self.is_vouched and self.report.has_leader
 
@@ -571,11 +563,11 @@ class Timelines:
         self._has_had_leader |= _has_leader(core)
         has_quorum, is_about_to_leave = self.has_quorum(core, now), False
         for timeline, rival in self.rivals.items() if self.memory.withdrawn_for == NO_TIMELINE else ():
-            if _has_leader(core) and (rival.is_removed or rival.supersedes(self.own, core)):
+            if _has_leader(core) and (rival.is_removed or rival.supersedes(self.own)):
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
             goes_on = self._has_had_leader or evidence.has_gone_on or timeline in self.memory.kept
-            if rival.supersedes(self.own, core) and not (goes_on or self.memory.superseded_by):
+            if rival.supersedes(self.own) and not (goes_on or self.memory.superseded_by):
                 self._remember(self.memory._replace(superseded_by=timeline))
                 self._log_superseded()
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):

@@ -20,6 +20,7 @@ DEAF, FAILING, REKEYED = (
     [
         (WELL, [WELL, DEAF], []),
         (DEAF, [DEAF], []),
+        (FAILING, [WELL._replace(keeps_up=True)], [{1, 3}]),
         (WELL, [WELL._replace(keeps_up=True), DEAF._replace(keeps_up=True)], [{1, 3}]),
         (DEAF, [DEAF._replace(keeps_up=True)], [{1, 3}]),
         (WELL._replace(keeps_up=True), [WELL._replace(keeps_up=True)], []),
