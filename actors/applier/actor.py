@@ -270,7 +270,8 @@ class ApplierActor:
         """Gateway messages that follow an early reply whose entry is not applied yet."""
         self._event_publisher = EventPublisher(Share(scheduler))
         self._v2_waits = V2Waits(self._errors)
-        self._defragmentation = Defragmentation(disk, config.storage)
+        retry = Timer(scheduler, lambda: self._emit([] if self.store is None else self._defragment(self.store)))
+        self._defragmentation = Defragmentation(disk, config.storage, retry)
         peek = (lambda _path: None) if open_checkpoint is None else partial(self._opener.peek, open_checkpoint)
         self._checkpoints = Checkpoints(self._require_store, disk, scheduler, peek)
         self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
@@ -818,8 +819,8 @@ class ApplierActor:
         if self._is_store_lost:
             self._defragmentation.end()
             return self._handle_after_background()
-        store = self._require_store()
-        following = self._defragmentation.next_table(store.engine, stop_early=bool(self._held_for_job))
+        store, now = self._require_store(), self._scheduler.now
+        following = self._defragmentation.next_table(store.engine, now, stop_early=bool(self._held_for_job))
         if following is not None:
             return [following]
         store.defragmented()  # also after a failure: only a write shows that a damaged block was its cause

@@ -19,7 +19,7 @@ from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
-from actors.runtime.scheduler import Scheduler
+from actors.runtime.scheduler import Scheduler, Timer
 from config.cluster import StorageConfig
 from protocol.entries import INCONSISTENT_STORE, LogPosition, MemberHash
 from protocol.errors import DiskFailed, StoreDamaged
@@ -37,7 +37,7 @@ from protocol.messages.raft_applier import (
 )
 from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
 from protocol.protobuf.rpc_pb2 import AlarmType
-from protocol.types import NO_MEMBER, Index, MemberId, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import DEFRAGMENT, Engine
@@ -48,13 +48,17 @@ from storage.snapshot_dirs import DOUBTED_FILE, EXPORT_PREFIX, SCRUB_PREFIX, sna
 
 BACKGROUND_ATTEMPTS: Final = 4
 """A checkpoint is begun again if later writes are flushed before it is complete. After so many, the writes wait."""
+RETRY_PAUSES_MS: Final = (5000, 15_000, 60_000)
+"""Before an automatic defragmentation is repeated. A merge from before the compaction can have filled the volume."""
 
 
 class Defragmentation:
     """The progress of a defragmentation."""
 
-    def __init__(self, disk: Disk, config: StorageConfig) -> None:
-        self._disk = disk
+    def __init__(self, disk: Disk, config: StorageConfig, retry: Timer) -> None:
+        """`retry` asks `is_due`."""
+        self._disk, self._retry = disk, retry
+        self._failures = 0
         self._is_automatic = config.auto_disarm_nospace
         self._compacted = 0
         """The last compaction that had finished when a defragmentation began."""
@@ -73,6 +77,7 @@ class Defragmentation:
         All new files must fit beside the old ones: a checkpoint can hold those, and nothing bounds one merge.
         """
         is_wanted = self._is_automatic and store.finished > self._compacted and store.alarms.has(AlarmType.NOSPACE)
+        is_wanted |= self._failures > 0 and self._retry.due is None
         return is_wanted and not store.compacting and 3 * store.size_in_use < self._disk.free_bytes()
 
     def begin(self, store: MvccStore) -> RunInBackground:
@@ -84,13 +89,16 @@ class Defragmentation:
     def end(self) -> None:
         self._tables_left.clear()
 
-    def next_table(self, engine: Engine, *, stop_early: bool) -> RunInBackground | None:
+    def next_table(self, engine: Engine, now: Millis, *, stop_early: bool) -> RunInBackground | None:
         """Return the job for the next table; None after the last. With `stop_early`, skip the remaining tables."""
         del self._tables_left[0]
         if stop_early or self.has_failed:
             self._tables_left.clear()
         if self._tables_left:
             return self._rewrite(engine)
+        is_repeated = self._is_automatic and self.has_failed and self._failures < len(RETRY_PAUSES_MS)
+        self._retry.set(Millis(now + RETRY_PAUSES_MS[self._failures]) if is_repeated else None)
+        self._failures = self._failures + 1 if is_repeated else 0
         engine.timings.note(DEFRAGMENT, engine.timings.clock() - self._started_at)
         return None
 
