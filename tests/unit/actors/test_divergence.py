@@ -161,6 +161,9 @@ def only_voter(*learners: MemberId, moved_to: str = "", **fields: Any) -> RaftDr
     entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, own.encode())
     with mock.patch.object(driver.actor.timelines, "_random_bits", return_value=100):
         driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    assert raft_of(driver).elections.abstains == bool(learners), "one of them can have been recovered"
+    while raft_of(driver).term == 1:
+        driver.wait()
     driver.persist()
     return driver
 
