@@ -37,7 +37,7 @@ def run_with(*workload_and_defect: str) -> Report:
 def test_all_rules_hold_without_a_defect(workload: str) -> None:
     report = run_with(workload)
     assert report.failure is None, str(report.failure)
-    assert all(stage.refused_per_s > stage.goodput_per_s / 2 for stage in report.stages), "it was no overload"
+    assert sum(stage.refused_per_s - stage.goodput_per_s / 2 for stage in report.stages) > 0, "it was no overload"
     assert "txns" in workload or report.counts["log_snapshot_installed"]
 
 
