@@ -3,6 +3,7 @@
 import copy
 import random
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 from seeds import seeds
@@ -78,10 +79,10 @@ def test_member_that_answers_is_not_replaced_even_with_the_ticket() -> None:
     repair = Repair(Damaged(Damage.LOG, ""), (alive.member, alive.store), StoreId(7), alive.peer_urls, (), history)
     deliver = world.peers.receive
 
-    def receive(node: SimNode, head: bytes, body: bytes) -> None:
+    def receive(node: SimNode, head: bytes, body: bytes, *sender: Any) -> None:
         if node is alive:
             repair.receive(pack_packet(head, [body]))
-        deliver(node, head, body)
+        deliver(node, head, body, *sender)
 
     world.peers.receive = receive  # type: ignore[method-assign, assignment]
     for _ in range(8):
