@@ -9,7 +9,7 @@ only the response.
 """
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 from protocol.errors import ClientError, DiskFailed, ErrorCode
@@ -157,6 +157,15 @@ class SpoolDirectory:
             return Spooled(source, 0, source.file.size())
         except DiskFailed as error:
             raise ClientError(ErrorCode.SPOOL_FAILED) from error
+
+    def untaken_bytes(self) -> int:
+        """Return the size of the files that are being written, or are on their way to the gateway."""
+        size = 0
+        with suppress(DiskFailed):
+            for name in self.disk.list(SPOOL_DIR):
+                with suppress(DiskFailed), closing(self.disk.open(f"{SPOOL_DIR}/{name}")) as file:
+                    size += file.size()
+        return size
 
     def remove(self, path: str) -> None:
         with suppress(DiskFailed):

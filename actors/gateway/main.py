@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 import uvloop
@@ -53,7 +54,8 @@ def run_gateway(context: ProcessContext) -> int:
     links = context.open_links(sockets, zmq_context, "gateway")
     core.unix_ns = time.time_ns
     volumes = Volumes(context.disk().root, context.config.storage)
-    core.quota.spare_bytes, core.quota.free_bytes = volumes.spare_bytes, volumes.store_free_bytes
+    core.quota.spare_bytes = partial(core.spools.spare_bytes, volumes.spare_bytes)
+    core.quota.free_bytes = volumes.store_free_bytes
     gateway = GatewayLoop(core, loop, links, context.supervisor_link, lambda report: view.on_metrics(report))
     health = HealthService(serving=False)
 

@@ -3,6 +3,7 @@
 Invariant: they take at most half of the disk's spare room, also when the store grows, so readers cannot fill the disk.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -92,6 +93,14 @@ class ClientSpools:
                 spare = usable_bytes(self.directory.disk) + self._limit.total + uncounted_bytes
                 spare = max(spare - self.headroom_bytes, min(spare, 2 * WHOLE_BYTES_MAX))  # lists precede deletions
                 self._limit.change(max(0, min(self._bytes_max, spare // 2)))
+
+    def spare_bytes(self, of_volume: Callable[[int], int], headroom_bytes: int) -> int:
+        """As `Volumes.spare_bytes`. Responses give way as the disk fills, so they may borrow from the headroom."""
+        spare_bytes = of_volume(headroom_bytes)
+        if spare_bytes > headroom_bytes:
+            return spare_bytes
+        self.fit_to_disk()
+        return of_volume(max(0, headroom_bytes - self._limit.total - self.directory.untaken_bytes()))
 
     def _count(self, holder: Holder, file: SpoolFile, size: int) -> None:
         self.fit_to_disk(size)

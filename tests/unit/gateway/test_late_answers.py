@@ -1,5 +1,6 @@
 """Calls that the applier answers after their batch, and the spools of their responses."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,7 +24,7 @@ from actors.gateway.core.calls import SWEEP_MS
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.late_answers import PLACES_MAX
 from actors.gateway.core.sharing import Holder
-from actors.gateway.core.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX
+from actors.gateway.core.spools import SPILLED_BYTES_MIN, UNREAD_IN_MEMORY_BYTES_MAX, ClientSpools
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.lease import KEEP_ALIVE
@@ -34,7 +35,8 @@ from protocol.messages import gateway_raft, lifecycle
 from protocol.messages.gateway_applier import CallAnswered, DropCalls, ResumeCall, Ticket
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, Millis, Revision
-from storage.spool import FREE_BYTES_MIN, SPOOL_DIR, Spooled, SpoolUnreadable, whole
+from storage.engine.disk import PosixDisk
+from storage.spool import FREE_BYTES_MIN, SPOOL_DIR, SpoolDirectory, Spooled, SpoolUnreadable, whole
 
 SPOOL_BYTES_MAX = 1 << 20
 FIRST, SECOND = Holder("10.0.0.1"), Holder("10.0.0.2")
@@ -279,3 +281,10 @@ def test_owed_responses_refuse_only_those_who_are_owed_many(gateway: Gateway) ->
     for call_id, holder in enumerate([FIRST, Holder(FIRST.address)], 100):
         gateway.submit(call_id, method("Put"), put(), Millis(2000), None, Credentials(holder=holder))
     assert gateway.answers == [(100, ErrorCode.TOO_MANY_REQUESTS, b"")]
+
+
+def test_response_that_is_being_written_raises_no_alarm(tmp_path: Path) -> None:
+    spools = ClientSpools(SpoolDirectory(PosixDisk(tmp_path), "gateway"), 1 << 30)
+    assert spools.spare_bytes(lambda headroom_bytes: 900 - headroom_bytes, 1000) == -100
+    (tmp_path / spools.directory.new_path()).write_bytes(bytes(300))
+    assert spools.spare_bytes(lambda headroom_bytes: 900 - headroom_bytes, 1000) == 200
