@@ -14,6 +14,8 @@ class Verdict(StrEnum):
 
     STAY = "stay"
     """Go on, and report the other cluster."""
+    ABSTAIN = "abstain"
+    """Help to elect no leader, until a person has chosen. One that the others have is followed."""
     WITHDRAW = "withdraw"
     """Serve nothing and do not vote, until a person has chosen. The data stays where it is."""
     LEAVE = "leave"
@@ -46,10 +48,15 @@ class Evidence(NamedTuple):
     """This member is the only voter in its log, has just started, and its cluster has gone on with other voters."""
     is_second: bool = False
     """This member is restored and has never served. At its members' addresses, a relative serves or is restored too."""
+    is_superseded: bool = False
+    """This member returns, has had no leader since, and a forced or restored cluster serves at a member's address."""
 
 
 def decide(evidence: Evidence) -> Verdict:
     """Return what the member does about the other cluster."""
+    is_decided_below = evidence.is_chosen or evidence.is_second or evidence.is_newborn or evidence.is_removed
+    if evidence.is_superseded and not (evidence.has_gone_on or is_decided_below):
+        return Verdict.ABSTAIN
     if evidence.is_foreign:
         return Verdict.WITHDRAW if evidence.is_newborn or evidence.is_second else Verdict.STAY
     if evidence.is_chosen:

@@ -212,6 +212,28 @@ def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running:
 
 
 @pytest.mark.long
+def test_old_majority_does_not_serve_beside_a_restore_that_was_prepared_before_its_last_write(
+    running: Running, tmp_path: Path
+) -> None:
+    restored, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
+    etcdctl(restored.endpoint, "snapshot", "save", str(tmp_path / "saved.db"))
+    flags = [f"--name={restored.name}", f"--initial-advertise-peer-urls={restored.peer_url}"]
+    flags += [f"--initial-cluster={restored.name}={restored.peer_url}", f"--data-dir={tmp_path}/new"]
+    status, output = actd("restore", tmp_path / "saved.db", *flags)
+    assert status == 0, output
+    etcdctl(restored.endpoint, "put", "side", "old")
+    for member in (*majority, restored):
+        member.stop()
+    shutil.rmtree(restored.data)
+    (tmp_path / "new").rename(restored.data)
+    start(restored)
+    for member in majority:
+        member.start()
+    for member in majority:
+        member.await_line("voting_stopped")
+
+
+@pytest.mark.long
 def test_forced_timeline_is_given_up_with_the_machines_that_it_has_got(running: Running, tmp_path: Path) -> None:
     forced, *majority = running(3, *QUICK)
     forced.stop()
