@@ -115,6 +115,8 @@ class ReadKind(IntEnum):
     CHANGES = 153
     COPIED_BYTES = 154
     """The size of the pairs that a command would copy, in decimal; the body is a gateway's `Lookup` and its room."""
+    EXTENT = 155
+    """The work that the keys of an `Extent` would make, in decimal."""
     V2 = 160
     """A read of a v2 node (`protocol.v2`)."""
     PERMIT_V2_WAIT = 161

@@ -392,6 +392,7 @@ _READS: Final[dict[int, RequestCheck]] = {
     ReadKind.STATUS: _any_user,
     ReadKind.BARRIER: _anyone,
     ReadKind.SOURCE: _anyone,
+    ReadKind.EXTENT: _anyone,
     ReadKind.LEASES: _any_user,  # the read itself checks the keys of each lease
     ReadKind.ALARMS: _any_user,
     ReadKind.LEASE_KEEP_ALIVE: _keep_alive,

@@ -37,6 +37,7 @@ from storage.hash import hash_kv_response_slices, hash_response_slices
 from storage.leases import lease_record
 from storage.mvcc.apply import Result
 from storage.mvcc.changes import changes_slices
+from storage.mvcc.extent import Extent, estimate_reads
 from storage.mvcc.key_count import headroom_for
 from storage.mvcc.postponed import Slices, joined
 from storage.mvcc.range import View, page_slices, plain_key, range_slices, single_response
@@ -190,6 +191,8 @@ def begin_read(
             return 0, status_body(store, header, status)
         if kind == ReadKind.SOURCE:
             return 0, store.source.state(store.revision, store.compacted).pack()
+        if kind == ReadKind.EXTENT:
+            return 0, b"%d" % estimate_reads(store, Extent(*msgpack.unpackb(body, use_list=False)))
         if kind == ReadKind.ALARMS:
             alarms = store.alarms.listed(AlarmRequest.FromString(body).alarm)
             return 0, header + AlarmResponse(alarms=alarms).SerializeToString()

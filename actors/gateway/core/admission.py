@@ -52,15 +52,17 @@ def _kind_of(call: Call) -> Hashable:
 
 
 def _can_be_slow(call: Call) -> bool:
-    name = call.method.name
-    if name == "Txn":
-        return call.reads >= READS_PER_UNKNOWN or len(call.body) > LARGE_BYTES
-    return name == "LeaseRevoke" or (name == "DeleteRange" and call.reads > 0)
+    return call.reads >= READS_PER_UNKNOWN or (call.method.name == "Txn" and len(call.body) > LARGE_BYTES)
 
 
 def _weight_us(call: Call) -> float:
     """Return the part of a full batch that a call takes, by its time, number or size."""
     return max(call.cost.us, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
+
+
+def is_slow(cost: Cost) -> bool:
+    """Return whether the last such call was slow, or the first has so many keys that it can be."""
+    return cost.last_us > SLOW_MS * 1000 if cost.last_us else cost.us_min >= DELAY_MS * 1000
 
 
 def slack_ms(call: Call, now: Millis) -> int:

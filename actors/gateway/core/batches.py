@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from actors.gateway.core.admission import SLOW_MS, STANDING_MS, TURN_US, Admission
+from actors.gateway.core.admission import STANDING_MS, TURN_US, Admission, is_slow
 from actors.gateway.core.calls import TIMEOUT_BASE_MS, Call, Calls, Cost
 from actors.gateway.core.sharing import Holder
 from actors.runtime.effects import SendOperator
@@ -250,7 +250,7 @@ class Batcher:
                 batch = self._numbers.new_batch(calls, now)
                 # Past a full window: the others may be lost, or take seconds, and then so can this one.
                 if batch.cost_us > TURN_US and calls[0].can_be_refused:
-                    batch.is_slow = is_full or calls[0].cost.last_us > SLOW_MS * 1000
+                    batch.is_slow = is_full or is_slow(calls[0].cost)
                 self._launch(batch)
         return None
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+import msgpack
 from google.protobuf.message import DecodeError
 
 from actors.gateway.core.authorization import Authorization, Tokens
@@ -28,6 +29,7 @@ from actors.gateway.core.methods import (
     command,
     internal,
     linearizable,
+    serializable,
 )
 from actors.gateway.core.order import WriteOrder
 from actors.gateway.core.quota import Quota
@@ -61,14 +63,14 @@ from protocol.types import NO_MEMBER, MemberId, Millis, Revision, Term
 from protocol.versions import OLDEST, Version, too_new
 from storage.engine.disk import Disk
 from storage.mvcc.encoding import header_bytes
-from storage.spool import Body
+from storage.spool import Body, whole
 
 BARRIER: Final = linearizable(ReadKind.BARRIER)
 """A read of nothing: after its answer, this member has applied all that was committed before."""
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
 _HEALTH: Final = rpc.RangeRequest(key=b"health").SerializeToString()
 """The request of `etcdctl endpoint health`, after which a rollout stops the next member."""
-_SCAN_READS_MIN: Final = 16
+_EXTENT: Final = serializable(ReadKind.EXTENT)
 _RANGE: Final = int(ReadKind.RANGE)
 _AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
 
@@ -296,8 +298,6 @@ class Core:
             ClientError: the step is refused.
         """
         call.reads = route.reads
-        if route.can_scan:  # the headroom grows with the keys, by about 256 KiB for a thousand
-            call.reads = max(route.reads, _SCAN_READS_MIN, self.quota.headroom_bytes >> 18)
         if route.queue is Queue.COMMANDS:
             self._ask_log(call, route, body)
             return
@@ -338,6 +338,9 @@ class Core:
                 raise ClientError(ErrorCode.USER_EMPTY)
             self._route_after_barrier(call)
             return
+        if route.extent is not None and self.quota.headroom_bytes:  # an empty store needs no headroom
+            self.calls.run(call, self._count_first(call, route, body))
+            return
         self.open(call)
         if is_over_quota:
             self.quota.refuse_after_alarm(call)
@@ -349,6 +352,14 @@ class Core:
             if self.order.lines:
                 self.order.leave(call)
             self.writes.add(call, route.kind, body)
+
+    def _count_first(self, call: Call, route: Route, body: bytes) -> Steps:
+        """Price a command by its keys. What similar ones have taken says nothing: the next can have a million."""
+        self.ask(call, _EXTENT, msgpack.packb(route.extent))
+        self.order.keep_place(call)
+        answer = yield
+        self.ask(call, route._replace(extent=None, reads=route.reads + int(whole(answer))), body)
+        return (yield)
 
     def _version_allows(self, call: Call, kind: int, body: bytes) -> bool:
         """Return whether every member can apply a command; if that is not known yet, the call begins again later."""

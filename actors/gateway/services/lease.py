@@ -16,6 +16,7 @@ from actors.gateway.core.methods import (
     STORE,
     Method,
     RequiredAccess,
+    Route,
     StreamMethod,
     command,
     linearizable,
@@ -33,6 +34,7 @@ from protocol.messages.lifecycle import ActorStarted
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Millis
 from storage.leases import LEASE_TTL_S_MAX
+from storage.mvcc.extent import Extent
 from storage.spool import whole
 
 LEASES_PER_CONNECTION_MAX: Final = 16
@@ -45,6 +47,13 @@ _ID_MASK: Final = (1 << 63) - 1
 _KEEP_ALIVE: Final = int(ReadKind.LEASE_KEEP_ALIVE)
 
 _LEASE: Final = "etcdserverpb.Lease"
+
+
+def _check_revoke(body: bytes, _operations_max: int) -> Route:
+    extent = Extent(revoked_lease=rpc.LeaseRevokeRequest.FromString(body).ID)
+    return command(CommandKind.LEASE_REVOKE)._replace(extent=extent)
+
+
 GRANT: Final = Method(
     rpcs.LEASE_GRANT, _LEASE, "LeaseGrant", parsed(rpc.LeaseGrantRequest, None), STORE, ("/lease/grant",)
 )
@@ -52,7 +61,7 @@ REVOKE: Final = Method(
     rpcs.LEASE_REVOKE,
     _LEASE,
     "LeaseRevoke",
-    parsed(rpc.LeaseRevokeRequest, command(CommandKind.LEASE_REVOKE)),
+    _check_revoke,
     STORE,
     ("/lease/revoke", "/kv/lease/revoke"),
 )

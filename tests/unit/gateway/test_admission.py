@@ -1,10 +1,12 @@
 """Admission control, against an applier that takes as long for a request as its key says."""
 
+import itertools
 from collections import Counter, defaultdict, deque
 
 import psutil
 import pytest
 from core_parts import applied, get, lead, make_core, method, put, served, tell, turn
+from google.protobuf.message import Message
 
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
 from actors.gateway.core.credentials import Credentials
@@ -17,7 +19,7 @@ from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.lease import KEEP_ALIVE, TIME_TO_LIVE
 from actors.gateway.services.lock import LOCK, UNLOCK
 from actors.gateway.services.watch.service import WATCH
-from protocol.commands import decode_batch
+from protocol.commands import CommandKind, ReadKind, decode_batch
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.protobuf import lock_pb2 as lock
@@ -81,7 +83,10 @@ class Member:
         gateway.check_invariants()
 
     def _apply(self, batch: ProposeBatch) -> None:
-        costs_us = [int(rpc.PutRequest.FromString(body).key) for _, body in decode_batch(batch.data).commands]
+        commands = decode_batch(batch.data).commands
+        costs_us = [
+            10 if kind == CommandKind.TXN else int(rpc.PutRequest.FromString(body).key) for kind, body in commands
+        ]
         number, count, arrives = batch.batch_number, len(costs_us), self.now + self.commit_ms
         answer = applied(number, *[0] * count) if type(batch) is ProposeBatch else served(number, *[(0, b"")] * count)
         times = {"took_us": sum(costs_us), "waited_ms": int(max(0, self.busy_until - arrives))}
@@ -396,20 +401,15 @@ def test_call_whose_turn_before_the_batcher_comes_after_half_of_its_time_is_refu
     assert gateway.answers == [(1, REFUSED, b"")]
 
 
-@pytest.mark.parametrize(
-    ("compares", "keys", "window"),
-    [([{"range_end": b"b"}], 0, 50), ([{"range_end": b"b"}], 10**6, 5), ([{"target": "VALUE"}] * 7, 0, 200)],
-)
-def test_cheap_txns_that_can_read_much_do_not_widen_the_window(compares: list[dict], keys: int, window: int) -> None:
+def test_cheap_txns_that_can_read_much_do_not_widen_the_window() -> None:
     gateway = Member().gateway
-    gateway.quota.headroom_bytes = headroom_for(keys, 0)
     operation = rpc.RequestOp(request_put=rpc.PutRequest(key=b"k"))
-    body = rpc.TxnRequest(compare=[{"key": b"a"} | each for each in compares], success=[operation]).SerializeToString()
+    body = rpc.TxnRequest(compare=[{"key": b"a", "target": "VALUE"}] * 7, success=[operation]).SerializeToString()
     for call_id in range(900):
         gateway.submit(call_id, method("Txn"), body, Millis(0), None)
     for _ in range(3):
         counts = {batch.batch_number: len(decode_batch(batch.data).commands) for batch in turn(gateway)}
-        assert 0 < sum(counts.values()) <= window * 1.2
+        assert 0 < sum(counts.values()) <= 240
         for number, count in counts.items():
             tell(gateway, "applier", applied(number, *[0] * count))
 
@@ -484,21 +484,46 @@ def test_ordered_connection_has_one_batch_on_its_way_and_the_next_one_grows() ->
     assert max(client.latencies_ms[OK][-100:]) < 500
 
 
-@pytest.mark.parametrize(("range_end", "sent"), [(b"", 30), (b"z", 1)])
-def test_first_deletion_of_a_range_is_tried_alone(range_end: bytes, sent: int) -> None:
-    member, client = Member(commit_ms=100), Client("clean-up", 0, 0, call="DeleteRange")
-    client.body = rpc.DeleteRangeRequest(key=b"10", range_end=range_end).SerializeToString()
-    member.call(client, 30)
-    member.run(20)
-    assert member.applied == sent
-    member.run(500)
-    assert client.codes == {OK: 30}
+RANGE = {"key": b"a", "range_end": b"b"}
 
 
-def test_fleet_learns_from_the_first_deletion_that_is_tried() -> None:
-    member, fleet = Member(commit_ms=100), [Client(f"10.0.0.{host}:1", 0, 0, call="DeleteRange") for host in range(200)]
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("DeleteRange", rpc.DeleteRangeRequest(**RANGE)),
+        ("LeaseRevoke", rpc.LeaseRevokeRequest(ID=7)),
+        ("Txn", rpc.TxnRequest(failure=[{"request_txn": {"success": [{"request_delete_range": RANGE}]}}])),
+        ("Txn", rpc.TxnRequest(compare=[RANGE], success=[{"request_put": {"key": b"k"}}])),
+    ],
+)
+def test_commands_over_many_keys_enter_the_log_one_by_one_also_after_cheap_ones(name: str, message: Message) -> None:
+    member = Member()
+    member.gateway.quota.headroom_bytes = headroom_for(10**6, 0)
+    gateway, ids = member.gateway, itertools.count()
+    for reads, sent in (b"0", 30), (b"2000", 1):
+        for _ in range(30):
+            gateway.submit(
+                next(ids),
+                method(name, "Lease" if "Lease" in name else "KV"),
+                message.SerializeToString(),
+                Millis(0),
+                None,
+            )
+        for batch in turn(gateway):
+            questions = decode_batch(batch.data).commands
+            assert {each.kind for each in questions} == {ReadKind.EXTENT}
+            tell(gateway, "applier", served(batch.batch_number, *[(0, reads)] * len(questions)))
+        sizes = {batch.batch_number: len(decode_batch(batch.data).commands) for batch in turn(gateway)}
+        assert sum(sizes.values()) == sent
+        for number, size in sizes.items():
+            tell(gateway, "applier", applied(number, *[0] * size))
+
+
+def test_fleet_learns_from_the_first_txn_that_is_tried_alone() -> None:
+    member, fleet = Member(commit_ms=100), [Client(f"10.0.0.{host}:1", 0, 0, call="Txn") for host in range(100)]
+    operations = [{"request_range": RANGE}] * 32 + [{"request_put": {"key": b"k"}}]
     for client in fleet:
-        client.body = rpc.DeleteRangeRequest(key=b"10", range_end=b"z").SerializeToString()
+        client.body = rpc.TxnRequest(success=operations).SerializeToString()
         member.call(client)
     member.run(1000)
     assert all(client.codes == {OK: 1} for client in fleet)

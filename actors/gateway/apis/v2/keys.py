@@ -36,6 +36,7 @@ from protocol.commands import CommandKind, ReadKind
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.types import KEY_LIMIT_BYTES_MIN, ClusterId
 from protocol.v2 import V2_REMOVALS, V2Command, V2Error, V2ErrorCode, V2Read, encode_v2_command, encode_v2_read
+from storage.mvcc.extent import Extent
 from storage.spool import Body, part_of
 from storage.v2.apply import V2Response, unpack_v2_response
 from storage.v2.json import error_json, without_nodes
@@ -44,7 +45,8 @@ _ACTION_BYTES: Final = 64
 """A response names its action within this many bytes."""
 _WRITE_ROUTE: Final = command(CommandKind.V2, grows_store=True)
 _WRITE: Final = internal("v2.Write", _WRITE_ROUTE)
-_DELETE: Final = internal("v2.Delete", command(CommandKind.V2))
+_DELETE_ROUTE: Final = command(CommandKind.V2)
+_DELETE: Final = internal("v2.Delete", _DELETE_ROUTE)
 _READ: Final = internal("v2.Read", linearizable(ReadKind.V2))
 _READ_LOCAL: Final = internal("v2.Read", serializable(ReadKind.V2))
 
@@ -61,7 +63,8 @@ def store_call(request: V2Request) -> tuple[Method, bytes]:
         path = content.path
         above_bytes = (path.count(b"/") - 1) * len(path)  # also a removal keeps the directories above it
         if content.action in V2_REMOVALS and above_bytes <= KEY_LIMIT_BYTES_MIN:
-            return _DELETE, encode_v2_command(content)
+            below = _DELETE_ROUTE._replace(extent=Extent(((path + b"/", path + b"0"),)))
+            return internal(_DELETE.name, below) if content.recursive else _DELETE, encode_v2_command(content)
         route = with_key(_WRITE_ROUTE, path, is_copied=content.refresh, repeated_bytes=above_bytes)
         return _WRITE if route.lookup is None else internal(_WRITE.name, route), encode_v2_command(content)
     return _READ if request.linearizable else _READ_LOCAL, encode_v2_read(content)

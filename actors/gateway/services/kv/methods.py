@@ -21,6 +21,7 @@ from protocol.commands import CommandKind, ReadKind, plain_put
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import COUNT_MAX
+from storage.mvcc.extent import Extent
 from storage.mvcc.guarded_put import guarded_put
 from storage.mvcc.txn import is_serializable
 
@@ -61,7 +62,8 @@ def _check_delete(body: bytes, _operations_max: int) -> Route:
     request = rpc.DeleteRangeRequest.FromString(body)
     _require(validation.check_delete(request))
     if request.range_end:
-        return _DELETE._replace(lookup=Lookup(deleted_ranges=((request.key, request.range_end),)), reads=1)
+        ranges = ((request.key, request.range_end),)
+        return _DELETE._replace(lookup=Lookup(deleted_ranges=ranges), extent=Extent(ranges))
     return _DELETE
 
 
@@ -73,9 +75,9 @@ def check_txn_in_steps(body: bytes, operations_max: int, total_max: int = COUNT_
     if result.read_only:
         return (serializable if is_serializable(request) else linearizable)(ReadKind.TXN)
     route = command(CommandKind.TXN, grows_store=result.has_put)
-    if result.lookup is None and not result.can_scan and result.reads < 2:
+    if result.lookup is None and result.extent is None and result.reads < 2:
         return route
-    return route._replace(lookup=result.lookup, can_scan=result.can_scan, reads=result.reads)
+    return route._replace(lookup=result.lookup, extent=result.extent, reads=result.reads)
 
 
 def _check_txn(body: bytes, operations_max: int) -> Route | None:

@@ -20,6 +20,7 @@ from actors.gateway.core.methods import Lookup
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import KEY_LIMIT_BYTES_MIN
+from storage.mvcc.extent import Extent
 
 KeyRange = tuple[bytes, bytes]
 """First key and end, in the API's form: an empty end means the first key alone."""
@@ -140,8 +141,7 @@ class TxnCheckResult(NamedTuple):
     has_put: bool = False
     """A branch has a put, so the quota applies."""
     lookup: Lookup | None = None
-    can_scan: bool = False
-    """It compares a range."""
+    extent: Extent | None = None
     reads: int = 0
     """Its ranges, and its compares of values."""
     operations: int = 0
@@ -164,9 +164,10 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
     lookup = None
     if check.copied_keys or check.long_keys or check.deleted_ranges:
         lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys), tuple(check.deleted_ranges))
-    return TxnCheckResult(
-        ErrorCode.OK, not check.writes, check.has_put, lookup, check.can_scan, check.reads, check.total
-    )
+    extent = None
+    if check.deleted_ranges or check.compared_ranges:
+        extent = Extent(tuple(check.deleted_ranges), tuple(check.compared_ranges))
+    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, lookup, extent, check.reads, check.total)
 
 
 class _TxnCheck:
@@ -174,7 +175,7 @@ class _TxnCheck:
 
     __slots__ = (
         "_until_pause",
-        "can_scan",
+        "compared_ranges",
         "copied_keys",
         "deleted_ranges",
         "has_put",
@@ -190,7 +191,7 @@ class _TxnCheck:
         """Each once, because only one branch can put it."""
         self.long_keys: list[bytes] = []
         self.deleted_ranges: dict[KeyRange, None] = {}
-        self.can_scan = False
+        self.compared_ranges: list[KeyRange] = []
         self.reads = self.total = 0
         self.has_put = False
         self.writes = False
@@ -209,7 +210,8 @@ class _TxnCheck:
         for compare in compares:
             if not compare.key:
                 raise ClientError(ErrorCode.EMPTY_KEY)
-            self.can_scan |= bool(compare.range_end)
+            if compare.range_end:
+                self.compared_ranges.append((compare.key, compare.range_end))
             self.reads += compare.target == rpc.Compare.VALUE
         self._until_pause -= 1 + len(compares)
         if self._until_pause <= 0:
