@@ -141,6 +141,8 @@ class Batcher:
         """The calls in `inflight`."""
         self.unanswered_bytes = 0
         self.paused_until = Millis(0)
+        self.is_held: Callable[[], bool] = lambda: False
+        """Whether the last batch waits for an earlier one. Only small holders pass then, as at a full window."""
         self._calls = calls
         self._numbers = numbers
         self._send = send
@@ -233,6 +235,9 @@ class Batcher:
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX and self._is_ready():
             if self._is_for_log and self._must_await_slow():
                 return Millis(now + BATCH_STALL_MS)
+            if self.is_held():
+                self._send_sparse(now)
+                return None
             is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes > self._bytes_max
             can_grow = not self._backlog and self._queue_us < TURN_US
             stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
@@ -241,7 +246,6 @@ class Batcher:
                 is_full or (can_grow and (is_delaying or len(self.inflight) >= self._inflight_max))
             ):
                 if is_full:
-                    self._hold_arrived()
                     self._send_sparse(now)
                 return stalls_at
             calls = self._take(now)
@@ -249,7 +253,7 @@ class Batcher:
                 self._progress_at, is_delaying = now, False
                 batch = self._numbers.new_batch(calls, now)
                 # Past a full window: the others may be lost, or take seconds, and then so can this one.
-                if batch.cost_us > TURN_US and calls[0].can_be_refused:
+                if batch.cost_us > TURN_US and (calls[0].can_be_refused or calls[0].credentials.holder.has_one_queue):
                     batch.is_slow = is_full or is_slow(calls[0].cost)
                 self._launch(batch)
         return None
@@ -258,18 +262,22 @@ class Batcher:
         for batch in self.inflight.values():
             if not self._numbers.would_outdate(batch):
                 break
-            if batch.is_slow and not batch.is_abandoned:
+            if (batch.is_slow or batch.ordered) and not batch.is_abandoned:
                 return True
         return False
 
     def _send_sparse(self, now: Millis) -> None:
         """Such batches together have the work of a full one. Each counts as a tenth at least, for its messages."""
+        self._hold_arrived()
         if not self.admission.arrivals or self.unanswered_bytes > self._bytes_max:
             return
-        room_us, has_slow = TURN_US, False
+        is_held = self.is_held()
+        room_us, has_slow = TURN_US, is_held
         for batch in self.inflight.values():
             room_us -= batch.sparse_us
             has_slow |= batch.is_slow
+            for holder in batch.ordered if is_held else ():
+                self.admission.arrivals.pop(holder, None)
         room_us = min(room_us, TURN_US * self._calls_max / COMMANDS_PER_BATCH_MAX)
         if calls := self.admission.take_sparse(room_us, now, passes_slow=has_slow):
             batch = self._numbers.new_batch(calls, now)

@@ -41,11 +41,12 @@ class Writes:
             calls,
             numbers,
             self._propose,
-            is_ready=lambda: has_leader() and not self._keeps_waiting(),
+            is_ready=has_leader,
             inflight_max=8,
             as_user=int(CommandKind.AS_USER),
             is_for_log=True,
         )
+        self.batcher.is_held = self._keeps_waiting
         self._scheduler = calls.scheduler
         self._numbers = numbers
         self._watermark = watermark
@@ -78,14 +79,17 @@ class Writes:
             if call.credentials.holder.has_one_queue:
                 batch.ordered.add(call.credentials.holder)
         if batch.ordered and self._can_overtake(batch):
+            assert self._unsent is None, "only connections without a batch on its way pass one that waits"
             self._unsent = batch
             self._unsent_hook.plan()
         else:
             self._send(batch, self._early.offer(batch, is_alone=len(self.batcher.inflight) == 1))
 
     def _can_overtake(self, batch: Batch) -> bool:
-        for each in () if self._is_alone() else self.batcher.inflight.values():
-            if each is not batch and not each.ordered.isdisjoint(batch.ordered) and not each.is_abandoned:
+        is_alone = self._is_alone()
+        for each in self.batcher.inflight.values():
+            can_be_late = each is not batch and (each.is_slow or not is_alone)
+            if can_be_late and not each.ordered.isdisjoint(batch.ordered) and not each.is_abandoned:
                 return True
         return False
 
@@ -137,7 +141,11 @@ class Writes:
         batch = self.batcher.inflight.get(message.batch_number)
         if batch is None:
             return
-        if message.code == ErrorCode.TOO_MANY_REQUESTS and not batch.is_in_doubt:
+        if (
+            message.code == ErrorCode.TOO_MANY_REQUESTS
+            and not batch.is_in_doubt
+            and not (batch.is_slow and batch.ordered)
+        ):
             self.batcher.fail(batch.number, message.code)
         else:
             self._to_repeat.add(batch.number)

@@ -21,7 +21,7 @@ from actors.gateway.services.lock import LOCK, UNLOCK
 from actors.gateway.services.watch.service import WATCH
 from protocol.commands import CommandKind, ReadKind, decode_batch
 from protocol.errors import ErrorCode
-from protocol.messages.gateway_raft import ProposeBatch
+from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Millis
@@ -527,3 +527,24 @@ def test_fleet_learns_from_the_first_txn_that_is_tried_alone() -> None:
         member.call(client)
     member.run(1000)
     assert all(client.codes == {OK: 1} for client in fleet)
+
+
+def test_modest_client_passes_a_batch_that_waits_for_its_connection() -> None:
+    member, pipeline, modest = Member(commit_ms=150), Client("pipeline", 200, 10), Client("modest", 7, 10)
+    pipeline.holder.has_one_queue = True
+    member.run(5000, pipeline, modest)
+    assert set(pipeline.codes) == set(modest.codes) == {OK}
+    assert sorted(modest.latencies_ms[OK])[-5] < 200
+
+
+def test_slow_write_of_an_ordered_connection_waits_at_the_leader_and_is_not_refused_there() -> None:
+    member, client = Member(), Client("pipeline", 0, 500_000)
+    client.holder.has_one_queue = True
+    member.call(client)
+    member.run(1000)
+    member.call(client, 2)
+    (batch,) = turn(member.gateway, member.now)
+    assert batch.wait_ms
+    tell(member.gateway, "raft", ProposalRefused(batch_number=batch.batch_number, code=REFUSED), member.now)
+    member.run(2000)
+    assert client.codes == {OK: 3}
