@@ -49,6 +49,8 @@ class Handover:
         elif not own.url and 2 * len(missing) > len(core.configuration.voters):
             reason, fit = "most voters have a backup, and it has none", missing
         else:
+            fit = []
+        if not fit:
             reason = "it does not hear all voters"
             fit = [member for member, each in others.items() if each.hears_all and not own.hears_all]
         if not fit and not own.keeps_up:

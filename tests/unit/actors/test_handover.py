@@ -26,6 +26,7 @@ DEAF, FAILING, REKEYED = (
         (WELL._replace(keeps_up=True), [WELL._replace(keeps_up=True)], []),
         (DEAF, [WELL], [{1, 3}]),
         (FAILING, [WELL, WELL], []),
+        (FAILING._replace(hears_all=False), [WELL], [{1, 3}]),
         (FAILING, [WELL, WELL._replace(misses_backup=True)], [{1, 2}]),
         (WELL, [WELL, REKEYED], []),
         (WELL, [WELL._replace(recipients=0)] * 2, []),
