@@ -13,7 +13,6 @@ Invariant: the state is bounded, whatever strangers send.
 
 import hashlib
 from collections.abc import Callable
-from itertools import takewhile
 from typing import Final
 
 from actors.raft.echo import Echo
@@ -110,18 +109,15 @@ class Rival:
         other = timeline_text(self.report.timeline)
         return recovery.JOINING if self.is_foreign else f"`actd timeline keep {other}` here joins that one"
 
-    def successor(self, ours: Lineage) -> Timeline | None:
-        """Return the force or restore since which it serves at a member's address. Neither awaits a directory.
+    def successor(self, own: TimelineId) -> Timeline | None:
+        """Return the force or restore from our timeline since which it serves at a member's address.
 
-        One that does not descend from our timeline can be an attempt that was given up, so it must have been used.
+        Neither awaits a directory. Without descent nothing shows which of two timelines is the later one.
         """
-        if not (self.is_vouched and self.report.has_leader and ours[-1].is_named):
-            return None
-        ids, theirs, writes = [each.id for each in ours], self.report.lineage, self.their_writes
-        is_used = writes is not None and (writes.number > 0 or not writes.is_exact)
-        later = list(takewhile(lambda each: each.id not in ids, reversed(theirs)))
-        new = [each for each in later if each.origin in (Origin.FORCE, Origin.RESTORE, Origin.TAKEOVER)]
-        return new[-1] if new and (is_used or ids[-1] in [each.id for each in theirs]) else None
+        ids = [each.id for each in self.report.lineage]
+        later = self.report.lineage[ids.index(own) + 1 :] if is_named(own) and own in ids else ()
+        new = [each for each in later if each.origin in (Origin.FORCE, Origin.RESTORE)]
+        return new[0] if new and self.is_vouched and self.report.has_leader else None
 
     def compare_logs(self, core: Raft, *, is_told: bool) -> None:
         """Count all our writes while the report puts the common past in doubt. `is_told`: it says so itself."""
@@ -419,7 +415,7 @@ class Timelines:
             self._halt_if_lost(core, report)
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         if is_foreign := self._is_foreign(core, report):
-            if not (self._is_called(report) or (is_vouched and _may_be_relative(core, report))):
+            if not (self._is_called(report) or (is_vouched and _is_relative(core, report))):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             self._ask_about(core, report, now)
@@ -449,7 +445,7 @@ class Timelines:
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
         # A restore gives its member a new directory, which the members of its parent cannot know.
-        is_relative = (comparison.parting is not None or _may_be_relative(core, report)) and self._is_called(report)
+        is_relative = (comparison.parting is not None or _is_relative(core, report)) and self._is_called(report)
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
@@ -544,14 +540,15 @@ class Timelines:
         report, parting, memory = rival.report, rival.comparison.parting, self.memory
         is_younger, claims_us = self._is_younger(core, report, now), self._claims_us(core, report)
         rival.writes.advance(core.log)
-        successor, began = rival.successor(self._reported(core)[1]), parting
-        if successor is not None and not rival.is_removed:
-            began = successor if successor.origin == Origin.FORCE else None  # a restore can wait days for its start
-        # That is a time of the other clock, which can be ahead of ours, or have been set back since.
+        # The parting has a time of the other clock, which can be ahead of ours, or have been set back since.
         ahead_ms = max(0, report.unix_ms - self._unix_ms(core))
-        has_written_since = began is not None and (
-            rival.writes.last_unix_ms > began.unix_ms - ahead_ms or began.unix_ms > report.unix_ms + OLDER_BY_MS
+        has_written_since = parting is not None and (
+            rival.writes.last_unix_ms > parting.unix_ms - ahead_ms or parting.unix_ms > report.unix_ms + OLDER_BY_MS
         )
+        successor = rival.successor(self.own)
+        if successor is not None and parting is None:  # under another cluster id; each age is by one clock
+            age_ms = report.unix_ms - successor.unix_ms + now - rival.heard_at
+            has_written_since = self._unix_ms(core) - rival.writes.last_unix_ms < age_ms
         has_quorum = self.has_quorum(core, now)
         is_unrelated = parting is None or not (is_named(self.own) or has_quorum)  # a founding that has got stuck
         return Evidence(
@@ -574,7 +571,7 @@ class Timelines:
         self._has_had_leader |= _has_leader(core)
         has_quorum, is_about_to_leave = self.has_quorum(core, now), False
         for timeline, rival in self.rivals.items() if self.memory.withdrawn_for == NO_TIMELINE else ():
-            if _has_leader(core) and (rival.is_removed or (rival.is_vouched and rival.report.has_leader)):
+            if _has_leader(core) and (rival.is_removed or rival.successor(self.own) is not None):
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
@@ -718,14 +715,6 @@ def _is_relative(core: Raft, report: peer.TimelineReport) -> bool:
     """Whether the two have a timeline in common, under any cluster id."""
     ours = [each.id for each in core.configuration.lineage if each.is_named]
     return any(each.id in ours for each in report.lineage)
-
-
-def _may_be_relative(core: Raft, report: peer.TimelineReport) -> bool:
-    """A restore by `etcdutl` keeps no lineage, and is taken over. Then the name and address of a member must do."""
-    ours = core.configuration
-    is_namesake = any((each.name, each.peer_urls) == (report.name, report.peer_urls) for each in ours.members.values())
-    roots = [*(report.lineage[:1] if is_namesake else ()), *(ours.lineage[:1] if report.called[0] else ())]
-    return _is_relative(core, report) or any(each.origin == Origin.TAKEOVER for each in roots)
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:

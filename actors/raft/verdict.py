@@ -49,7 +49,7 @@ class Evidence(NamedTuple):
     is_second: bool = False
     """This member is restored and has never served. At its members' addresses, a relative serves or is restored too."""
     is_superseded: bool = False
-    """This member returns, has had no leader since, and a forced or restored cluster serves at a member's address."""
+    """This member returns, has had no leader since, and a force or restore of it serves at a member's address."""
 
 
 def decide(evidence: Evidence) -> Verdict:

@@ -212,16 +212,16 @@ def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running:
 
 
 @pytest.mark.long
-def test_old_majority_does_not_serve_beside_a_restore_that_was_prepared_before_its_last_write(
+def test_old_majority_does_not_serve_beside_its_restore_under_another_cluster_id(
     running: Running, tmp_path: Path
 ) -> None:
     restored, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
+    etcdctl(restored.endpoint, "put", "side", "old")
     etcdctl(restored.endpoint, "snapshot", "save", str(tmp_path / "saved.db"))
     flags = [f"--name={restored.name}", f"--initial-advertise-peer-urls={restored.peer_url}"]
     flags += [f"--initial-cluster={restored.name}={restored.peer_url}", f"--data-dir={tmp_path}/new"]
     status, output = actd("restore", tmp_path / "saved.db", *flags)
     assert status == 0, output
-    etcdctl(restored.endpoint, "put", "side", "old")
     for member in (*majority, restored):
         member.stop()
     shutil.rmtree(restored.data)
