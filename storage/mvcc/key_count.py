@@ -156,6 +156,12 @@ class KeyCount:
             return head + whole + self._counts[last - 1]
         return head + whole + _walk(reader, self._boundaries[last - 1], end)
 
+    def at_least(self, start: bytes, end: bytes | None) -> int:
+        """As `count`, but without a scan, and so without the first and the last block."""
+        first = bisect_right(self._boundaries, start)
+        last = (len(self._boundaries) if end is None else bisect_left(self._boundaries, end)) - 1
+        return self._keys_in(first, last) if first < last else 0
+
     def ranges_with_keys(self, start: bytes, end: bytes | None) -> list[tuple[bytes, bytes | None]]:
         """Return the parts of `[start, end)` that have live keys.
 

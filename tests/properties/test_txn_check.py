@@ -121,9 +121,7 @@ def plain_verdict(txn: rpc.TxnRequest) -> TxnCheckResult:
 
 @given(txns(3))
 def test_check_equals_the_reference_implementation(txn: rpc.TxnRequest) -> None:
-    assert check_txn(txn, OPERATIONS_MAX)._replace(lookup=None, extent=None, reads=0, operations=0) == plain_verdict(
-        txn
-    )
+    assert check_txn(txn, OPERATIONS_MAX)._replace(lookup=None, reads=0, operations=0) == plain_verdict(txn)
 
 
 # --- work ----------------------------------------------------------------------------------------------

@@ -52,7 +52,9 @@ def _kind_of(call: Call) -> Hashable:
 
 
 def _can_be_slow(call: Call) -> bool:
-    return call.reads >= READS_PER_UNKNOWN or (call.method.name == "Txn" and len(call.body) > LARGE_BYTES)
+    if call.method.name == "Txn":
+        return call.reads >= READS_PER_UNKNOWN or len(call.body) > LARGE_BYTES
+    return call.reads > 0
 
 
 def _weight_us(call: Call) -> float:

@@ -116,7 +116,7 @@ class Call:
         self.route: Route | None = None
         """The result of its check. One barrier can let a thousand calls begin again in the same turn."""
         self.reads = 0
-        """As in the `Route` of its current step."""
+        """As in its `Route`, where a scan counts by the size of the store."""
         self.queued_at = now
         """When it has entered its queue, or has got its place among the long reads."""
         self.steps: Steps | None = None

@@ -70,8 +70,10 @@ class Route(NamedTuple):
     """Whether the gateway refuses it without a user, before the log."""
     is_long: bool = False
     """Whether it reads the whole store, so that the usual timeout does not apply."""
+    can_scan: bool = False
+    """Whether a command can read any number of rows in one piece."""
     extent: Extent | None = None
-    """The keys of a command that can be any number. The store counts them first, and they are added to `reads`."""
+    """What a command deletes without a condition. The store counts that first, and it is added to `reads`."""
     reads: int = 0
     """The stored values that a command can read, if they are several."""
     lookup: Lookup | None = None

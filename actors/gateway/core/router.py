@@ -70,6 +70,7 @@ BARRIER: Final = linearizable(ReadKind.BARRIER)
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
 _HEALTH: Final = rpc.RangeRequest(key=b"health").SerializeToString()
 """The request of `etcdctl endpoint health`, after which a rollout stops the next member."""
+_SCAN_READS_MIN: Final = 16
 _EXTENT: Final = serializable(ReadKind.EXTENT)
 _RANGE: Final = int(ReadKind.RANGE)
 _AS_NODE_KIND: Final = int(CommandKind.AS_NODE)
@@ -298,6 +299,8 @@ class Core:
             ClientError: the step is refused.
         """
         call.reads = route.reads
+        if route.can_scan:  # the headroom grows with the keys, by about 256 KiB for a thousand
+            call.reads = max(route.reads, _SCAN_READS_MIN, self.quota.headroom_bytes >> 18)
         if route.queue is Queue.COMMANDS:
             self._ask_log(call, route, body)
             return

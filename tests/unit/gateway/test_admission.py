@@ -401,15 +401,20 @@ def test_call_whose_turn_before_the_batcher_comes_after_half_of_its_time_is_refu
     assert gateway.answers == [(1, REFUSED, b"")]
 
 
-def test_cheap_txns_that_can_read_much_do_not_widen_the_window() -> None:
+@pytest.mark.parametrize(
+    ("compares", "keys", "window"),
+    [([{"range_end": b"b"}], 0, 50), ([{"range_end": b"b"}], 10**6, 5), ([{"target": "VALUE"}] * 7, 0, 200)],
+)
+def test_cheap_txns_that_can_read_much_do_not_widen_the_window(compares: list[dict], keys: int, window: int) -> None:
     gateway = Member().gateway
+    gateway.quota.headroom_bytes = headroom_for(keys, 0)
     operation = rpc.RequestOp(request_put=rpc.PutRequest(key=b"k"))
-    body = rpc.TxnRequest(compare=[{"key": b"a", "target": "VALUE"}] * 7, success=[operation]).SerializeToString()
+    body = rpc.TxnRequest(compare=[{"key": b"a"} | each for each in compares], success=[operation]).SerializeToString()
     for call_id in range(900):
         gateway.submit(call_id, method("Txn"), body, Millis(0), None)
     for _ in range(3):
         counts = {batch.batch_number: len(decode_batch(batch.data).commands) for batch in turn(gateway)}
-        assert 0 < sum(counts.values()) <= 240
+        assert 0 < sum(counts.values()) <= window * 1.2
         for number, count in counts.items():
             tell(gateway, "applier", applied(number, *[0] * count))
 
@@ -484,6 +489,17 @@ def test_ordered_connection_has_one_batch_on_its_way_and_the_next_one_grows() ->
     assert max(client.latencies_ms[OK][-100:]) < 500
 
 
+@pytest.mark.parametrize(("range_end", "sent"), [(b"", 30), (b"z", 1)])
+def test_first_deletion_of_a_range_is_tried_alone(range_end: bytes, sent: int) -> None:
+    member, client = Member(commit_ms=100), Client("clean-up", 0, 0, call="DeleteRange")
+    client.body = rpc.DeleteRangeRequest(key=b"10", range_end=range_end).SerializeToString()
+    member.call(client, 30)
+    member.run(20)
+    assert member.applied == sent
+    member.run(500)
+    assert client.codes == {OK: 30}
+
+
 RANGE = {"key": b"a", "range_end": b"b"}
 
 
@@ -492,16 +508,15 @@ RANGE = {"key": b"a", "range_end": b"b"}
     [
         ("DeleteRange", rpc.DeleteRangeRequest(**RANGE)),
         ("LeaseRevoke", rpc.LeaseRevokeRequest(ID=7)),
-        ("Txn", rpc.TxnRequest(failure=[{"request_txn": {"success": [{"request_delete_range": RANGE}]}}])),
-        ("Txn", rpc.TxnRequest(compare=[RANGE], success=[{"request_put": {"key": b"k"}}])),
+        ("Txn", rpc.TxnRequest(success=[{"request_delete_range": RANGE}])),
     ],
 )
 def test_commands_over_many_keys_enter_the_log_one_by_one_also_after_cheap_ones(name: str, message: Message) -> None:
     member = Member()
     member.gateway.quota.headroom_bytes = headroom_for(10**6, 0)
     gateway, ids = member.gateway, itertools.count()
-    for reads, sent in (b"0", 30), (b"2000", 1):
-        for _ in range(30):
+    for reads, calls, sent in (b"0", 1, 1), (b"0", 30, 30), (b"2000", 30, 1):
+        for _ in range(calls):
             gateway.submit(
                 next(ids),
                 method(name, "Lease" if "Lease" in name else "KV"),
@@ -548,3 +563,10 @@ def test_slow_write_of_an_ordered_connection_waits_at_the_leader_and_is_not_refu
     tell(member.gateway, "raft", ProposalRefused(batch_number=batch.batch_number, code=REFUSED), member.now)
     member.run(2000)
     assert client.codes == {OK: 3}
+
+
+def test_deletion_under_a_condition_is_not_priced_by_its_keys() -> None:
+    txn = rpc.TxnRequest(compare=[{"key": b"k"}], success=[{"request_delete_range": RANGE}])
+    route = method("Txn").check(txn.SerializeToString(), 128)
+    assert route is not None
+    assert route.extent is None

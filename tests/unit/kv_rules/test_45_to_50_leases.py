@@ -21,7 +21,7 @@ from protocol.protobuf.rpc_pb2 import (
 from protocol.types import Index, LeaseId, Term
 from storage.engine.engine import SLICE_ROWS
 from storage.leases import LEASE_TTL_S_MAX, attached_count, lease_record, leases_from
-from storage.mvcc.extent import ROWS_MAX, Extent, estimate_reads
+from storage.mvcc.extent import Extent, estimate_reads
 from testing.simulator.storage.store_driver import StoreDriver, attached_keys, finish_read
 
 WHOLE = (b"\x00", b"\x00")
@@ -261,13 +261,10 @@ def test_rule_47_time_to_live_lists_all_attached_keys(store: StoreDriver) -> Non
     assert (found.TTL, list(found.keys)) == (-1, [])
 
 
-def test_extent_follows_the_keys_of_a_lease_or_range_and_is_large_if_they_take_long_to_count(
-    store: StoreDriver,
-) -> None:
+def test_extent_follows_the_keys_of_a_lease_or_range(store: StoreDriver) -> None:
     store.grant(7)
-    for number in range(128):
-        store.put(b"%03d" % number, lease=7 * (number < 40))
-    empty = (b"y", b"z")
-    extents = [Extent((), (), 7), Extent((), (), 8), Extent((WHOLE, empty)), Extent((), (WHOLE,) * 3)]
-    assert [estimate_reads(store.store, each) for each in extents] == [10, 0, 32, 6]
-    assert estimate_reads(store.store, Extent((empty,) * ROWS_MAX)) > 1000
+    for number in range(1100):
+        store.put(b"%04d" % number, lease=7 * (number < 40))
+    extents = [Extent((), 7), Extent((), 8), Extent(((b"y", b"z"), (b"z", b"0"), (b"0300", b"0310")))]
+    assert [estimate_reads(store.store, each) for each in extents] == [10, 0, 0]
+    assert 100 < estimate_reads(store.store, Extent((WHOLE,))) <= 275

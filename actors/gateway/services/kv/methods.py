@@ -63,7 +63,7 @@ def _check_delete(body: bytes, _operations_max: int) -> Route:
     _require(validation.check_delete(request))
     if request.range_end:
         ranges = ((request.key, request.range_end),)
-        return _DELETE._replace(lookup=Lookup(deleted_ranges=ranges), extent=Extent(ranges))
+        return _DELETE._replace(lookup=Lookup(deleted_ranges=ranges), extent=Extent(ranges), reads=1)
     return _DELETE
 
 
@@ -75,9 +75,13 @@ def check_txn_in_steps(body: bytes, operations_max: int, total_max: int = COUNT_
     if result.read_only:
         return (serializable if is_serializable(request) else linearizable)(ReadKind.TXN)
     route = command(CommandKind.TXN, grows_store=result.has_put)
-    if result.lookup is None and result.extent is None and result.reads < 2:
+    if result.lookup is None and not result.can_scan and result.reads < 2:
         return route
-    return route._replace(lookup=result.lookup, extent=result.extent, reads=result.reads)
+    # A price for a branch that is not taken would let cheap txns go one by one.
+    is_unconditional = result.operations == len(request.success)
+    if is_unconditional and result.lookup is not None and result.lookup.deleted_ranges:
+        route = route._replace(extent=Extent(result.lookup.deleted_ranges))
+    return route._replace(lookup=result.lookup, can_scan=result.can_scan, reads=result.reads)
 
 
 def _check_txn(body: bytes, operations_max: int) -> Route | None:

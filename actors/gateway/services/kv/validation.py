@@ -20,7 +20,6 @@ from actors.gateway.core.methods import Lookup
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import KEY_LIMIT_BYTES_MIN
-from storage.mvcc.extent import Extent
 
 KeyRange = tuple[bytes, bytes]
 """First key and end, in the API's form: an empty end means the first key alone."""
@@ -141,7 +140,8 @@ class TxnCheckResult(NamedTuple):
     has_put: bool = False
     """A branch has a put, so the quota applies."""
     lookup: Lookup | None = None
-    extent: Extent | None = None
+    can_scan: bool = False
+    """It compares a range."""
     reads: int = 0
     """Its ranges, and its compares of values."""
     operations: int = 0
@@ -164,10 +164,9 @@ def txn_steps(request: rpc.TxnRequest, operations_max: int) -> Steps[TxnCheckRes
     lookup = None
     if check.copied_keys or check.long_keys or check.deleted_ranges:
         lookup = Lookup(tuple(check.copied_keys), tuple(check.long_keys), tuple(check.deleted_ranges))
-    extent = None
-    if check.deleted_ranges or check.compared_ranges:
-        extent = Extent(tuple(check.deleted_ranges), tuple(check.compared_ranges))
-    return TxnCheckResult(ErrorCode.OK, not check.writes, check.has_put, lookup, extent, check.reads, check.total)
+    return TxnCheckResult(
+        ErrorCode.OK, not check.writes, check.has_put, lookup, check.can_scan, check.reads, check.total
+    )
 
 
 class _TxnCheck:
@@ -175,7 +174,7 @@ class _TxnCheck:
 
     __slots__ = (
         "_until_pause",
-        "compared_ranges",
+        "can_scan",
         "copied_keys",
         "deleted_ranges",
         "has_put",
@@ -191,7 +190,7 @@ class _TxnCheck:
         """Each once, because only one branch can put it."""
         self.long_keys: list[bytes] = []
         self.deleted_ranges: dict[KeyRange, None] = {}
-        self.compared_ranges: list[KeyRange] = []
+        self.can_scan = False
         self.reads = self.total = 0
         self.has_put = False
         self.writes = False
@@ -210,8 +209,7 @@ class _TxnCheck:
         for compare in compares:
             if not compare.key:
                 raise ClientError(ErrorCode.EMPTY_KEY)
-            if compare.range_end:
-                self.compared_ranges.append((compare.key, compare.range_end))
+            self.can_scan |= bool(compare.range_end)
             self.reads += compare.target == rpc.Compare.VALUE
         self._until_pause -= 1 + len(compares)
         if self._until_pause <= 0:
