@@ -19,7 +19,7 @@ from actors.gateway.services.kv.methods import RANGE_STREAM
 from actors.gateway.services.lease import KEEP_ALIVE, TIME_TO_LIVE
 from actors.gateway.services.lock import LOCK, UNLOCK
 from actors.gateway.services.watch.service import WATCH
-from protocol.commands import CommandKind, ReadKind, decode_batch
+from protocol.commands import ReadKind, decode_batch
 from protocol.errors import ErrorCode
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import lock_pb2 as lock
@@ -83,10 +83,7 @@ class Member:
         gateway.check_invariants()
 
     def _apply(self, batch: ProposeBatch) -> None:
-        commands = decode_batch(batch.data).commands
-        costs_us = [
-            10 if kind == CommandKind.TXN else int(rpc.PutRequest.FromString(body).key) for kind, body in commands
-        ]
+        costs_us = [int(rpc.PutRequest.FromString(body).key) for _, body in decode_batch(batch.data).commands]
         number, count, arrives = batch.batch_number, len(costs_us), self.now + self.commit_ms
         answer = applied(number, *[0] * count) if type(batch) is ProposeBatch else served(number, *[(0, b"")] * count)
         times = {"took_us": sum(costs_us), "waited_ms": int(max(0, self.busy_until - arrives))}
@@ -534,11 +531,10 @@ def test_commands_over_many_keys_enter_the_log_one_by_one_also_after_cheap_ones(
             tell(gateway, "applier", applied(number, *[0] * size))
 
 
-def test_fleet_learns_from_the_first_txn_that_is_tried_alone() -> None:
-    member, fleet = Member(commit_ms=100), [Client(f"10.0.0.{host}:1", 0, 0, call="Txn") for host in range(100)]
-    operations = [{"request_range": RANGE}] * 32 + [{"request_put": {"key": b"k"}}]
+def test_fleet_learns_from_the_first_deletion_that_is_tried() -> None:
+    member, fleet = Member(commit_ms=100), [Client(f"10.0.0.{host}:1", 0, 0, call="DeleteRange") for host in range(200)]
     for client in fleet:
-        client.body = rpc.TxnRequest(success=operations).SerializeToString()
+        client.body = rpc.DeleteRangeRequest(key=b"10", range_end=b"z").SerializeToString()
         member.call(client)
     member.run(1000)
     assert all(client.codes == {OK: 1} for client in fleet)
