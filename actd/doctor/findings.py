@@ -416,8 +416,8 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
         is_split = other.address == "member" and (other.state == "serving" or not other.parted_at)
         if other.foreign_cluster:
             remedy = (
-                "The other one has another cluster id, so no repair joins them. Remove no member. Find out on which "
-                "side a volume is not mounted, a machine is forgotten, or a snapshot was restored with other members. "
+                "No repair joins them: their cluster ids differ, or one has version 0.3. Remove no member. "
+                "Find out on which side a volume is not mounted, a machine is forgotten, or a snapshot was restored. "
                 "Stop the wrong side, move its directories away, and join its nodes to the right one as their logs say:"
             )
             steps = ("actd timeline show",)

@@ -1,4 +1,4 @@
-"""This member's timeline, and its rivals: other timelines with its cluster id, or with its name and address.
+"""This member's timeline, and its rivals: other timelines with its cluster id, or at one of its addresses.
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
 either may not know the other's ids. A member calls only the addresses in its member table, and answers a call on its
@@ -93,6 +93,8 @@ class Rival:
         self.is_vouched = False
         self.is_removed = False
         self.is_foreign = False
+        self.is_judged = False
+        """Otherwise it is only shown: nothing but an address connects the two, or neither has a timeline."""
         self.is_rolled_back = False
         """One of the two has used indexes again, and nothing tells since when. So no entry counts as shared."""
         self.shares_nothing = False
@@ -414,13 +416,17 @@ class Timelines:
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
+        store_proof = _proof(identity.store, report.timeline, report.peer_urls)
+        is_judged, may_be_source = True, bool(report.called[1]) and _is_from_file(lineage)
         if is_foreign := self._is_foreign(core, report):
-            if not (self._is_called(report) or (is_vouched and _is_relative(core, report))):
+            is_judged = self._is_called(report) or (is_vouched and _is_relative(core, report))
+            if not (is_judged or may_be_source or (is_vouched and _is_from_file(report.lineage))):
                 return
+        elif store_proof in report.proofs and _is_second_quorum(core, report):
+            is_foreign, is_judged = True, False
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             self._ask_about(core, report, now)
             return
-        store_proof = _proof(identity.store, report.timeline, report.peer_urls)
         # A member that catches up does not have the lineage of its timeline yet. If it has lost its leader, it may
         # never get that, and an operator must be able to choose another timeline.
         has_lineage = may_be_same(lineage[-1].id, self.own)
@@ -440,6 +446,7 @@ class Timelines:
             return
         rival.report, rival.comparison, rival.heard_at = report, comparison, now
         rival.is_foreign = is_foreign
+        rival.is_judged |= is_judged
         rival.compare_logs(core, is_told=self.own in report.rolled_back)
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
@@ -449,7 +456,7 @@ class Timelines:
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
-        may_know = is_proven or is_relative or self._age_ms(core, now) is not None
+        may_know = is_proven or is_relative or (is_foreign and may_be_source) or self._age_ms(core, now) is not None
         if report.ticket and may_know and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
@@ -571,6 +578,8 @@ class Timelines:
         self._has_had_leader |= _has_leader(core)
         has_quorum, is_about_to_leave = self.has_quorum(core, now), False
         for timeline, rival in self.rivals.items() if self.memory.withdrawn_for == NO_TIMELINE else ():
+            if not rival.is_judged:
+                continue
             if _has_leader(core) and (rival.is_removed or rival.successor(self.own) is not None):
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
@@ -598,7 +607,9 @@ class Timelines:
     def _log_superseded(self) -> None:
         own, other = timeline_text(self.own), timeline_text(self.memory.superseded_by)
         reason = f"timeline {other} was forced or restored, and has served without this member"
-        remedy = f"`actd timeline keep {other}` here joins that one; `actd timeline keep {own}` serves this one"
+        rival = self.rivals.get(self.memory.superseded_by)
+        joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
+        remedy = f"{joining}; `actd timeline keep {own}` serves this one"
         self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
 
     def on_replaced(self, core: Raft, now: Millis) -> None:
@@ -715,6 +726,18 @@ def _is_relative(core: Raft, report: peer.TimelineReport) -> bool:
     """Whether the two have a timeline in common, under any cluster id."""
     ours = [each.id for each in core.configuration.lineage if each.is_named]
     return any(each.id in ours for each in report.lineage)
+
+
+def _is_from_file(lineage: Lineage) -> bool:
+    """Whether it has begun with the data of another cluster. A file of etcd or of release 0.3 does not say of which."""
+    return any(each.origin in (Origin.RESTORE, Origin.TAKEOVER) for each in lineage)
+
+
+def _is_second_quorum(core: Raft, report: peer.TimelineReport) -> bool:
+    """Whether a node of cluster version 0.3, where a force begins no timeline, has another leader than this one."""
+    urls = {url for each in core.configuration.members.values() if each.store != NO_STORE for url in each.peer_urls}
+    have_leaders = report.has_leader and core.leading is not None
+    return report.timeline == BEFORE_UPGRADE.id and have_leaders and urls.isdisjoint(report.peer_urls)
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:

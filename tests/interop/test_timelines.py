@@ -211,26 +211,44 @@ def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running:
         assert get(member, "side") == b"forced"
 
 
+def _restore_alone(member: Member, directory: Path) -> None:
+    """Make `directory / "new"` from a snapshot of `member`, as a cluster of only that one."""
+    etcdctl(member.endpoint, "snapshot", "save", str(directory / "saved.db"))
+    flags = [f"--name={member.name}", f"--initial-advertise-peer-urls={member.peer_url}"]
+    flags += [f"--initial-cluster={member.name}={member.peer_url}", f"--data-dir={directory}/new"]
+    status, output = actd("restore", directory / "saved.db", *flags)
+    assert status == 0, output
+
+
 @pytest.mark.long
-def test_old_majority_does_not_serve_beside_its_restore_under_another_cluster_id(
-    running: Running, tmp_path: Path
+@pytest.mark.parametrize("case", ["own file", "unrelated file"])
+def test_old_majority_and_a_restore_report_each_other_and_only_a_successor_stops_it(
+    running: Running, tmp_path: Path, case: str
 ) -> None:
     restored, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
+    _restore_alone(restored, tmp_path)
     etcdctl(restored.endpoint, "put", "side", "old")
-    etcdctl(restored.endpoint, "snapshot", "save", str(tmp_path / "saved.db"))
-    flags = [f"--name={restored.name}", f"--initial-advertise-peer-urls={restored.peer_url}"]
-    flags += [f"--initial-cluster={restored.name}={restored.peer_url}", f"--data-dir={tmp_path}/new"]
-    status, output = actd("restore", tmp_path / "saved.db", *flags)
-    assert status == 0, output
     for member in (*majority, restored):
         member.stop()
-    shutil.rmtree(restored.data)
+    if case == "unrelated file":
+        for member in (*majority, restored):
+            shutil.rmtree(member.data)
+        start(*majority)
+        etcdctl(majority[0].endpoint, "put", "side", "old")
+        for member in majority:
+            member.stop()
+    shutil.rmtree(restored.data, ignore_errors=True)
     (tmp_path / "new").rename(restored.data)
     start(restored)
     for member in majority:
         member.start()
+    for member in (*majority, restored):
+        member.await_line("other_timeline")
     for member in majority:
-        member.await_line("voting_stopped")
+        if case == "own file":
+            member.await_line("voting_stopped")
+        else:
+            assert get(member, "side") == b"old"
 
 
 @pytest.mark.long
