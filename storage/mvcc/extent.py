@@ -22,6 +22,8 @@ class Extent(NamedTuple):
 
     deleted_ranges: tuple[tuple[bytes, bytes], ...] = ()
     revoked_lease: int = 0
+    is_certain: bool = True
+    """False if a condition decides."""
 
 
 def estimate_reads(store: MvccStore, extent: Extent) -> int:

@@ -43,7 +43,7 @@ COSTS_MAX: Final = 4096
 
 
 def _shape_of(call: Call) -> Hashable:
-    return call.method.name, len(call.body).bit_length(), call.reads.bit_length()
+    return call.method.name, len(call.body).bit_length(), call.reads.bit_length(), call.possible_reads.bit_length()
 
 
 def _kind_of(call: Call) -> Hashable:
@@ -53,7 +53,7 @@ def _kind_of(call: Call) -> Hashable:
 
 def _can_be_slow(call: Call) -> bool:
     if call.method.name == "Txn":
-        return call.reads >= READS_PER_UNKNOWN or len(call.body) > LARGE_BYTES
+        return max(call.reads, call.possible_reads) >= READS_PER_UNKNOWN or len(call.body) > LARGE_BYTES
     return call.reads > 0
 
 

@@ -117,6 +117,8 @@ class Call:
         """The result of its check. One barrier can let a thousand calls begin again in the same turn."""
         self.reads = 0
         """As in its `Route`, where a scan counts by the size of the store."""
+        self.possible_reads = 0
+        """Those of its `Extent`, whether or not its conditions hold."""
         self.queued_at = now
         """When it has entered its queue, or has got its place among the long reads."""
         self.steps: Steps | None = None

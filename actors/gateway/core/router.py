@@ -361,7 +361,10 @@ class Core:
         self.ask(call, _EXTENT, msgpack.packb(route.extent))
         self.order.keep_place(call)
         answer = yield
-        self.ask(call, route._replace(extent=None, reads=route.reads + int(whole(answer))), body)
+        call.possible_reads = int(whole(answer))
+        # A price for a branch that is not taken would let cheap txns go one by one.
+        reads = call.possible_reads if route.extent and route.extent.is_certain else 0
+        self.ask(call, route._replace(extent=None, reads=route.reads + reads), body)
         return (yield)
 
     def _version_allows(self, call: Call, kind: int, body: bytes) -> bool:

@@ -506,6 +506,7 @@ RANGE = {"key": b"a", "range_end": b"b"}
         ("DeleteRange", rpc.DeleteRangeRequest(**RANGE)),
         ("LeaseRevoke", rpc.LeaseRevokeRequest(ID=7)),
         ("Txn", rpc.TxnRequest(success=[{"request_delete_range": RANGE}])),
+        ("Txn", rpc.TxnRequest(compare=[{"key": b"a"}], failure=[{"request_delete_range": RANGE}])),
     ],
 )
 def test_commands_over_many_keys_enter_the_log_one_by_one_also_after_cheap_ones(name: str, message: Message) -> None:

@@ -77,10 +77,9 @@ def check_txn_in_steps(body: bytes, operations_max: int, total_max: int = COUNT_
     route = command(CommandKind.TXN, grows_store=result.has_put)
     if result.lookup is None and not result.can_scan and result.reads < 2:
         return route
-    # A price for a branch that is not taken would let cheap txns go one by one.
-    is_unconditional = result.operations == len(request.success)
-    if is_unconditional and result.lookup is not None and result.lookup.deleted_ranges:
-        route = route._replace(extent=Extent(result.lookup.deleted_ranges))
+    if result.lookup is not None and result.lookup.deleted_ranges:
+        is_certain = result.operations == len(request.success)
+        route = route._replace(extent=Extent(result.lookup.deleted_ranges, is_certain=is_certain))
     return route._replace(lookup=result.lookup, can_scan=result.can_scan, reads=result.reads)
 
 
