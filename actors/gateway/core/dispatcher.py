@@ -8,7 +8,7 @@ Invariants:
 * the callback of a call runs exactly once, unless the call is cancelled before, and never within `submit`;
 * an exception in a step of `run_core` ends the gateway, and any other only its call or connection;
 * input beyond `TURN_S`, and output beyond one step, is left to tasks of the core's scheduler;
-* of the connections that have much to write, one writes in each turn, after all that have little.
+* connections that have much to write follow all that have little, for as long as the rest of the turn has taken.
 """
 
 import asyncio
@@ -97,6 +97,7 @@ class Dispatcher:
         self._bulk_writers: deque[Flushable] = deque()
         self._receivers: FairQueue[Receiver] = FairQueue()
         self._is_turn_planned = False
+        self._began_s = 0.0
         self._slice_ends: float | None = None
         """End of this turn's time for input, on the scheduler's clock; it begins with the first use of `overdue`."""
 
@@ -184,6 +185,7 @@ class Dispatcher:
 
     def _run_turn(self) -> None:
         self._is_turn_planned = False
+        self._began_s = self._scheduler.clock() if self._slice_ends is None else self._slice_ends - TURN_S
         self._slice_ends = None
         self._end_turn()
 
@@ -302,13 +304,24 @@ class Dispatcher:
 
     def flush_connections(self) -> None:
         dirty, self._dirty = self._dirty, []
-        if self._bulk_writers:
-            dirty.append(self._bulk_writers.popleft())
-            if self._bulk_writers:
-                self.plan_turn()
+        has_bulk = bool(self._bulk_writers)
         for connection in dirty:
-            try:
-                connection.flush()
-            except Exception as error:  # noqa: BLE001 - only this connection fails
-                report_error(error, "connection")
-                connection.abort()
+            _flush(connection)
+        if not has_bulk:
+            return
+        # With one write in each turn, a flood's long turns would leave a watcher less than the flood makes.
+        clock = self._scheduler.clock
+        ends_s = clock() + min(clock() - self._began_s, TURN_S)
+        while self._bulk_writers:
+            _flush(self._bulk_writers.popleft())
+            if self._bulk_writers and clock() >= ends_s:
+                self.plan_turn()
+                return
+
+
+def _flush(connection: Flushable) -> None:
+    try:
+        connection.flush()
+    except Exception as error:  # noqa: BLE001 - only this connection fails
+        report_error(error, "connection")
+        connection.abort()

@@ -128,9 +128,11 @@ def test_deadline_wakes_the_core(node: Node) -> None:
     assert recent_events[0] == ("early", ErrorCode.DEADLINE_EXCEEDED)
 
 
-def test_one_bulk_writer_is_flushed_in_each_turn_after_the_others(node: Node) -> None:
+@pytest.mark.parametrize(("get_s", "rest"), [(0, "get 2, list 2, list 3"), (0.0015, "list 2, get 2, list 3")])
+def test_bulk_writers_follow_the_others_for_as_long_as_those_have_taken(node: Node, get_s: float, rest: str) -> None:
     written: list[str] = []
     dispatcher = node.loop.dispatcher
+    dispatcher.core.scheduler.clock = lambda: sum(get_s if "get" in name else 0.001 for name in written)
 
     class Connection:
         def __init__(self, name: str) -> None:
@@ -150,7 +152,7 @@ def test_one_bulk_writer_is_flushed_in_each_turn_after_the_others(node: Node) ->
 
     node.run(ask)
 
-    assert written == ["get 1", "list 1", "get 2", "list 2", "list 3"]
+    assert written == ["get 1", "list 1", *rest.split(", ")]
 
 
 def test_connection_is_flushed_once_after_all_answers_of_a_turn(node: Node) -> None:

@@ -1,6 +1,6 @@
 """The socket of an HTTP/2 connection: limits what is read and buffered for a client.
 
-Invariants: a connection writes once per turn of the loop; nothing is read from a client that does not read.
+Invariants: a connection with little output writes once per turn; nothing is read from a client that does not read.
 """
 
 import asyncio
@@ -151,7 +151,7 @@ class Http2Socket:
         if self._http2.closed:
             self._transport.close()
         elif self._http2.has_more_output and not self._paused:
-            self._dispatcher.loop.call_soon(self._schedule_flush)
+            self._schedule_flush()
 
     def eof_received(self) -> None:
         """Let the transport close."""
