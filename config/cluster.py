@@ -60,7 +60,7 @@ class LimitsConfig(BaseModel):
         20_000, ge=1, description="open requests of a gateway; above it: too many requests"
     )
     max_queue_delay_ms: int = Field(
-        500, ge=1, description="time for which a request may queue under lasting overload; above it: too many requests"
+        250, ge=1, description="time for which a request may queue under lasting overload; above it: too many requests"
     )
     max_pending_bytes: int = Field(256 << 20, ge=1 << 20, description="bytes of open requests and responses of a node")
     max_connections: int = Field(10_000, ge=1, description="open client connections of one node")

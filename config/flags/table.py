@@ -310,7 +310,7 @@ MEMBER_FLAGS: Final = (
     Flag("backend-batch-limit", Kind.NUMBER, "0", _I, "each log entry is written to the database as one batch"),
     Flag("max-txn-ops", Kind.COUNT, "128", _S, "comparisons of a transaction, and operations of each branch"),
     Flag("max-request-bytes", Kind.COUNT, "1572864", _S, "size of one request in bytes; at most 32 MiB"),
-    Flag("max-queue-delay", Kind.TIME, "500ms", _S, "how long requests queue under overload", is_actd_only=True),
+    Flag("max-queue-delay", Kind.TIME, "250ms", _S, "how long requests queue under overload", is_actd_only=True),
     Flag("max-key-bytes", Kind.COUNT, "32768", _S, "size of a new key in bytes; at least 32 KiB", is_actd_only=True),
     Flag(
         "max-concurrent-streams",

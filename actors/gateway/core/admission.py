@@ -88,6 +88,8 @@ class StandingQueue:
         self._refuses_until = self._proven_until = 0
         self._streams_max = streams_max
         self._waited_ms = self._longest_ms = 0
+        self._proven_ms = 0
+        """The longest wait before the last refusal. A flood that moves between two queues need not repeat it."""
 
     def note_wait(self, waited_ms: int, now: int) -> None:
         """Note how long the oldest call has waited."""
@@ -103,12 +105,13 @@ class StandingQueue:
 
     def forget(self) -> None:
         self.since, self.is_standing, self._refuses_until, self._proven_until = None, False, 0, 0
+        self._proven_ms = 0
 
-    def refuses(self, timeout_ms: int, expected_ms: int, streams: int, now: int) -> bool:
+    def refuses(self, holder: Holder, timeout_ms: int, expected_ms: int, streams: int, now: int) -> bool:
         """Decide about a call that would wait for `expected_ms`, and whose connection has `streams` in the queue."""
         if self.since is None or not self.is_standing:
             return False
-        longest_ms = self._longest_ms
+        longest_ms = proven_ms = max(self._longest_ms, self._proven_ms if now < holder.floods_until else 0)
         if 2 * streams > self._streams_max and self._waited_ms > DELAY_MS:
             # Without free streams, calls wait in the client, where nothing measures for how long.
             expected_ms = longest_ms = max(longest_ms, now - self.since)
@@ -117,6 +120,7 @@ class StandingQueue:
         if max(0, timeout_ms) >= self.needed_ms:
             return False
         self._refuses_until, self._proven_until = now + STANDING_MS, now + TIMEOUT_BASE_MS
+        self._proven_ms, holder.floods_until = proven_ms, self._proven_until
         return True
 
 
@@ -265,7 +269,7 @@ class Admission:
         timeout_ms = self.timeout_ms(call, now)
         if call.deadline is None:
             timeout_ms = min(timeout_ms, cost.timeout_at(now))
-        if not queue.refuses(timeout_ms, expected_ms, 0 if call.deadline is None else own, now):
+        if not queue.refuses(holder, timeout_ms, expected_ms, 0 if call.deadline is None else own, now):
             return False
         if now - holder.refused_at > STANDING_MS:
             holder.excess = 0

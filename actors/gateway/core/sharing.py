@@ -36,6 +36,7 @@ class Holder:
         "address",
         "common_name",
         "excess",
+        "floods_until",
         "group",
         "has_one_queue",
         "id",
@@ -84,6 +85,8 @@ class Holder:
         self.refused: object = None
         """The method of its last call that was not admitted: at `refused_at`, its timeout was under `needed_ms`."""
         self.refused_at = self.needed_ms = 0
+        self.floods_until = 0
+        """For so long a refusal by one `StandingQueue` counts at the others."""
         self.excess = 0
         """Its refusals in this overload, less the calls that have had their turn meanwhile."""
         self.waiting = 0

@@ -146,12 +146,12 @@ def test_compressed_input_gets_the_turns_of_its_full_size(way: str) -> None:
 
 def test_calls_with_a_long_timeout_can_wait_longer_to_be_read() -> None:
     lag = InputLag(Http2Limits())
-    assert not any(lag.refuses(4000, 30_000, now) for now in range(5000))
+    assert not any(lag.refuses(Holder("a"), 4000, 30_000, now) for now in range(5000))
 
 
 def test_lag_of_a_flood_rises_while_no_ping_is_acknowledged() -> None:
     lag = InputLag(Http2Limits())
-    assert any(lag.refuses(1100, 3000, now) for now in range(2000))
+    assert any(lag.refuses(Holder("a"), 1100, 3000, now) for now in range(2000))
     lag.on_acknowledged(lag.advance(100, 0) or b"", 0)
     assert lag.lag_ms == 0
     lag.advance(1000, 0)
@@ -160,8 +160,24 @@ def test_lag_of_a_flood_rises_while_no_ping_is_acknowledged() -> None:
 
 def test_client_that_always_has_more_to_send_gets_some_calls_through() -> None:
     lag = InputLag(Http2Limits())
-    admitted = [now for now in range(5000) if not lag.refuses(1100, 3000, now)]
+    admitted = [now for now in range(5000) if not lag.refuses(Holder("a"), 1100, 3000, now)]
     assert 400 < sum(now > 1000 for now in admitted) < 600
+
+
+def test_calls_that_are_judged_at_their_head_and_their_body_get_through_as_often() -> None:
+    lag, holder, admitted = InputLag(Http2Limits()), Holder("a"), 0
+    for now in range(0, 5000, 100):
+        heads = sum(not lag.refuses(holder, 1100, 3000, now, is_head=True) for _ in range(80))
+        admitted = sum(not lag.refuses(holder, 1100, 3000, now) for _ in range(heads))
+    assert admitted == 10
+
+
+@pytest.mark.parametrize("has_gone_on", [False, True])
+def test_flood_that_another_queue_has_refused_meanwhile_is_no_burst(*, has_gone_on: bool) -> None:
+    lag, other, holder = InputLag(Http2Limits()), InputLag(Http2Limits()), Holder("a")
+    for now in range(0, 20_000 if has_gone_on else 3000, 10):
+        (lag if now < 3000 else other).refuses(holder, 2000, 10_000, now)
+    assert any(lag.refuses(holder, 600, 10_000, now) for now in range(20_000, 22_000)) == has_gone_on
 
 
 @pytest.mark.parametrize(

@@ -153,7 +153,7 @@ class GrpcConnection:
             self._refuse(stream_id, grpc_head, grpc_head.refusal)
         elif grpc_head.method is not None and grpc_head.method.stream is not None:
             self._start_stream(stream_id, grpc_head)
-        elif self._partial_requests and self._is_late(grpc_head, 2 * self._body_waited_ms):
+        elif self._partial_requests and self._is_late(grpc_head, 2 * self._body_waited_ms, is_head=True):
             # Clients send heads before the bodies that wait, so this one need not be read, and the others are in time.
             self._refuse_call(stream_id, grpc_head, ErrorCode.TOO_MANY_REQUESTS)
         else:
@@ -337,7 +337,7 @@ class GrpcConnection:
         call_id = self._dispatcher.submit(entry.method, message, deadline, answer, grpc_head.credentials)
         self._open_calls[stream_id] = (call_id, entry, now)
 
-    def _is_late(self, grpc_head: GrpcRequestHead, waited_ms: int) -> bool:
+    def _is_late(self, grpc_head: GrpcRequestHead, waited_ms: int, *, is_head: bool = False) -> bool:
         """Not without a timeout: then the wait is over, and no work is wasted."""
         method = None if grpc_head.method is None else grpc_head.method.method
         if grpc_head.timeout_ms is None or method is None or method.is_release:
@@ -346,7 +346,7 @@ class GrpcConnection:
         # The core would decide the same again, but takes several times as long.
         if holder.refused_at == now and holder.refused is method and timeout_ms - waited_ms < holder.needed_ms:
             return True
-        return self._http2.lag.refuses(waited_ms, timeout_ms, now)
+        return self._http2.lag.refuses(holder, waited_ms, timeout_ms, now, is_head=is_head)
 
     def _refuse_call(self, stream_id: int, grpc_head: GrpcRequestHead, code: ErrorCode) -> None:
         entry = grpc_head.method

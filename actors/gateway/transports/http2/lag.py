@@ -11,6 +11,7 @@ from struct import Struct
 from typing import Final
 
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS, StandingQueue
+from actors.gateway.core.sharing import Holder
 from actors.gateway.transports.http2.limits import Http2Limits
 
 REFUSALS_IN_A_ROW_MAX: Final = 7
@@ -30,6 +31,8 @@ class InputLag:
         self._requests = 0
         """Those that were before the last acknowledgement in the queue."""
         self._in_a_row = 0
+        self._spared_heads = 0
+        """Their bodies are not drawn again, or only one call in 64 would pass."""
         self._probed_at = self._answered_to = 0.0
         self._has_flooded = False
         """Then a missing acknowledgement counts too: grpcio sends them between megabytes. Before, it can be a burst."""
@@ -55,16 +58,21 @@ class InputLag:
         self._answered_to = self.clock_ms - self.lag_ms
         self._requests = (requests - requests_before) & _MASK
 
-    def refuses(self, waited_ms: int, timeout_ms: int, now: int) -> bool:
+    def refuses(self, holder: Holder, waited_ms: int, timeout_ms: int, now: int, *, is_head: bool = False) -> bool:
         """Decide whether a request has waited too long in a standing queue. `now` is the gateway's time."""
+        is_spared = self._spared_heads > 0 and not is_head
+        self._spared_heads -= is_spared
         if waited_ms <= 2 * DELAY_MS:  # within the error of the probes
             return False
         if now - self._queued_at > STANDING_MS:
             self._queue.note_empty(now)
         self._queued_at = now
         self._queue.note_wait(waited_ms, now)
-        if not self._queue.refuses(timeout_ms // 2, waited_ms, self._requests, now):  # the batcher's queue follows
+        if not self._queue.refuses(holder, timeout_ms // 2, waited_ms, self._requests, now):  # a batcher follows
             return False
         self._has_flooded = True
+        if 2 * waited_ms > timeout_ms or is_spared:
+            return 2 * waited_ms > timeout_ms
         self._in_a_row = (self._in_a_row + 1) % (REFUSALS_IN_A_ROW_MAX + 1)
-        return 2 * waited_ms > timeout_ms or self._in_a_row > 0
+        self._spared_heads += is_head and not self._in_a_row
+        return self._in_a_row > 0

@@ -16,7 +16,7 @@ class Http2Limits(NamedTuple):
     """The limits of one connection."""
 
     max_concurrent_streams: int = 10_000
-    max_queue_delay_ms: int = 500
+    max_queue_delay_ms: int = 250
     """In a node, the settings in `limits` replace these two."""
     header_list_bytes_max: int = 32 * 1024
     """Size after decoding, counted as in RFC 9113; a larger list gets status 431."""
