@@ -382,9 +382,9 @@ def _diverged(reading: Reading) -> Iterator[Finding]:
         for each in member.state.diverged[:1]:
             evidence = f"It ignores member {each.member}: {each.reason}. Both can have acknowledged writes."
             remedy = (
-                "A directory was rolled back or cloned. Decide which side is right, and stop the other one. Save its "
-                "data as below, move its directories away, and start it again. Restart the member that has "
-                "this finding in any case."
+                "A directory was rolled back, cloned, forced or restored. Decide which side is right, and stop the "
+                "other one. Save its data as below, move its directories away, and start it again. Restart the member "
+                "that has this finding in any case."
             )
             title = f"{member.name} has another history than a member"
             yield Finding("diverged", "bad", title, evidence, remedy, ("actd snapshot DATA_DIR FILE",))
@@ -413,11 +413,13 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
             "If one of them is a drill, stop it. Or choose one, on a member of the side that is to give up its data:"
         )
         steps = ("actd timeline keep TIMELINE",)
-        is_split = other.address == "member" and (other.state == "serving" or not other.parted_at)
+        both = [other, *[view for _, view in heard.get((other_id, own_id), ())]]
+        is_split = any(each.address == "member" and (each.state == "serving" or not each.parted_at) for each in both)
         if other.foreign_cluster:
             remedy = (
-                "No repair joins them: their cluster ids differ, or one has version 0.3. Remove no member. "
-                "Find out on which side a volume is not mounted, a machine is forgotten, or a snapshot was restored. "
+                "The other one has another cluster id, so no repair joins them. If it has only got the address of a "
+                "member that is gone, update or remove that member. Otherwise remove none. Find out on which "
+                "side a volume is not mounted, a machine is forgotten, or a snapshot was restored with other members. "
                 "Stop the wrong side, move its directories away, and join its nodes to the right one as their logs say:"
             )
             steps = ("actd timeline show",)

@@ -140,6 +140,9 @@ class PeerGate:
         if sender == core.member:
             self._on_twin(message, source, core)
             return
+        has_other_leader = isinstance(message, peer.Heartbeat) and core.leader not in (sender, NO_MEMBER)
+        if has_other_leader and not is_named(source.timeline):
+            divergence.note_second_leader(core, sender, now)
         if source.timeline != timelines.accepted and not timelines.admits(core, message, source, now):
             return
         if route.trust is Trust.LISTED:

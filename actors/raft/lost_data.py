@@ -27,7 +27,7 @@ from protocol.messages.peer import (
     TimelineChosen,
 )
 from protocol.node import Memory
-from protocol.types import MemberId, Millis, Term
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.core import Raft
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
 
@@ -37,6 +37,7 @@ PROBATION_ELECTION_TIMEOUTS: Final = 30
 """A member that really has another history shows that again within this time, if it can win an election."""
 DIVERGED_MAX: Final = 16
 """The most members that are remembered, because a sender chooses its own id."""
+_SECOND_LEADER: Final = "it leads another quorum, of cluster version 0.3"
 _ABOUT_MEMBERS: Final = (ClusterDescription, ConfirmMembership, PeerRefused, TimelineChosen)
 
 
@@ -70,6 +71,8 @@ class Divergence:
         """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
         self._reported: dict[MemberId, str] = {}
         """The reasons of those that have gone on for an election timeout."""
+        self._second_leader = NO_MEMBER
+        self._second_since = self._second_until = 0
         self.starting_until = Millis(0)
 
     def on_start(self, core: Raft, now: Millis) -> None:
@@ -134,6 +137,16 @@ class Divergence:
             self._reported[sender] = reason
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(outdated)}))
 
+    def note_second_leader(self, core: Raft, sender: MemberId, now: Millis) -> None:
+        """Report a leader without a timeline that lasts beside this member's. Without a quorum it would step down."""
+        claim_ms = CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        if now >= self._second_until:
+            self._second_leader, self._second_since = NO_MEMBER, now
+        self._second_until = now + claim_ms
+        if now - self._second_since >= 2 * claim_ms and self._second_leader == NO_MEMBER:
+            self._second_leader = sender
+            self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": _SECOND_LEADER}))
+
     def measure(self, core: Raft) -> None:
         self._pardon(core, core.now)
         for member, (_, _, heard_at) in list(self._outdated.items()):
@@ -141,6 +154,8 @@ class Divergence:
                 del self._outdated[member]
                 self._reported.pop(member, None)
         ignored = {member: why for member, why in self.reasons.items() if member not in core.configuration.removed}
+        if self._second_leader != NO_MEMBER and core.now < self._second_until:
+            ignored.setdefault(self._second_leader, _SECOND_LEADER)
         self._actor.metrics.status.diverged = tuple(
             DivergedLog(member=f"{member:x}", reason=reason) for member, reason in (self._reported | ignored).items()
         )

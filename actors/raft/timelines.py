@@ -94,7 +94,7 @@ class Rival:
         self.is_removed = False
         self.is_foreign = False
         self.is_judged = False
-        """Otherwise it is only shown: nothing but an address connects the two, or neither has a timeline."""
+        """Otherwise it is only shown: it has an address of this cluster, but can be a drill or a stranger."""
         self.is_rolled_back = False
         """One of the two has used indexes again, and nothing tells since when. So no entry counts as shared."""
         self.shares_nothing = False
@@ -417,13 +417,13 @@ class Timelines:
             self._halt_if_lost(core, report)
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         store_proof = _proof(identity.store, report.timeline, report.peer_urls)
-        is_judged, may_be_source = True, bool(report.called[1]) and _is_from_file(lineage)
+        may_be_source = bool(report.called[1]) and _is_from_file(lineage)
+        is_from_restore = is_vouched and _is_from_file(report.lineage)
+        is_judged = True
         if is_foreign := self._is_foreign(core, report):
             is_judged = self._is_called(report) or (is_vouched and _is_relative(core, report))
-            if not (is_judged or may_be_source or (is_vouched and _is_from_file(report.lineage))):
+            if not (is_judged or may_be_source or is_from_restore):
                 return
-        elif store_proof in report.proofs and _is_second_quorum(core, report):
-            is_foreign, is_judged = True, False
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             self._ask_about(core, report, now)
             return
@@ -435,6 +435,10 @@ class Timelines:
         comparison = Comparison(Relation.UNRELATED)
         if has_lineage and not is_foreign:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
+        is_relative = comparison.parting is not None or _is_relative(core, report)
+        if is_from_restore and not (report.ticket or store_proof in report.proofs):  # it answers anybody
+            records = core.configuration.awaited() | core.configuration.members
+            is_judged = is_relative and report.name in [each.name for each in records.values()]
         if have_parted_by_fork(lineage, report.lineage) and not (report.has_leader and self._claims_us(core, report)):
             return  # a fork is another cluster on purpose, but not at an address of the other one
         is_proven = is_vouched or store_proof in report.proofs
@@ -451,13 +455,12 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        # A restore gives its member a new directory, which the members of its parent cannot know.
-        is_relative = (comparison.parting is not None or _is_relative(core, report)) and self._is_called(report)
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
-        may_know = is_proven or is_relative or (is_foreign and may_be_source) or self._age_ms(core, now) is not None
-        if report.ticket and may_know and self._can_report(core):
+        # A restore gives its member a new directory, which the members of its parent cannot know.
+        may_know = is_proven or may_be_source or (is_relative and self._is_called(report))
+        if report.ticket and (may_know or self._age_ms(core, now) is not None) and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
 
@@ -731,13 +734,6 @@ def _is_relative(core: Raft, report: peer.TimelineReport) -> bool:
 def _is_from_file(lineage: Lineage) -> bool:
     """Whether it has begun with the data of another cluster. A file of etcd or of release 0.3 does not say of which."""
     return any(each.origin in (Origin.RESTORE, Origin.TAKEOVER) for each in lineage)
-
-
-def _is_second_quorum(core: Raft, report: peer.TimelineReport) -> bool:
-    """Whether a node of cluster version 0.3, where a force begins no timeline, has another leader than this one."""
-    urls = {url for each in core.configuration.members.values() if each.store != NO_STORE for url in each.peer_urls}
-    have_leaders = report.has_leader and core.leading is not None
-    return report.timeline == BEFORE_UPGRADE.id and have_leaders and urls.isdisjoint(report.peer_urls)
 
 
 def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:

@@ -211,22 +211,24 @@ def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running:
         assert get(member, "side") == b"forced"
 
 
-def _restore_alone(member: Member, directory: Path) -> None:
+def _restore_alone(member: Member, name: str, directory: Path) -> None:
     """Make `directory / "new"` from a snapshot of `member`, as a cluster of only that one."""
     etcdctl(member.endpoint, "snapshot", "save", str(directory / "saved.db"))
-    flags = [f"--name={member.name}", f"--initial-advertise-peer-urls={member.peer_url}"]
-    flags += [f"--initial-cluster={member.name}={member.peer_url}", f"--data-dir={directory}/new"]
+    flags = [f"--name={name}", f"--initial-advertise-peer-urls={member.peer_url}"]
+    flags += [f"--initial-cluster={name}={member.peer_url}", f"--data-dir={directory}/new"]
     status, output = actd("restore", directory / "saved.db", *flags)
     assert status == 0, output
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", ["own file", "unrelated file"])
+@pytest.mark.parametrize("case", ["own file", "other name", "unrelated file"])
 def test_old_majority_and_a_restore_report_each_other_and_only_a_successor_stops_it(
     running: Running, tmp_path: Path, case: str
 ) -> None:
     restored, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
-    _restore_alone(restored, tmp_path)
+    name = "drill" if case == "other name" else restored.name
+    _restore_alone(restored, name, tmp_path)
+    restored.arguments += [f"--name={name}", f"--initial-cluster={name}={restored.peer_url}"]
     etcdctl(restored.endpoint, "put", "side", "old")
     for member in (*majority, restored):
         member.stop()

@@ -69,6 +69,21 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
     assert [each.member for each in driver.actor.metrics.status.diverged] == [f"{N3:x}"]
 
 
+@pytest.mark.parametrize(("timeouts", "is_reported"), [(3, False), (8, True)])
+def test_leader_without_a_timeline_is_reported_while_it_lasts_beside_ours(timeouts: int, *, is_reported: bool) -> None:
+    driver = bound_driver()
+    core, reported = raft_of(driver), []
+    leader, heartbeat = core.leader, peer.Heartbeat(term=core.term, commit=Index(0), round=0)
+    for senders in (leader, STRANGER), (leader,):
+        for _ in range(2 * timeouts):
+            driver.now = Millis(driver.now + core.config.election_timeout_ms // 2)
+            for sender in senders:
+                driver.actor.handle(heartbeat, Source("raft", member=sender, store=STORES[leader]), driver.now)
+        driver.actor.measure()
+        reported.append(bool(driver.actor.metrics.status.diverged))
+    assert (reported, core.leader) == ([is_reported, False], leader)
+
+
 def test_probe_before_the_mark_confirms_no_entry_that_can_still_be_compared() -> None:
     driver = bound_driver()
     snapshot.cut_at(raft_of(driver), Index(1))
