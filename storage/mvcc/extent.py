@@ -6,7 +6,7 @@ It precedes the check of permissions, so it scans no range: an empty one can hav
 
 from typing import Final, NamedTuple
 
-from storage.leases import attached_count
+from storage.leases import attached_count, lease_record
 from storage.mvcc.records import request_bounds
 from storage.mvcc.store import MvccStore
 
@@ -28,7 +28,8 @@ class Extent(NamedTuple):
 
 def estimate_reads(store: MvccStore, extent: Extent) -> int:
     """Return the least work for these keys, in the unit of `Route.reads`."""
-    keys = attached_count(store.engine, extent.revoked_lease, ATTACHED_MAX) if extent.revoked_lease else 0
+    lease = extent.revoked_lease
+    keys = attached_count(store.engine, lease, ATTACHED_MAX) if lease and lease_record(store.engine, lease) else 0
     for key, range_end in extent.deleted_ranges[:RANGES_MAX]:
         keys += store.keys.at_least(*request_bounds(key, range_end))
     return keys // DELETIONS_PER_READ

@@ -67,7 +67,7 @@ class InputLag:
         if now - self._queued_at > STANDING_MS:
             self._queue.note_empty(now)
         self._queued_at = now
-        self._queue.note_wait(waited_ms, now)
+        self._queue.note_wait(waited_ms // 2 if is_head else waited_ms, now)  # a head's is an estimate, doubled
         if not self._queue.refuses(holder, timeout_ms // 2, waited_ms, self._requests, now):  # a batcher follows
             return False
         self._has_flooded = True
