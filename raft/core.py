@@ -142,10 +142,10 @@ class Raft(MemberState):
             check_term_step(self, sender, message)
         handler(sender, message)
 
-    def submit(self, batch_number: int, data: bytes, now: Millis, wait_ms: int = 0) -> None:
+    def submit(self, batch_number: int, data: bytes, now: Millis, wait_ms: int = 0, timeout_ms: int = 0) -> None:
         """Propose a batch, here or at the leader; refusals appear in `proposals.refused`."""
         self.note_clients(now)
-        self.proposals.submit(batch_number, data, wait_ms)
+        self.proposals.submit(batch_number, data, wait_ms, timeout_ms)
 
     def note_clients(self, now: Millis) -> None:
         self._advance(now)

@@ -20,7 +20,7 @@ from protocol.messages.peer import (
     ProbeProposal,
     ProposalMissing,
 )
-from protocol.types import NO_MEMBER, MemberId, Term
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from protocol.versions import V0_4
 from raft.forwarding import Request, RequestTable
 from raft.slow_batches import SlowBatches
@@ -95,11 +95,13 @@ class ProposalQueue(RequestTable[tuple[bytes, int]]):
 
     # --- batches of this member -------------------------------------------------------------------
 
-    def submit(self, batch_number: int, data: bytes, wait_ms: int = 0) -> None:
-        """Append a batch, forward it to the leader, or refuse it. `wait_ms` is that of `ForwardSlowProposal`."""
+    def submit(self, batch_number: int, data: bytes, wait_ms: int = 0, timeout_ms: int = 0) -> None:
+        """Append a batch, forward it to the leader, or refuse it. The times are those of `ProposeBatch`."""
         state = self._state
         if state.leading is None and state.leader != NO_MEMBER:
-            self._add([batch_number], (data, wait_ms))
+            request = self.pending[self._add([batch_number], (data, wait_ms))]
+            if timeout_ms:
+                request.give_up_at = Millis(min(request.give_up_at, state.now + timeout_ms))
         elif wait_ms and state.leading is not None:
             self.slow.add(wait_ms, partial(self._decide_own, self._owner, batch_number, data))
         else:

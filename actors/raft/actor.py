@@ -482,7 +482,7 @@ class RaftActor(ActorEffects):
 
     def _on_propose(self, message: gateway_raft.ProposeBatch, core: Raft, now: Millis) -> None:
         before = core.log.last.index
-        core.submit(message.batch_number, message.data, now, message.wait_ms)
+        core.submit(message.batch_number, message.data, now, message.wait_ms, message.timeout_ms)
         term, index = core.log.last
         # Raft's part of the condition in `actors.gateway.core.early_replies`: the batch directly follows `after`.
         if message.after == before and index > before:

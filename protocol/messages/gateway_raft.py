@@ -15,12 +15,14 @@ class ProposeBatch(LocalMessage):
 
     With `after`, the gateway already knows the responses, provided that no entry comes between the entry `after` and
     this batch. Raft then reports the commit (`BatchCommitted`). `wait_ms` marks a slow one (`ForwardSlowProposal`).
+    After `timeout_ms`, unless that is 0, nobody waits for it, so it is not forwarded again.
     """
 
     batch_number: int
     data: bytes
     after: Index | None = None
     wait_ms: int = 0
+    timeout_ms: int = 0
 
 
 class RequestReads(LocalMessage):

@@ -3,6 +3,9 @@
 Calls that fit into one batch travel in the order of their arrival. If more wait, their clients take turns.
 
 Under overload calls wait here, where they can still be refused, and not in the log (`actors.gateway.core.admission`).
+
+A batch of commands that is repeated or slow can be overtaken. So a connection that keeps its order has only one on its
+way. If that gets no answer, the next one has a number after which the store no longer takes it (`storage.dedup`).
 """
 
 from collections import deque
@@ -43,7 +46,10 @@ class Batch:
         self.calls = calls
         self.size = 0
         self.cost_us = 0.0
+        self.due = 0
+        """When the last of its calls expires."""
         for call in calls:
+            self.due = max(self.due, call.due)
             self.size += len(call.request)
             self.cost_us += call.cost.us
             call.sent_at = now
@@ -98,6 +104,11 @@ class BatchNumbers:
         """Whether the store takes `batch` for a duplicate if the next one comes first."""
         return self._last + 1 - batch.number >= WINDOW_BITS
 
+    def fence(self, batch: Batch) -> None:
+        """Let the ordered connections of a batch go on: it takes effect before all new ones, or never."""
+        if batch.ordered:
+            self._last, batch.ordered = max(self._last, batch.number + WINDOW_BITS), set()
+
     def new_batch(self, calls: list[Call], now: Millis) -> Batch:
         self._last += 1
         return Batch(Origin(self._member, self._incarnation, self._last), calls, now)
@@ -141,8 +152,12 @@ class Batcher:
         """The calls in `inflight`."""
         self.unanswered_bytes = 0
         self.paused_until = Millis(0)
-        self.is_held: Callable[[], bool] = lambda: False
-        """Whether the last batch waits for an earlier one. Only small holders pass then, as at a full window."""
+        self.is_alone: Callable[[], bool] = lambda: True
+        """Whether there is no other member, so that no batch is lost."""
+        self._blocked: set[Holder] = set()
+        """The ordered connections that wait for a batch."""
+        self._has_only_blocked = False
+        """Whether the last batch has left only their calls."""
         self._calls = calls
         self._numbers = numbers
         self._send = send
@@ -189,7 +204,7 @@ class Batcher:
             self.admission.hold(call)
         else:
             self._queue.append(call)
-            self._queue_us += call.cost.us
+        self._queue_us += call.cost.us
         self._hook.plan()
 
     def put_back(self, calls: list[Call]) -> None:
@@ -233,13 +248,12 @@ class Batcher:
         if self._is_for_log and len(self.inflight) >= UNANSWERED_BATCHES_MAX:
             self.forget_abandoned()
         while self.waiting and len(self.inflight) < UNANSWERED_BATCHES_MAX and self._is_ready():
-            if self._is_for_log and self._must_await_slow():
-                return Millis(now + BATCH_STALL_MS)
-            if self.is_held():
-                self._send_sparse(now)
-                return None
+            if self._is_for_log:
+                self._find_blocked(now)
+                if self._must_await_slow():
+                    return Millis(now + BATCH_STALL_MS)
             is_full = self._inflight_us >= self.admission.window_us or self.unanswered_bytes > self._bytes_max
-            can_grow = not self._backlog and self._queue_us < TURN_US
+            can_grow = (self._has_only_blocked or not self._backlog) and self._queue_us < TURN_US
             stall_ms = STANDING_MS + min(int(self._inflight_us / 1000), TIMEOUT_BASE_MS) if is_full else BATCH_STALL_MS
             stalls_at = Millis(self._progress_at + stall_ms)
             if now < stalls_at and (
@@ -256,7 +270,20 @@ class Batcher:
                 if batch.cost_us > TURN_US and (calls[0].can_be_refused or calls[0].credentials.holder.has_one_queue):
                     batch.is_slow = is_full or is_slow(calls[0].cost)
                 self._launch(batch)
+            if self._has_only_blocked:
+                return Millis(now + BATCH_STALL_MS)
         return None
+
+    def _find_blocked(self, now: Millis) -> None:
+        self._blocked.clear()
+        for batch in self.inflight.values():
+            if batch.ordered and (batch.is_slow or not self.is_alone()):
+                if now - batch.sent_at >= STANDING_MS and batch.is_abandoned:
+                    self._numbers.fence(batch)
+                self._blocked |= batch.ordered
+
+    def _is_blocked(self, call: Call) -> bool:
+        return call.credentials.holder in self._blocked
 
     def _must_await_slow(self) -> bool:
         for batch in self.inflight.values():
@@ -271,13 +298,12 @@ class Batcher:
         self._hold_arrived()
         if not self.admission.arrivals or self.unanswered_bytes > self._bytes_max:
             return
-        is_held = self.is_held()
-        room_us, has_slow = TURN_US, is_held
+        room_us, has_slow = TURN_US, False
         for batch in self.inflight.values():
             room_us -= batch.sparse_us
             has_slow |= batch.is_slow
-            for holder in batch.ordered if is_held else ():
-                self.admission.arrivals.pop(holder, None)
+        for holder in self._blocked:
+            self.admission.arrivals.pop(holder, None)
         room_us = min(room_us, TURN_US * self._calls_max / COMMANDS_PER_BATCH_MAX)
         if calls := self.admission.take_sparse(room_us, now, passes_slow=has_slow):
             batch = self._numbers.new_batch(calls, now)
@@ -301,18 +327,22 @@ class Batcher:
     def _take(self, now: Millis) -> list[Call]:
         admission, backlog = self.admission, self._backlog
         chosen = [call for call in self._queue if call.is_open]
-        size, cost_us, are_in_time, self._queue_us = 0, 0.0, True, 0.0
+        size, cost_us, can_go = 0, 0.0, True
+        self._queue_us, self._has_only_blocked = 0.0, False
         for call in chosen:
             size += len(call.request)
             cost_us += call.cost.us
-            are_in_time = are_in_time and now < call.due
+            can_go = can_go and now < call.due and call.credentials.holder not in self._blocked
         fits = len(chosen) <= self._calls_max and size <= BATCH_BYTES_MAX and cost_us <= TURN_US
-        if fits and are_in_time and not backlog:
+        if fits and can_go and not backlog:
             self._queue.clear()
             return chosen
         self._hold_arrived()
         chosen, size, cost_us = [], 0, 0.0
         while backlog and len(chosen) < self._calls_max:
+            if self._blocked and not backlog.skip_while(self._is_blocked):
+                self._has_only_blocked = True
+                break
             call = backlog.peek()
             self._calls.renew(call)
             admission.guess_again(call)
@@ -344,17 +374,20 @@ class Batcher:
 
     def answered(self, batch_number: int) -> Batch | None:
         """As `done`, for a batch whose answer has arrived."""
-        batch = self.done(batch_number)
+        batch = self.done(batch_number, is_answered=True)
         if batch is not None:
             self._progress_at = self._scheduler.now
             if self._is_for_log and self.inflight:
                 self._forget_overtaken(batch_number)
         return batch
 
-    def done(self, batch_number: int) -> Batch | None:
+    def done(self, batch_number: int, *, is_answered: bool = False) -> Batch | None:
         """Remove and return a batch, or return None if it is not in flight."""
         batch = self.inflight.pop(batch_number, None)
         if batch is not None:
+            self._has_only_blocked &= not batch.ordered
+            if not is_answered:
+                self._numbers.fence(batch)
             self.unanswered -= len(batch.calls)
             self.unanswered_bytes -= batch.size
             self._inflight_us = self._inflight_us - batch.cost_us if self.inflight else 0.0

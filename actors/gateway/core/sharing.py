@@ -327,6 +327,20 @@ class FairQueue(Generic[Item]):
             branch = branch[part]
         return cast("Item", part)
 
+    def skip_while(self, must_wait: Callable[[Item], bool]) -> bool:
+        """Let the paths whose first item must wait miss their turn; return whether one is left for `peek`."""
+        return self._skip_below(self._root, must_wait)
+
+    def _skip_below(self, branch: Any, must_wait: Callable[[Item], bool]) -> bool:
+        for _ in range(len(branch)):
+            part = next(iter(branch))
+            if branch[part] is None:
+                return not must_wait(part)
+            if self._skip_below(branch[part], must_wait):
+                return True
+            branch.move_to_end(part)
+        return False
+
     def popleft(self) -> Item:
         """Remove and return the next item; its branches wait until all others had a turn."""
         item = self.peek()

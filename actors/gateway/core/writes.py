@@ -2,7 +2,6 @@
 
 Invariants: a batch is proposed again after a refusal or a change of the leader, always with the same number. The
 applier runs only the first copy in the log (`storage.dedup`), so its answer is the true outcome.
-A batch that is repeated can be overtaken, so a connection that keeps its order has only one on its way.
 """
 
 from collections.abc import Callable
@@ -46,17 +45,14 @@ class Writes:
             as_user=int(CommandKind.AS_USER),
             is_for_log=True,
         )
-        self.batcher.is_held = self._keeps_waiting
+        self.batcher.is_alone = is_alone
         self._scheduler = calls.scheduler
         self._numbers = numbers
         self._watermark = watermark
         self._late = late
         self._early = early
         self._quota = quota
-        self._has_leader, self._is_alone = has_leader, is_alone
-        self._unsent: Batch | None = None
-        """It waits for an earlier batch of one of its connections. Meanwhile the next one grows."""
-        self._unsent_hook = TurnHook(calls.scheduler, self._keeps_waiting)
+        self._has_leader = has_leader
         self._to_repeat: set[int] = set()
         """The numbers of batches in flight that are to be proposed again."""
         # Before new batches, whose numbers could move the applier's window past the old ones.
@@ -78,37 +74,16 @@ class Writes:
             call.can_take_effect = True
             if call.credentials.holder.has_one_queue:
                 batch.ordered.add(call.credentials.holder)
-        if batch.ordered and self._can_overtake(batch):
-            assert self._unsent is None, "only connections without a batch on its way pass one that waits"
-            self._unsent = batch
-            self._unsent_hook.plan()
-        else:
-            self._send(batch, self._early.offer(batch, is_alone=len(self.batcher.inflight) == 1))
-
-    def _can_overtake(self, batch: Batch) -> bool:
-        is_alone = self._is_alone()
-        for each in self.batcher.inflight.values():
-            can_be_late = each is not batch and (each.is_slow or not is_alone)
-            if can_be_late and not each.ordered.isdisjoint(batch.ordered) and not each.is_abandoned:
-                return True
-        return False
-
-    def _keeps_waiting(self) -> bool:
-        batch = self._unsent
-        if batch is not None and not self._can_overtake(batch):
-            self._unsent = None
-            if batch.is_abandoned:
-                self.batcher.done(batch.number)
-            else:
-                batch.sent_at = self._scheduler.now
-                self._send(batch, None)
-        return self._unsent is not None
+        self._send(batch, self._early.offer(batch, is_alone=len(self.batcher.inflight) == 1))
 
     def _send(self, batch: Batch, after: Index | None) -> None:
         data = batch.encode()
         batch.crc = crc32(data)
         wait_ms = max(SLOW_MS, slack_ms(batch.calls[0], self._scheduler.now)) if batch.is_slow else 0
-        message = ProposeBatch.make(batch_number=batch.number, data=data, after=after, wait_ms=wait_ms)
+        timeout_ms = max(1, batch.due - self._scheduler.now)
+        message = ProposeBatch.make(
+            batch_number=batch.number, data=data, after=after, wait_ms=wait_ms, timeout_ms=timeout_ms
+        )
         self._scheduler.send("raft", message)
 
     def on_committed(self, message: BatchCommitted) -> None:
@@ -155,7 +130,7 @@ class Writes:
     def on_leader_changed(self) -> None:
         """Propose all batches again as soon as there is a leader, because the previous one may have lost them."""
         for batch in self.batcher.inflight.values():
-            if batch.number not in self._to_repeat and batch is not self._unsent:
+            if batch.number not in self._to_repeat:
                 batch.is_in_doubt = True
                 self._to_repeat.add(batch.number)
         self.batcher.leader_changed()

@@ -9,6 +9,7 @@ from core_parts import applied, get, lead, make_core, method, put, served, tell,
 from google.protobuf.message import Message
 
 from actors.gateway.core.admission import DELAY_MS, STANDING_MS, UNKNOWN_COST_US
+from actors.gateway.core.batches import BATCH_STALL_MS
 from actors.gateway.core.credentials import Credentials
 from actors.gateway.core.methods import Method, StreamMethod
 from actors.gateway.core.sharing import Holder
@@ -25,7 +26,7 @@ from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import lock_pb2 as lock
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, Millis
-from storage.dedup import WINDOW_BITS
+from storage.dedup import WINDOW_BITS, BatchWindow
 from storage.mvcc.key_count import headroom_for
 
 OK, REFUSED = ErrorCode.OK, ErrorCode.TOO_MANY_REQUESTS
@@ -549,7 +550,7 @@ def test_modest_client_passes_a_batch_that_waits_for_its_connection() -> None:
     pipeline.holder.has_one_queue = True
     member.run(5000, pipeline, modest)
     assert set(pipeline.codes) == set(modest.codes) == {OK}
-    assert sorted(modest.latencies_ms[OK])[-5] < 200
+    assert sorted(modest.latencies_ms[OK])[-5] <= 150 + BATCH_STALL_MS
 
 
 def test_slow_write_of_an_ordered_connection_waits_at_the_leader_and_is_not_refused_there() -> None:
@@ -563,3 +564,24 @@ def test_slow_write_of_an_ordered_connection_waits_at_the_leader_and_is_not_refu
     tell(member.gateway, "raft", ProposalRefused(batch_number=batch.batch_number, code=REFUSED), member.now)
     member.run(2000)
     assert client.codes == {OK: 3}
+
+
+def test_ordered_connection_that_waits_for_its_batch_leaves_the_others_their_rate() -> None:
+    member, pipeline, busy = Member(commit_ms=60), Client("pipeline", 50, 10), Client("busy", 350, 2000)
+    pipeline.holder.has_one_queue = True
+    member.run(5000, pipeline, busy)
+    assert set(pipeline.codes) == set(busy.codes) == {OK}
+    assert max(busy.latencies_ms[OK][-500:] + pipeline.latencies_ms[OK][-50:]) < 250
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_ordered_write_that_has_timed_out_cannot_follow_the_next_one(*, is_overtaken: bool) -> None:
+    member, client, window = Member(), Client("pipeline", 0, 10, timeout_ms=300), BatchWindow()
+    client.holder.has_one_queue = True
+    member.call(client)
+    (lost,) = turn(member.gateway)
+    member.run(1000, Client("other", 10 * is_overtaken, 10))
+    member.call(client)
+    (following,) = turn(member.gateway, member.now + 100)
+    assert lost.timeout_ms == 300
+    assert [window.admit(1, each.batch_number) for each in (following, lost)] == [True, False]

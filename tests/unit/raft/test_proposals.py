@@ -68,6 +68,17 @@ def test_follower_retries_lost_batch_until_it_is_in_log() -> None:
     assert not cluster[2].refused
 
 
+@pytest.mark.parametrize(("heartbeats", "commands"), [(1, []), (3, [b"lost"])])
+def test_lost_batch_is_not_retried_after_its_timeout(heartbeats: int, commands: list[bytes]) -> None:
+    cluster = CoreCluster()
+    cluster.elect(1)
+    cluster.core(2).submit(7, b"lost", cluster.now, timeout_ms=heartbeats * cluster.config.heartbeat_interval_ms)
+    cluster[2].turn()
+    cluster.wire.clear()
+    cluster.advance(cluster.config.election_timeout_ms)
+    assert cluster.commands(2) == commands
+
+
 def test_retried_batch_is_appended_once() -> None:
     """If the appends are lost, the follower forwards copies with increasing delays, and the leader ignores them."""
     cluster = CoreCluster()
