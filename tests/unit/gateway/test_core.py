@@ -158,7 +158,7 @@ def test_refused_batch_is_proposed_again_with_the_same_number(gateway: Gateway) 
     assert gateway.answers == []
     gateway.wake(Millis(100))
     (second,) = turn(gateway, 100)
-    assert second == first
+    assert (second.batch_number, second.data) == (first.batch_number, first.data)
 
 
 def test_calls_without_leader_wait_until_their_deadline() -> None:

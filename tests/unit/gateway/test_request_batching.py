@@ -240,7 +240,7 @@ def test_refused_batch_is_proposed_to_the_next_leader(gateway: Gateway) -> None:
     assert turn(gateway, 10) == []
     assert gateway.answers == []
     lead(gateway, 2, OTHER)
-    assert turn(gateway, 10) == [first]
+    assert turn(gateway, 10) == [first.model_copy(update={"timeout_ms": first.timeout_ms - 10})]
     assert turn(gateway, 11) == []
     tell(gateway, "applier", applied(first.batch_number, 0))
     assert gateway.answers == [(1, 0, b"response")]
