@@ -12,7 +12,7 @@ Invariants:
 - A call ends exactly once.
 - A call that was sent and not answered is repeated only if it is repeatable. Otherwise it ends with `outcome_unknown`.
 - A call that the server has certainly not started is always sent again; one that is refused because of its token, at
-  most `LOGINS_PER_CALL_MAX` times.
+  most `LOGINS_PER_CALL_MAX` times. But an ordered write fails if a later one may have taken effect.
 - A stream is open at one endpoint at a time, and messages of streams that are not open are dropped. Its handler gets a
   permanent error once, and nothing after it.
 """
@@ -22,7 +22,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from importlib import import_module
+from itertools import chain
 from typing import Any, Final, Protocol
 
 from actd import protobuf
@@ -220,6 +222,9 @@ class OpenCalls:
         """No open call times out earlier than this."""
         self._last_number = 0
         self._last_id = 0
+        self._last_effective = 0
+        """The number of the last ordered write that may have taken effect."""
+        self._repeats_ordered = False
 
     def __len__(self) -> int:
         return len(self.queued) + len(self.sent) + len(self._delayed)
@@ -244,7 +249,29 @@ class OpenCalls:
         if until < self._next_timeout:
             self._next_timeout = until
         self._last_number += 1
+        if call.is_ordered:
+            done = partial(self._end_ordered, self._last_number, done)
         self.queued.append(OpenCall(self._last_number, call, until, done))
+
+    def _end_ordered(self, number: int, done: DoneCallback, result: Any, error: ActdError | None) -> None:
+        if error is None or error.outcome_unknown:
+            self._last_effective = max(self._last_effective, number)
+        done(result, error)
+
+    def restore_order(self) -> bool:
+        """End the refused writes that were overtaken. Return False while that is not known: then send nothing."""
+        if not self._repeats_ordered:
+            return True
+        if any(each.call.is_ordered for each in chain(self.sent.values(), (each for _, each in self._delayed))):
+            return False
+        waiting, self.queued, self._repeats_ordered = self.queued, [], False
+        for each in sorted(waiting, key=lambda open_call: open_call.number):
+            if each.call.is_ordered and each.number < self._last_effective:
+                text = "this write was refused, and a later one has overtaken it; repeat the pipeline from here"
+                each.done(None, Unavailable(text, retryable=True))
+            else:
+                self.queued.append(each)
+        return True
 
     def add_sent(self, open_call: OpenCall) -> int:
         """Add a call that is sent now, before the queued ones. Return its id."""
@@ -312,6 +339,7 @@ class OpenCalls:
         again = error.retryable and not error.outcome_unknown and not isinstance(error, RequestRefused)
         if again and now + RETRY_DELAY_S < open_call.until:
             open_call.sent = False
+            self._repeats_ordered |= open_call.call.is_ordered
             self._delayed.append((now + RETRY_DELAY_S, open_call))
         else:
             open_call.done(None, error)
@@ -339,6 +367,7 @@ class OpenCalls:
         """Queue calls again, in the order of submission."""
         for open_call in again:
             open_call.sent = False
+            self._repeats_ordered |= open_call.call.is_ordered
         if again:
             self.queued = sorted([*again, *self.queued], key=lambda open_call: open_call.number)
 
@@ -735,7 +764,7 @@ class Session:
         if self.login.can_log_in and self.state is ConnectionState.READY:
             self._continue_login(now)
         if self.state is ConnectionState.READY and self.login.ready:
-            if self.calls.queued:
+            if self.calls.queued and (not is_zmq(self.endpoint) or self.calls.restore_order()):
                 self._send_calls(now)
             self.streams.open_waiting(self.login.token, now, self.calls.new_id)
         messages, self._outbox = self._outbox, []

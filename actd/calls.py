@@ -55,6 +55,8 @@ class Call(NamedTuple, Generic[R]):
     """Its time limit; None is that of the client."""
     then: "Callable[[bytes], Call[Any]] | None" = None
     """Makes a second call from the response. The result is then that of the second call, within the same time limit."""
+    is_ordered: bool = False
+    """It is a write of a pipeline, which over ZeroMQ must not take effect after a later one."""
 
     def deadline(self, now: float, default_s: float) -> float:
         """Return when it times out."""

@@ -284,7 +284,7 @@ class Pipeline:
     def _send(self, call: Call[R]) -> "Future[R]":
         while len(self._futures) >= self._max_open_calls:
             self._wait_for_oldest()
-        future = self._client.submit(call)
+        future = self._client.submit(call._replace(is_ordered=not call.repeatable))
         self._futures.append(future)
         return future
 

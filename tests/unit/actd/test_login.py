@@ -266,3 +266,24 @@ def test_auth_calls_use_etcds_messages() -> None:
     status = rpc.AuthStatusResponse(enabled=True, authRevision=7).SerializeToString()
     assert auth_calls.status().read(status).auth_revision == 7
     assert auth_calls.enable().read(STORED).revision == 7
+
+
+@pytest.mark.parametrize("code", [ErrorCode.AUTH_OLD_REVISION, ErrorCode.NO_LEADER])
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_refused_write_of_a_pipeline_is_repeated_only_in_its_order(code: ErrorCode, *, is_overtaken: bool) -> None:
+    harness = LoginHarness()
+    harness.answer(harness.sent(harness.log_in())[0][0])
+    writes = [PUT._replace(body=body, is_ordered=True) for body in (b"1", b"2", b"3")]
+    harness.ask(writes[0])
+    harness.ask(writes[1])
+    first, second = harness.sent(harness.turn())
+    harness.answer(first[0], code)
+    harness.ask(writes[2])
+    assert not harness.sent(harness.log_in("t.2") if code is ErrorCode.AUTH_OLD_REVISION else harness.turn(0.1))
+    harness.answer(second[0], 0 if is_overtaken else code)
+    messages = harness.turn(0.1)
+    if not harness.sent(messages):  # it has gone to another member
+        harness.reply_to_hello()
+        messages = harness.turn()
+    assert [each[3] for each in harness.sent(messages)] == ([b"3"] if is_overtaken else [b"1", b"2", b"3"])
+    assert ("overtaken" in str(harness.ended[-1][1])) == is_overtaken
