@@ -91,6 +91,8 @@ class BatchNumbers:
         self._scheduler = scheduler
         self._member, self._incarnation = identity.member, identity.incarnation
         self._last = 0
+        self.fenced_at = 0
+        """The last number before a `fence`. The store must get the other batches up to it before new ones."""
 
     def skip(self, incarnation: int, number: int) -> None:
         """Go on after a batch of this member in the log. Its disk or its memory can have been set back since."""
@@ -107,6 +109,7 @@ class BatchNumbers:
     def fence(self, batch: Batch) -> None:
         """Let the ordered connections of a batch go on: it takes effect before all new ones, or never."""
         if batch.ordered:
+            self.fenced_at = self._last
             self._last, batch.ordered = max(self._last, batch.number + WINDOW_BITS), set()
 
     def new_batch(self, calls: list[Call], now: Millis) -> Batch:
@@ -289,7 +292,7 @@ class Batcher:
         for batch in self.inflight.values():
             if not self._numbers.would_outdate(batch):
                 break
-            if (batch.is_slow or batch.ordered) and not batch.is_abandoned:
+            if (batch.is_slow or batch.ordered or batch.number <= self._numbers.fenced_at) and not batch.is_abandoned:
                 return True
         return False
 

@@ -585,3 +585,17 @@ def test_ordered_write_that_has_timed_out_cannot_follow_the_next_one(*, is_overt
     (following,) = turn(member.gateway, member.now + 100)
     assert lost.timeout_ms == 300
     assert [window.admit(1, each.batch_number) for each in (following, lost)] == [True, False]
+
+
+def test_fence_outdates_no_batch_for_which_another_client_waits() -> None:
+    member, pipeline, patient = Member(), Client("pipeline", 0, 10, timeout_ms=300), Client("patient", 0, 10)
+    pipeline.holder.has_one_queue = True
+    member.call(patient)
+    (delayed,) = turn(member.gateway)
+    member.call(pipeline)
+    assert turn(member.gateway)
+    member.run(1100)
+    member.call(pipeline)
+    assert not turn(member.gateway, member.now)
+    tell(member.gateway, "applier", applied(delayed.batch_number, 0), member.now)
+    assert turn(member.gateway, member.now)
