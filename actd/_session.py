@@ -18,6 +18,7 @@ Invariants:
 """
 
 import os
+from bisect import insort
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -368,8 +369,7 @@ class OpenCalls:
         for open_call in again:
             open_call.sent = False
             self._repeats_ordered |= open_call.call.is_ordered
-        if again:
-            self.queued = sorted([*again, *self.queued], key=lambda open_call: open_call.number)
+            insort(self.queued, open_call, key=lambda each: each.number)
 
     def fail_all(self, make_error: Callable[[bool], ActdError]) -> None:
         """End every call with its own error, which says whether the outcome is unknown."""
