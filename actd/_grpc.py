@@ -27,7 +27,7 @@ from actd._grpc_watches import SHARED_REQUEST_BYTES_MAX, WINDOW_BYTES, SharedWat
 from actd._methods import GRPC_PATHS, needs_leader
 from actd._session import Session
 from actd._tls import TlsFiles
-from actd.errors import code_of_text
+from actd.errors import OTHER_CLUSTER, code_of_text
 from protocol import rpcs
 from protocol.errors import ErrorCode
 from protocol.messages.client import (
@@ -229,7 +229,7 @@ class _Connection:
         found = header.get("cluster_id", 0)
         if not found or self._cluster in (0, found):
             return False
-        reason = f"this is cluster {found:x}, not {self._cluster:x}"
+        reason = f"{OTHER_CLUSTER} {found:x}, not {self._cluster:x}"
         self._receive(ClientRefused(code="cluster", reason=reason, call_ids=()))
         return True
 

@@ -144,3 +144,7 @@ def error_of(code: int, text: str) -> ActdError:
         return ActdError(text, code=code)
     kind = _CLASSES.get(code, Unavailable if known.retryable else RequestRefused)
     return kind(text, code=code, retryable=known.retryable, outcome_unknown=known.outcome_unknown)
+
+
+OTHER_CLUSTER: Final = "this is cluster"
+"""How the reason begins for which an endpoint with an unexpected cluster id is not used."""

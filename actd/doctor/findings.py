@@ -15,6 +15,7 @@ from typing import Final, Literal, NamedTuple
 from actd.doctor import advice
 from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
 from actd.doctor.reading import SILENT_S, MemberReading, Reading
+from actd.errors import OTHER_CLUSTER
 from actd.units import duration_text, size_text
 from protocol.documents.status import Deletion, DisputedHash, OtherTimeline
 from protocol.documents.usage import OTHERS, Load, key_text
@@ -73,7 +74,7 @@ _OWN_STATES: Final = {
     ),
     "replaced": (
         "serves from a directory that was replaced",
-        "It has a leader, but a member with a later log says that a repair has given its place to another directory.",
+        "It has had a leader, although a member says that a repair or a recovery has taken its place away.",
         "Look for volumes that were rolled back or mounted late, and start these members on their latest directories.",
         (),
     ),
@@ -352,6 +353,9 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
         evidence = "It gets the answers to another node with a copy of its data. That can cost the cluster its vote."
         remedy = "Stop or fork a drill. After a move, stop the old node; restart the new one if it gets no leader."
         yield Finding("runs_twice", "bad", f"{each.name} runs twice", evidence, remedy)
+    for each in reading.answering:
+        if OTHER_CLUSTER in each.error:
+            yield Finding("two_clusters", "bad", f"{each.name} is another cluster", each.error, _TWO_CLUSTERS)
     for each in reading.strangers:
         if each.state.has_leader and each.id not in [member.id for member in reading.members]:
             evidence = f"It is member {each.id}, which has a leader and is not in the member list of the others."

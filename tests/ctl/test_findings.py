@@ -392,3 +392,9 @@ def test_no_compaction_is_advised_that_could_lose_deleted_keys_or_fill_a_disk(st
     reading = Reading(NOW, (full,))
     advised = [command for each in diagnose(reading, reading, lambda _name: None) for command in each.commands]
     assert ("actdctl compact" in advised) == (not state)
+
+
+def test_member_that_answers_with_another_cluster_id_is_another_cluster() -> None:
+    reading = Reading(NOW, (member(1), member(2), replace(member(3), error="this is cluster a, not b")))
+    found = diagnose(Reading(NOW - 5, reading.members), reading, lambda _name: None)
+    assert [each.kind for each in found] == ["two_clusters"]
