@@ -418,7 +418,7 @@ class Timelines:
         is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
         store_proof = _proof(identity.store, report.timeline, report.peer_urls)
         may_be_source = bool(report.called[1]) and _is_from_file(lineage)
-        is_from_restore = is_vouched and _is_from_file(report.lineage)
+        is_from_restore = is_vouched and _is_from_file(tuple([each for each in report.lineage if each not in lineage]))
         is_judged = True
         if is_foreign := self._is_foreign(core, report):
             is_judged = self._is_called(report) or (is_vouched and _is_relative(core, report))
@@ -595,10 +595,14 @@ class Timelines:
         self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
         if self._removed_at is not None:
+            is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+            if is_late and _has_leader(core) and core.version < V0_4:  # there it can be the notice of a recovery
+                self.note_met(BEFORE_UPGRADE.id)
+            has_gone_on = core.version < V0_4 and BEFORE_UPGRADE.id in self.memory.met
+            self._served_while_removed |= has_gone_on or (is_late and _has_leader(core))
             # A member that has had no leader since its start need not wait for one: the notice is of its own cluster.
             evidence = Evidence(has_quorum=has_quorum and self._has_had_leader, is_removed=True, is_vouched=True)
-            is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
-            self._served_while_removed |= is_late and _has_leader(core)
+            evidence = evidence._replace(has_own_writes=has_gone_on, has_gone_on=has_gone_on)
             if decide(evidence) is Verdict.LEAVE:
                 reason = f"member {core.member:x} was replaced by a repair, and can return under a new id"
                 # At cluster version 0.3 no report says where the survivor of a recovery has moved.

@@ -152,3 +152,34 @@ def test_no_move_if_the_end_of_a_quorum_can_differ_from_the_newest_log() -> None
 def test_no_survivor_is_chosen_between_two_committed_histories() -> None:
     with pytest.raises(RecoveryRefused, match="two histories"):
         make_plan(N1, moved_with_logs((2, 45, 45), (7, 12, 12), (7, 12, 12)))
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+def test_member_of_version_0_3_that_has_served_beside_a_recovery_stays_without_a_leader(*, has_served: bool) -> None:
+    driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_3)
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
+    driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    began, timeout_ms = driver.now, raft_of(driver).config.election_timeout_ms
+    while driver.now < began + 20 * timeout_ms and not driver.halts():
+        driver.wait()
+        if driver.now < began + 6 * timeout_ms and has_served:
+            driver.turn(peer.Heartbeat(term=Term(1), commit=Index(1), round=0), sender=N2)
+        driver.turn(peer.PeerRefused(reason="", removed=True, may_return=True, store=STORES[N1]), sender=N3)
+    assert (bool(driver.halts()), bool(driver.actor.timelines.memory.met)) == (not has_served, has_served)
+
+
+def test_survivor_of_version_0_3_sends_no_notice_to_a_majority_that_has_gone_on() -> None:
+    driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_3)
+    table = table.alone(N1, table.members[N1]).with_returning(table, [N2, N3])
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
+    driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    heartbeat, noticed = peer.Heartbeat(term=Term(1), commit=Index(1), round=0), []
+    for _ in range(2):
+        driver.forget()
+        until = driver.now + 20 * raft_of(driver).config.election_timeout_ms
+        while driver.now < until:
+            driver.persist()
+            driver.turn(heartbeat, sender=N3)
+            driver.wait()
+        noticed.append("PeerRefused" in repr(driver.effects))
+    assert noticed == [True, False]
