@@ -30,7 +30,8 @@ HANDSHAKE_MS_MAX: Final = 10_000
 """The time limit of a handshake."""
 HALF_CLOSE_S: Final = 1.0
 """How long a refused client may take to read the reason."""
-READ_BYTES: Final = 256 * 1024
+PIECE_BYTES: Final = 32 * 1024
+"""What passes a `MemoryBIO` at once. It keeps its largest size for the life of the connection."""
 LOG_INTERVAL_S: Final = 1.0
 LOGGED_MAX: Final = 20
 """Addresses in one line of the log."""
@@ -160,8 +161,7 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         if self._failed or self.raw.is_closing():
             return
         if self._app_protocol is not None:
-            self._incoming.write(data)
-            self._read()
+            self._read(data)
         elif self._ssl is not None or data[0] == _HANDSHAKE_RECORD:
             self._incoming.write(data)
             self.raw.pause_reading()
@@ -282,23 +282,23 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
 
     # --- after the handshake ----------------------------------------------------------------------
 
-    def _read(self) -> None:
+    def _read(self, data: bytes = b"") -> None:
         """Decrypt received data and pass it to the protocol above."""
         incoming, connection = self._incoming, self._ssl
         assert connection is not None, "the handshake is not done"
         chunks: list[bytes] = []
         over = False
-        try:
-            while not self._paused and (incoming.pending or connection.pending()):
-                chunk = connection.read(READ_BYTES)
-                if not chunk:
-                    over = True
-                    break
-                chunks.append(chunk)
-        except ssl.SSLWantReadError:
-            pass
-        except ssl.SSLError:
-            over = True
+        for at in range(0, len(data) or 1, PIECE_BYTES):
+            incoming.write(data[at : at + PIECE_BYTES])
+            try:
+                while not (self._paused or over) and (incoming.pending or connection.pending()):
+                    if chunk := connection.read(PIECE_BYTES):
+                        chunks.append(chunk)
+                    over = not chunk
+            except ssl.SSLWantReadError:
+                pass
+            except ssl.SSLError:
+                over = True
         if self._outgoing.pending:
             self._flush()
         if chunks and self._app_protocol is not None:
@@ -311,14 +311,15 @@ class TlsConnection(asyncio.Protocol, asyncio.Transport):
         assert connection is not None, "the handshake is not done"
         if not data or self.raw.is_closing():
             return
+        sent, records = 0, []
         try:
-            sent = connection.write(data)
             while sent < len(data):
-                sent += connection.write(memoryview(data)[sent:])
+                sent += connection.write(data[sent : sent + PIECE_BYTES])
+                records.append(self._outgoing.read())
         except ssl.SSLError:
             self.raw.abort()
             return
-        self._flush()
+        self.raw.write(b"".join(records))
 
     def pause_reading(self) -> None:
         if not self._paused and not self.raw.is_closing():
