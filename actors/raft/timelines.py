@@ -229,6 +229,8 @@ class Timelines:
             own = timeline.id
         if own != self.own:
             self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
+            if BEFORE_UPGRADE.id in self.memory.met:  # that notice is from before the upgrade
+                self._removed_at, self._served_while_removed = None, False
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
