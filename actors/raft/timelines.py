@@ -421,9 +421,10 @@ class Timelines:
         store_proof = _proof(identity.store, report.timeline, report.peer_urls)
         may_be_source = bool(report.called[1]) and _is_from_file(lineage)
         is_from_restore = is_vouched and _is_from_file(tuple([each for each in report.lineage if each not in lineage]))
-        is_judged = True
+        records = core.configuration.awaited() | core.configuration.members
+        is_judged, is_namesake = True, report.name in [each.name for each in records.values()]
         if is_foreign := self._is_foreign(core, report):
-            is_judged = self._is_called(report) or (is_vouched and _is_relative(core, report))
+            is_judged = self._is_called(report) or (is_vouched and is_namesake and _is_relative(core, report))
             if not (is_judged or may_be_source or is_from_restore):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
@@ -439,8 +440,7 @@ class Timelines:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
         is_relative = comparison.parting is not None or _is_relative(core, report)
         if is_from_restore and not (report.ticket or store_proof in report.proofs):  # it answers anybody
-            records = core.configuration.awaited() | core.configuration.members
-            is_judged = is_relative and report.name in [each.name for each in records.values()]
+            is_judged = is_relative and is_namesake
         if have_parted_by_fork(lineage, report.lineage) and not (report.has_leader and self._claims_us(core, report)):
             return  # a fork is another cluster on purpose, but not at an address of the other one
         is_proven = is_vouched or store_proof in report.proofs
