@@ -49,7 +49,7 @@ from protocol.entries import HardState, LogMark, LogPosition
 from protocol.errors import ConfigError, Corruption, NodeError, StartRefused
 from protocol.files import publish
 from protocol.node import InitialCluster
-from protocol.timeline import LINEAGE_MAX, Origin, Timeline, Times, unnamed_id, unpack_lineage
+from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, Times, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration, founding_configuration
@@ -359,12 +359,8 @@ def write_restored(
     term, index = FIRST_POSITION
     version = cluster_version_in(file)
     configuration = founding_configuration(directory.founding.initial_members, version.number)
-    parent, last = history_in(file)
-    source = f"{directory.founding.cluster} {parent} {tuple(last)} {bump} {mark_compacted} {content_crc(file)}"
-    commit, commit_ms = commit_in(file)
-    times = Times(last_time_in(file), highest_time_in(file), commit_ms)
-    timeline = Timeline(unnamed_id(source.encode()), int(Origin.RESTORE), 0, last, commit, index, *times)
-    configuration = replace(configuration, timelines=(*parent, timeline)[-LINEAGE_MAX:], is_held=version.is_held)
+    source = f"{directory.founding.cluster} {bump} {mark_compacted}"
+    configuration = replace(configuration, timelines=restored_lineage(file, source, index), is_held=version.is_held)
     mark = LogMark(index, term, configuration.encode(), "")
 
     def fill(engine: RocksEngine) -> Restored:
@@ -372,6 +368,18 @@ def write_restored(
         return Restored(built, finish(hash_slices(engine, built.revision, built.compacted, 1 << 30)))
 
     return write_directory(directory, config, term, mark, fill)
+
+
+def restored_lineage(file: BoltFile, source: str, first: Index) -> Lineage:
+    """Return the lineage of a cluster whose log begins with a snapshot at the index `first`.
+
+    Its members get the same id only if they have the same file, and name the same `source`.
+    """
+    parent, last = history_in(file)
+    commit, commit_ms = commit_in(file)
+    times = Times(last_time_in(file), highest_time_in(file), commit_ms)
+    unnamed = unnamed_id(f"{source} {parent} {tuple(last)} {content_crc(file)}".encode())
+    return (*parent, Timeline(unnamed, int(Origin.RESTORE), 0, last, commit, first, *times))[-LINEAGE_MAX:]
 
 
 def write_directory(

@@ -18,7 +18,7 @@ import structlog
 
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR, DataDirectory
-from commands.restore import check_digest, has_digest, write_directory, write_restored
+from commands.restore import check_digest, has_digest, restored_lineage, write_directory, write_restored
 from commands.takeover.etcd_directory import (
     DATABASE,
     EtcdDirectory,
@@ -35,8 +35,8 @@ from protocol.entries import LogMark, LogPosition
 from protocol.errors import StartRefused
 from protocol.files import sync_file
 from protocol.node import InitialCluster
-from protocol.timeline import Origin, Timeline, TimelineId, unnamed_id
-from protocol.types import MemberId, Term
+from protocol.timeline import Lineage, Origin, Timeline, unnamed_id
+from protocol.types import Index, MemberId, Term
 from raft.configuration import REMOVED_REMEMBERED_MAX, founding_configuration
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk, mapped
@@ -44,7 +44,6 @@ from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import AppliedRules
 from storage.etcd.takeover import V2Takeover, build_store
 from storage.snapshot_dirs import STORE_DIR
-from storage.snapshot_file import content_crc
 from storage.wal.reader import WAL_DIR
 
 PARTIAL_DIR: Final = "etcd-takeover.partial"
@@ -259,17 +258,18 @@ def _write(
     configuration = replace(
         founding_configuration(founding.initial_members), removed=tuple(members.removed)[-REMOVED_REMEMBERED_MAX:]
     )
-    timeline = Timeline(_timeline_id(source), int(Origin.TAKEOVER), first=last.index)
-    configuration = replace(configuration, timelines=(timeline,))
+    configuration = replace(configuration, timelines=_lineage(source, last.index))
     mark = LogMark(last.index, last.term, configuration.encode(), "")
     directory = DataDirectory(target, config, name or own.name, join=lambda: JoinedCluster(founding, member))
     write_directory(directory, config.storage, Term(max(source.log.state.term, last.term)), mark, fill)
 
 
-def _timeline_id(source: EtcdMember) -> TimelineId:
-    """Return an id that members share only if they take over the same data. Every restore makes the same log."""
-    crc = content_crc(source.database) if source.is_restored else 0
-    return unnamed_id(f"etcd {source.log.cluster} {tuple(source.log.last)} {crc}".encode())
+def _lineage(source: EtcdMember, first: Index) -> Lineage:
+    """Return one that members share only if they take over the same data. Every restore makes the same log."""
+    name = f"etcd {source.log.cluster} {tuple(source.log.last)}"
+    if source.is_restored:  # etcdutl keeps the timelines in a snapshot of actd
+        return restored_lineage(source.database, name, first)
+    return (Timeline(unnamed_id(name.encode()), int(Origin.TAKEOVER), first=first),)
 
 
 def _move_up(directory: Path) -> None:

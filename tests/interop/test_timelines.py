@@ -254,6 +254,22 @@ def test_old_majority_and_a_restore_report_each_other_and_only_a_successor_stops
 
 
 @pytest.mark.long
+def test_young_cluster_goes_on_beside_its_own_snapshot_that_etcd_has_restored(running: Running, tmp_path: Path) -> None:
+    restored, *majority = running(3, *QUICK)
+    parent = timeline_of(restored)["timeline"]
+    etcdctl(restored.endpoint, "snapshot", "save", str(tmp_path / "saved"))
+    restored.lose_disk()
+    peer_flags = [f"--initial-cluster=m1={restored.peer_url}", f"--initial-advertise-peer-urls={restored.peer_url}"]
+    etcdctl("", "snapshot", "restore", f"{tmp_path}/saved", "--name=m1", f"--data-dir={restored.data}", *peer_flags)
+    restored.arguments += peer_flags
+    restored.start()
+    restored.await_line("other_timeline")
+    assert parent in actd("timeline", "show", restored.data)[1]
+    wait_until(lambda: finding(majority[0], "two_timelines"), 120)
+    assert [get(member, "precious") for member in majority] == [b"data"] * 2
+
+
+@pytest.mark.long
 def test_forced_timeline_is_given_up_with_the_machines_that_it_has_got(running: Running, tmp_path: Path) -> None:
     forced, *majority = running(3, *QUICK)
     forced.stop()
