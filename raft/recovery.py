@@ -75,7 +75,7 @@ def displaced(members: dict[MemberId, MemberRecord], moves: Moves) -> Moves:
     return found
 
 
-def _is_quorum(configuration: Configuration, members: Collection[MemberId]) -> bool:
+def is_quorum(configuration: Configuration, members: Collection[MemberId]) -> bool:
     return vote_result(configuration.voters, configuration.outgoing, dict.fromkeys(members, True)) is VoteResult.WON
 
 
@@ -105,7 +105,7 @@ def uncounted(configuration: Configuration, reached: Moves, *, has_leader: bool 
     if any(voter not in reached for voter in configuration.all_voters()):
         return moves
     originals = moves.keys() - displaced(members, moves)  # none runs where another member has answered
-    can_split = _is_quorum(configuration, originals) and any(each in members for each in reached.keys() - moves)
+    can_split = is_quorum(configuration, originals) and any(each in members for each in reached.keys() - moves)
     return moves if can_split and configuration.version >= V0_4 and not has_leader else {}
 
 
@@ -126,7 +126,7 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
         raise RecoveryRefused(f"this member's log lacks some members, so it cannot ask them; run this on {best.name}")
     urls = {member: state.peer_urls for member, state in states.items()}
     moves, has_leader = _moves(members, urls), any(state.leader == member for member, state in states.items())
-    is_quorum = _is_quorum(configuration, states.keys() - uncounted(configuration, urls, has_leader=has_leader))
+    has_quorum = is_quorum(configuration, states.keys() - uncounted(configuration, urls, has_leader=has_leader))
     led = [state.name for state in states.values() if state.leader != NO_MEMBER]
     longest = max(states.values(), key=lambda state: state.commit)
     if best.last.index < longest.commit:
@@ -140,19 +140,19 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
         for member, state in states.items()
         if state.last.index < longest.commit or (moves and _may_lack_writes(state, best.last))
     ]
-    if not led and _is_quorum(configuration, behind):
-        is_quorum = False
+    if not led and is_quorum(configuration, behind):
+        has_quorum = False
     for member, state in states.items() if not led else ():
         if configuration.witnesses_of(member) and member in moves:
-            is_quorum, best = False, state if state.last == best.last else best
-    if led and not _is_quorum(configuration, states):
+            has_quorum, best = False, state if state.last == best.last else best
+    if led and not is_quorum(configuration, states):
         raise RecoveryRefused(
             f"{led[0]} has a leader, so the cluster has a quorum that this member does not reach; repair the "
             "network. If the members were lost only seconds ago, try again"
         )
-    if led or is_quorum:
+    if led or has_quorum:
         # With a leader the table's URLs work. Nothing shows that of the others, which can be guessed, or a drill's.
-        if (led and not (has_plan and is_quorum)) or not moves:
+        if (led and not (has_plan and has_quorum)) or not moves:
             raise RecoveryRefused(
                 "the cluster has a quorum and needs no recovery; `actdctl doctor` finds other faults. For a member "
                 "that has moved, use `actdctl member update`; for a copy, `actd fork`"

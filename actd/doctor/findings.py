@@ -72,6 +72,12 @@ _OWN_STATES: Final = {
         "For a drill, run `actd fork` on it. If the member has moved here (without a quorum: `actd recover`):",
         ("actdctl member update MEMBER PEER_URL",),
     ),
+    "contested": (
+        "was removed by another member that has gone on without it",
+        "That is so after `actd recover`. Cluster version 0.3 has no timelines, so nothing shows which side is right.",
+        "Stop the members of the wrong side, move their data directories away, and start them again.",
+        (),
+    ),
     "replaced": (
         "serves from a directory that was replaced",
         "It has had a leader, although a member says that a repair or a recovery has taken its place away.",

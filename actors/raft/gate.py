@@ -2,7 +2,7 @@
 
 A message passes these steps, and each of them can drop it:
 
-1. It is of this timeline (`Timelines.admits`), and not of a second quorum without one (`Divergence.gone_on`).
+1. It is of this timeline (`Timelines.admits`).
 2. If it says who is a member, it is not of a leader that is refused as outdated (`Divergence`).
 3. The `screen` of its kind, if there is one.
 4. The log of its sender does not contradict this one (`Divergence`).
@@ -143,8 +143,6 @@ class PeerGate:
         has_other_leader = isinstance(message, peer.Heartbeat) and core.leader not in (sender, NO_MEMBER)
         if has_other_leader and not is_named(source.timeline):
             divergence.note_second_leader(core, sender, now)
-        if source.store in divergence.gone_on and sender not in core.configuration.members:
-            return
         if source.timeline != timelines.accepted and not timelines.admits(core, message, source, now):
             return
         if route.trust is Trust.LISTED:
@@ -198,8 +196,7 @@ class PeerGate:
         if is_named(self._timelines.own) and not is_named(source.timeline):
             return False  # of a copy from before the upgrade, whose recovery begins no timeline
         if message.may_return and message.store == self._actor.identity.store:
-            # Only a member knows the id of this data directory, so one is enough.
-            self._timelines.on_replaced(core, now)
+            self._timelines.on_notice(core, source.member, now)
             return False
         return True
 

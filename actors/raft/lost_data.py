@@ -27,7 +27,7 @@ from protocol.messages.peer import (
     TimelineChosen,
 )
 from protocol.node import Memory
-from protocol.types import NO_MEMBER, MemberId, Millis, StoreId, Term
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.core import Raft
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
 
@@ -71,8 +71,6 @@ class Divergence:
         """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
         self._reported: dict[MemberId, str] = {}
         """The reasons of those that have gone on for an election timeout."""
-        self.gone_on: set[StoreId] = set()
-        """The awaited directories, once one has led a second quorum. A notice would make a follower give that up."""
         self._second_leader = NO_MEMBER
         self._second_since = self._second_until = 0
         self.starting_until = Millis(0)
@@ -147,8 +145,6 @@ class Divergence:
         self._second_until = now + claim_ms
         if now - self._second_since >= 2 * claim_ms and self._second_leader == NO_MEMBER:
             self._second_leader = sender
-            if sender in core.configuration.returning:
-                self.gone_on = {each.store for each in core.configuration.returning.values() if each.store}
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": _SECOND_LEADER}))
 
     def measure(self, core: Raft) -> None:

@@ -52,13 +52,13 @@ from protocol.timeline import (
     may_be_same,
     timeline_text,
 )
-from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, Index, Millis
+from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, Index, MemberId, Millis
 from protocol.urls import parse_url
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
 from raft.core import Raft
-from raft.recovery import moved_urls
+from raft.recovery import is_quorum, moved_urls
 
 QUORUM_ELECTION_TIMEOUTS: Final = 3
 """For so long after its last leader, or its start, a member counts as one of a working quorum."""
@@ -157,8 +157,10 @@ class Timelines:
         self._quorum_until = Millis(0)
         self._has_had_leader = self._is_at_member = self._has_met_old_release = False
         self._removed_at: Millis | None = None
-        """When a member of this timeline last said that this directory is replaced."""
+        """Since when it is known that the log of this timeline has replaced this directory."""
         self._served_while_removed = False
+        self._noticed_at: dict[MemberId, Millis] = {}
+        """At cluster version 0.3: who says so, and when it last did. That can be the survivor of any recovery."""
         self._may_be_left = False
         """It can be at an address that its member has left, and nothing has reached it at the new one yet."""
         self._deaf_until: Millis | None = None
@@ -229,8 +231,6 @@ class Timelines:
             own = timeline.id
         if own != self.own:
             self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
-            if BEFORE_UPGRADE.id in self.memory.met:  # that notice is from before the upgrade
-                self._removed_at, self._served_while_removed = None, False
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
@@ -340,6 +340,9 @@ class Timelines:
             self._update_gate(core)
         since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
+        self._noticed_at = {member: at for member, at in self._noticed_at.items() if at > since}
+        if core.elections.only_votes:
+            core.elections.ask_whether_removed()  # a notice is only ever an answer
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
@@ -596,22 +599,34 @@ class Timelines:
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
         self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
-        if self._removed_at is not None:
-            is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
-            if is_late and _has_leader(core) and core.version < V0_4:  # there it can be the notice of a recovery
-                self.note_met(BEFORE_UPGRADE.id)
-            has_gone_on = core.version < V0_4 and BEFORE_UPGRADE.id in self.memory.met
-            self._served_while_removed |= has_gone_on or (is_late and _has_leader(core))
-            # A member that has had no leader since its start need not wait for one: the notice is of its own cluster.
-            evidence = Evidence(has_quorum=has_quorum and self._has_had_leader, is_removed=True, is_vouched=True)
-            evidence = evidence._replace(has_own_writes=has_gone_on, has_gone_on=has_gone_on)
-            if decide(evidence) is Verdict.LEAVE:
-                reason = f"member {core.member:x} was replaced by a repair, and can return under a new id"
-                # At cluster version 0.3 no report says where the survivor of a recovery has moved.
-                urls = tuple([url for each in self._addresses.planned.values() for url in each])
-                unshared_after = 0 if self._served_while_removed else None
-                departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
-                self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
+        self._judge_notices(core, now, has_quorum=has_quorum)
+
+    def _judge_notices(self, core: Raft, now: Millis, *, has_quorum: bool) -> None:
+        if self._noticed_at and _has_leader(core):
+            self.note_met(BEFORE_UPGRADE.id)
+        verdict = decide(
+            Evidence(
+                # A member that has had no leader since its start need not wait for one: the notice is of its cluster.
+                has_quorum=has_quorum and self._has_had_leader,
+                is_removed=self._removed_at is not None,
+                is_vouched=True,
+                is_superseded=bool(self._noticed_at) and not self._has_had_leader,
+                has_gone_on=BEFORE_UPGRADE.id in self.memory.met,
+            )
+        )
+        # No notice reaches a follower. So it votes for a former leader, which knows that they have gone on.
+        core.elections.only_votes = verdict is Verdict.ABSTAIN
+        if self._removed_at is None:
+            return
+        is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        self._served_while_removed |= is_late and _has_leader(core)
+        if verdict is Verdict.LEAVE:
+            reason = f"member {core.member:x} was replaced by a repair, and can return under a new id"
+            # At cluster version 0.3 no report says where the survivor of a recovery has moved.
+            urls = tuple([url for each in self._addresses.planned.values() for url in each])
+            unshared_after = 0 if self._served_while_removed else None
+            departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
+            self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
     def _log_superseded(self) -> None:
         own, other = timeline_text(self.own), timeline_text(self.memory.superseded_by)
@@ -620,6 +635,25 @@ class Timelines:
         joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
         remedy = f"{joining}; `actd timeline keep {own}` serves this one"
         self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
+
+    def on_notice(self, core: Raft, sender: MemberId, now: Millis) -> None:
+        """Note that `sender`, which knows the id of this directory, says that it is replaced.
+
+        Without timelines that shows no choice of this cluster, unless this member is in the confirmed plan of a
+        recovery, or the voters that say so leave it no quorum.
+        """
+        if core.version >= V0_4 or core.member in self._addresses.planned:
+            self.on_replaced(core, now)
+            return
+        if not self._noticed_at:
+            reason = f"member {sender:x} has gone on without this one, and cluster version 0.3 cannot compare the two"
+            remedy = "stop the members of one side, move their data directories away, and start them again"
+            self._actor.emit(Log("error", "other_history", {"reason": reason, "remedy": remedy}))
+        self._noticed_at[sender if sender in core.configuration.members else NO_MEMBER] = now
+        if is_quorum(core.configuration, core.configuration.members.keys() - self._noticed_at.keys()):
+            self._judge(core, now)
+        else:
+            self.on_replaced(core, now)
 
     def on_replaced(self, core: Raft, now: Millis) -> None:
         """Note that the log of this timeline has replaced this directory, and lets its machine return."""
@@ -694,7 +728,8 @@ class Timelines:
     @property
     def is_replaced(self) -> bool:
         """Whether another log is known to have replaced this data directory."""
-        return self._removed_at is not None or any(rival.is_removed for rival in self.rivals.values())
+        is_noticed = self._removed_at is not None or bool(self._noticed_at)
+        return is_noticed or any(rival.is_removed for rival in self.rivals.values())
 
     def check(self, core: Raft) -> None:
         is_withdrawn = self.memory.withdrawn_for != NO_TIMELINE
@@ -709,6 +744,7 @@ class Timelines:
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
         state = "replaced" if self._served_while_removed else "superseded" if self.memory.superseded_by else state
+        state = "contested" if self._noticed_at else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

@@ -98,7 +98,7 @@ class DivergedLog(Document):
 
 
 class OwnTimeline(Document):
-    """This member's timeline, in which it is `active`, `withdrawn`, `superseded`, `replaced` or a `copy`."""
+    """This member's timeline, and its state: `active`, `withdrawn`, `superseded`, `replaced`, `contested`, `copy`."""
 
     timeline: str
     origin: str

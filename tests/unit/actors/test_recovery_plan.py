@@ -154,32 +154,48 @@ def test_no_survivor_is_chosen_between_two_committed_histories() -> None:
         make_plan(N1, moved_with_logs((2, 45, 45), (7, 12, 12), (7, 12, 12)))
 
 
-@pytest.mark.parametrize("has_served", [False, True])
-def test_member_of_version_0_3_that_has_served_beside_a_recovery_stays_without_a_leader(*, has_served: bool) -> None:
+def member_of_version_0_3() -> RaftDriver:
     driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_3)
     entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
     driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
-    began, timeout_ms = driver.now, raft_of(driver).config.election_timeout_ms
-    while driver.now < began + 20 * timeout_ms and not driver.halts():
+    return driver
+
+
+def notify(driver: RaftDriver, senders: tuple[MemberId, ...], election_timeouts: int) -> None:
+    """Let time pass in which `senders` say that the member is replaced."""
+    until = driver.now + election_timeouts * raft_of(driver).config.election_timeout_ms
+    while driver.now < until and not driver.halts():
         driver.wait()
-        if driver.now < began + 6 * timeout_ms and has_served:
-            driver.turn(peer.Heartbeat(term=Term(1), commit=Index(1), round=0), sender=N2)
-        driver.turn(peer.PeerRefused(reason="", removed=True, may_return=True, store=STORES[N1]), sender=N3)
-    assert (bool(driver.halts()), bool(driver.actor.timelines.memory.met)) == (not has_served, has_served)
+        for sender in senders:
+            driver.turn(peer.PeerRefused(reason="", removed=True, may_return=True, store=STORES[N1]), sender=sender)
 
 
-def test_survivor_of_version_0_3_sends_no_notice_to_a_majority_that_has_gone_on() -> None:
-    driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_3)
-    table = table.alone(N1, table.members[N1]).with_returning(table, [N2, N3])
-    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
-    driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
-    heartbeat, noticed = peer.Heartbeat(term=Term(1), commit=Index(1), round=0), []
-    for _ in range(2):
-        driver.forget()
-        until = driver.now + 20 * raft_of(driver).config.election_timeout_ms
-        while driver.now < until:
-            driver.persist()
-            driver.turn(heartbeat, sender=N3)
-            driver.wait()
-        noticed.append("PeerRefused" in repr(driver.effects))
-    assert noticed == [True, False]
+@pytest.mark.parametrize(("senders", "leaves"), [((N3,), False), ((N2, N3), True)])
+def test_member_of_version_0_3_leaves_only_if_the_notices_leave_it_no_quorum(
+    senders: tuple[MemberId, ...], *, leaves: bool
+) -> None:
+    driver = member_of_version_0_3()
+    notify(driver, senders, 20)
+    assert bool(driver.halts()) == leaves
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+def test_member_of_version_0_3_campaigns_beside_a_recovery_only_if_it_has_served_beside_it(*, has_served: bool) -> None:
+    driver = member_of_version_0_3()
+    if has_served:
+        driver.turn(peer.Heartbeat(term=Term(1), commit=Index(1), round=0), sender=N2)
+        notify(driver, (N3,), 1)
+    memory, driver = driver.actor.timelines.memory, member_of_version_0_3()  # a restart
+    driver.actor.timelines.memory = memory
+    notify(driver, (N3,), 20)
+    assert (bool(driver.to_peers(peer.RequestVote)), driver.halts()) == (has_served, [])
+
+
+def test_member_of_version_0_3_votes_beside_a_recovery_and_campaigns_when_that_has_stopped() -> None:
+    driver = member_of_version_0_3()
+    notify(driver, (N3,), 20)
+    last = raft_of(driver).log.last
+    driver.turn(peer.RequestVote(term=Term(2), last=last, pre_vote=True, transfer=False), sender=N2)
+    assert [reply.granted for _, reply in driver.to_peers(peer.RequestVoteReply)] == [True]
+    notify(driver, (), 20)
+    assert driver.to_peers(peer.RequestVote)
