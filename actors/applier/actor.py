@@ -23,6 +23,7 @@ from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.inbox import Inbox
 from actors.applier.lessor import LeaseRequests, Lessor
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
+from actors.applier.opener import StoreOpener, check_timeline
 from actors.applier.reads import ReadQueue, answered
 from actors.applier.reports import AppliedReports, auth_update
 from actors.applier.scrub import Scrub
@@ -83,17 +84,15 @@ from protocol.messages.raft_applier import (
 )
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
-from protocol.timeline import NO_TIMELINE, may_be_same, timeline_text
 from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, SLICE_S, Engine, ProgressCallback, no_report
-from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
+from storage.snapshot_dirs import stage_path
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
 
@@ -108,83 +107,6 @@ BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, WorkFlushed, Table
 """Results of background jobs; other messages may wait for them."""
 DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ScrubStore, ServeLeaseRequests)
 """Raft sends these until it has heard of the damage."""
-
-
-class StoreOpener:
-    """Opens the engine in the store's directory, and the store on it."""
-
-    def __init__(
-        self,
-        identity: NodeIdentity,
-        disk: Disk,
-        open_engine: Callable[[str], Engine],
-        on_progress: ProgressCallback,
-    ) -> None:
-        self.engine: Engine | None = None
-        """It stays open after its store was given up, because a background job may use it."""
-        self._identity = identity
-        self._disk = disk
-        self._open_engine = open_engine
-        self._on_progress = on_progress
-
-    def clean_up(self, stage: str) -> None:
-        """Finish the installation of the snapshot `stage`, if any, and delete checkpoints."""
-        disk = self._disk
-        finish_staged_install(disk, stage)
-        for name in disk.list(SNAPSHOT_DIR):
-            disk.remove_tree(f"{SNAPSHOT_DIR}/{name}")
-
-    def check_staged(self, stage: str) -> None:
-        """Raise `Corruption` if the staged snapshot is missing. Call this before the old store is closed."""
-        if not self._disk.exists(stage_path(stage)):
-            raise Corruption(f"{STAGE_DIR}/{stage}: the staged snapshot is missing")
-
-    def replace(self, stage: str, index: Index) -> MvccStore:
-        """Return the store of the staged snapshot, which takes the place of the closed one.
-
-        Raises:
-            Corruption: the snapshot does not end at `index`.
-        """
-        replace_store(self._disk, stage)
-        store = self.open()
-        if store.applied != index:
-            raise Corruption(f"snapshot {stage} holds index {store.applied}, its offer said {index}")
-        return store
-
-    def peek(self, open_for_reading: Callable[[str], Engine], path: str = STORE_DIR) -> Index | None:
-        """Return the last entry that the store has applied; None if it is unreadable, for which `open` has the reason.
-
-        Opened for writing, RocksDB deletes the tables that its manifest does not name, also if that was cut.
-        """
-        with suppress(Exception), closing(open_for_reading(path)) as engine:
-            return unpack_state(engine.get(STATE_KEY)).applied
-        return None
-
-    def open(self) -> MvccStore:
-        engine = self.engine = self._open_engine(STORE_DIR)
-        engine.on_progress = self._on_progress
-        try:
-            return MvccStore(engine, self._identity.cluster, self._identity.member)
-        except Exception as error:
-            classified = engine.classify_error(error)
-            if classified is error:
-                raise
-            raise classified from error
-
-    def close(self) -> None:
-        """Close the engine, if one is open. A damaged one may be unable to flush."""
-        engine, self.engine = self.engine, None
-        if engine is not None:
-            with suppress(StoreDamaged):
-                engine.close()
-
-
-def _check_timeline(store: MvccStore, log: OpenStore) -> None:
-    """Raise `StoreDamaged` for the store of another history, such as a fork. One beyond the log shows that as lost."""
-    own = store.timeline
-    is_ours = any(may_be_same(own, timeline) and store.applied <= end for timeline, end in log.timelines)
-    if own != NO_TIMELINE and log.timelines and store.applied <= log.last and not is_ours:
-        raise StoreDamaged(f"store and log do not belong together: the store has timeline {timeline_text(own)}")
 
 
 def measure_store(
@@ -476,7 +398,7 @@ class ApplierActor:
                 self._check_reaches_log(applied, message)
             store = self._opener.open()
             self._check_reaches_log(store.applied, message)
-            _check_timeline(store, message)
+            check_timeline(store, message)
             next_expiry(store.engine)  # the gateway's update reads it
         except StoreDamaged as error:
             return self._start_without_store(Damage.STORE, str(error))
@@ -589,6 +511,9 @@ class ApplierActor:
             return []
         if is_lasting:
             self._damage.remember(DIFFERS_FILE if cause is Damage.DIFFERS else UNREADABLE_FILE, reason)
+        if cause is Damage.STORE and store.engine.needs_reopening():
+            self._stopped = True
+            return [Halt(f"the store is opened again, without merging its files: {reason}", failed=True)]
         self._hash_checks.cancel()
         self._leases.on_own_leadership_changed(OwnLeadershipChanged(term=Term(0), leads=False), store)
         effects, self._damage_effects = self._damage_effects, []
@@ -602,7 +527,6 @@ class ApplierActor:
             self._checkpoints.flushing -= 1
         else:
             self._defragmentation.end()
-        # After such an error RocksDB refuses all writes.
         return self._lose_store(Damage.STORE, message.reason) + self._handle_after_background()
 
     def _on_store_compared(self, message: StoreCompared) -> list[Effect]:

@@ -12,11 +12,12 @@ from protocol.damage import Damage, RepairStory, StoreDamage
 from protocol.errors import DiskFailed
 from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
+from storage.engine.engine import UNREADABLE
 from storage.kept_data import Unshared, move_aside, note_story, read_stories
 from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, stage_path
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
-UNREADABLE_FILE: Final = f"{STORE_DIR}/UNREADABLE"
+UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
 UNAGREED_FILE: Final = f"{STORE_DIR}/UNAGREED"
 """Empty while a complete check runs, and not empty once a check has shown a difference."""
 

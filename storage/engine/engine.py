@@ -22,6 +22,8 @@ from typing import Any, Final, Protocol, TypeVar
 T = TypeVar("T")
 ProgressCallback = Callable[[], None]
 """Called while work makes progress."""
+UNREADABLE: Final = "UNREADABLE"
+"""A file in the directory of a store with a damaged block. It is opened without merges, which would meet that block."""
 PROGRESS_ROWS: Final = 64
 """A scan reports progress at its start and after each of this number of rows. One can take milliseconds."""
 
@@ -160,6 +162,10 @@ class Engine(Protocol):
 
     def compact_range(self, start: bytes | None, end: bytes | None) -> bool:
         """Free the space of deleted and overwritten keys, or return False. Can be called from another thread."""
+        ...
+
+    def needs_reopening(self) -> bool:
+        """Return whether a merge has failed, after which no write works, and `UNREADABLE` would prevent the next."""
         ...
 
     def disk_bytes(self) -> int:

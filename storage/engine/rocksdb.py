@@ -37,7 +37,7 @@ from config.cluster import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StoreDamaged
 from storage.engine.checkpoint import CURRENT, link_store, manifest_of
 from storage.engine.disk import DISK_HINTS
-from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, ProgressCallback, Rows, Timings, no_report
+from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, UNREADABLE, ProgressCallback, Rows, Timings, no_report
 
 _BACKGROUND_JOBS_MAX: Final = 3
 """One flush and two compactions. RocksDB starts the second compaction only when it falls behind."""
@@ -171,6 +171,8 @@ class RocksEngine:
         self._cache_bytes_min, self._cache_bytes_max = config.block_cache_bytes, config.max_block_cache_bytes
         options = rocks_options(config, self._cache)
         options.set_use_direct_reads(direct and _can_read_directly(root / path / "CURRENT"))
+        self._merges = not (root / path / UNREADABLE).exists()
+        options.set_disable_auto_compactions(not self._merges)
         try:
             # Without options for the column family, rocksdict takes those in the files of an existing store, with a
             # cache of 8 MiB and without bloom filters.
@@ -310,12 +312,18 @@ class RocksEngine:
 
     def compact_range(self, start: bytes | None, end: bytes | None) -> bool:
         """Merge the files of the range; releases the GIL. rocksdict drops the result, so only a counter tells it."""
+        if not self._merges:
+            return False
         errors = self._count("background-errors")
         try:
             self._db.compact_range(start, end)
         except Exception as error:
             raise _failure("compaction failed", error) from error
         return self._count("background-errors") == errors
+
+    def needs_reopening(self) -> bool:
+        has_failed = self._merges and self._count("background-errors") > 0
+        return has_failed and (self._root / self._path / UNREADABLE).exists()
 
     def disk_bytes(self) -> int:
         """Return the size of table files and memtables."""

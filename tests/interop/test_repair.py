@@ -1,11 +1,12 @@
 """Real nodes repair themselves: each is damaged while it is off, and then started with its usual flags."""
 
 import json
+import random
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from command_line import ctl
 from flag_nodes import ACTD, READY, FlagNode, etcdctl, http_get
 from test_never_empty import Member, start
 
-from actd import Client
+from actd import ActdError, Client
 from config.cluster import StorageConfig
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc import records
@@ -345,6 +346,29 @@ def test_flipped_bit_at_the_leader_is_not_copied_to_a_member_that_has_lost_its_d
         assert [each.log.count('"msg":"repair_needed"') for each in members] == [1, 1, 0]
         assert (identity(source), source.log.count('"msg":"raft_started"')) == (old, 1)
         write(whole, 1)
+
+
+def test_only_member_goes_on_writing_after_a_merge_has_met_a_damaged_block(tmp_path: Path) -> None:
+    with closing(Member(tmp_path, "only", {"only": f"http://127.0.0.1:{free_ports(1)[0]}"})) as member:
+        start(member)
+        with Client(f"http://{member.endpoint}", discover=False, timeout_s=START_S) as client:
+            for number in range(9):
+                client.put(f"cold/{number}", random.Random(number).randbytes(20_000))
+            etcdctl(member.endpoint, "defrag")
+            table = max((member.data / "store").glob("*.sst"), key=lambda path: path.stat().st_size)
+            with table.open("r+b") as file:
+                file.seek(table.stat().st_size // 3)
+                file.write(b"damage")
+            client.put("cold/9", "in a second file")
+            for _ in range(2):  # the second one must not stop the writes again
+                with suppress(ActdError):
+                    client.defragment()
+                with suppress(ActdError):
+                    client.put("hot", "unknown")
+                member.await_line("without merging its files")
+                client.put("hot", "written")
+        assert "actd_store_damaged_info{" in metrics(member)
+        assert member.log.count('"msg":"raft_started"') == 2
 
 
 def lead_with_a_wrong_value(member: Member, members: list[Member]) -> None:

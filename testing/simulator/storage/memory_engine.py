@@ -152,6 +152,9 @@ class SimEngine:
         assert start is None or end is None or start <= end, "the start is after the end"
         return True
 
+    def needs_reopening(self) -> bool:
+        return False  # it merges nothing
+
     def disk_bytes(self) -> int:
         """Return the size of all keys and values."""
         return sum(len(key) + len(value) for key, value in self._values.items())
