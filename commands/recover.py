@@ -19,6 +19,7 @@ from protocol.errors import ConfigError, NodeError
 from protocol.messages.peer import DamagedLogState
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, NO_STORE, MemberId
+from protocol.versions import V0_4
 from raft.recovery import (
     Move,
     RecoveryRefused,
@@ -53,6 +54,8 @@ def print_plan(plan: Move | Restart, states: States) -> None:
             action = f"continues alone{place}: it has the newest log"
         elif record.store == NO_STORE:
             action = "is removed; it has never started, so add it again"
+        elif state is None and table_of(states).version < V0_4:
+            action = "is removed; if it returns, empty its directory, because cluster version 0.3 has no timelines"
         elif state is None and states[plan.survivor].peer_urls != members[plan.survivor].peer_urls:
             action = "is removed; if it returns, it waits for you, because a survivor that has moved can be a copy"
         else:

@@ -176,12 +176,24 @@ class PeerAddresses:
         leaving, removed = self._leaving, membership.committed_configuration(core).removed
         for member in list(leaving):
             if member in removed and member != core.member and member not in self._untold:
-                self._actor.send_peer(member, _removal_notice(core.configuration, member))
+                self._actor.send_peer(member, self.removal_notice(core.configuration, member))
             if member in removed or member not in core.configuration.removed:
                 del leaving[member]
                 self._untold.discard(member)
                 self.update_peers(core)
         return bool(leaving)
+
+    def removal_notice(self, configuration: Configuration, member: MemberId) -> peer.PeerRefused:
+        """Return what a removed member is told.
+
+        Release 0.3 gives up its data at `may_return`, also in a working quorum. So a recovery says that only to
+        the members in its plan.
+        """
+        record = configuration.returning.get(member)
+        store = NO_STORE if record is None else record.store
+        may_return = store != NO_STORE and (member in self.planned or member not in configuration.awaited())
+        reason = f"member {member:x} was removed from this cluster"
+        return peer.PeerRefused(reason=reason, removed=True, may_return=may_return, store=store)
 
     def _describe_unless_following(self, core: Raft, now: Millis) -> None:
         self._describe_timer.set(now, deferrable=True)  # the pause counts from the last `wake` with another leader
@@ -367,7 +379,7 @@ class PeerAddresses:
             self.update_peers(core)
         for old in sought:
             store = committed.returning[old].store
-            self._actor.send_peer(old, _removal_notice(committed, old))
+            self._actor.send_peer(old, self.removal_notice(committed, old))
             self._actor.send_peer(old, peer.ClusterDescription(members=committed.views(), refusal="", store=store))
 
     def on_described(self, core: Raft, sender: MemberId, described: peer.ClusterDescription) -> None:
@@ -408,13 +420,6 @@ def is_silent(core: Raft, member: MemberId) -> bool:
     progress = core.leading.progress.get(member) if core.leading is not None else None
     silent_ms = 0 if progress is None else progress.unanswered_heartbeats * core.config.heartbeat_interval_ms
     return silent_ms > SILENT_ELECTION_TIMEOUTS * core.config.election_timeout_ms
-
-
-def _removal_notice(configuration: Configuration, member: MemberId) -> peer.PeerRefused:
-    record = configuration.returning.get(member)
-    store = NO_STORE if record is None else record.store
-    reason = f"member {member:x} was removed from this cluster"
-    return peer.PeerRefused(reason=reason, removed=True, may_return=store != NO_STORE, store=store)
 
 
 def _is_local(url: str) -> bool:
@@ -529,7 +534,7 @@ class PeerAdmission:
         if urls := connect_urls(peer_urls):
             # The member table has no address of a removed member any more.
             self._addresses.dial_removed(core, member, urls)
-        self._actor.send_peer(member, _removal_notice(core.configuration, member))
+        self._actor.send_peer(member, self._addresses.removal_notice(core.configuration, member))
 
     def on_refused(self, core: Raft, sender: MemberId, refused: peer.PeerRefused, now: Millis) -> None:
         """Log why another member refuses this one; stop this member if it was removed."""

@@ -254,7 +254,7 @@ class PeerRefused(Message):
     """The receiver's packets are refused; `reason` is for operators. It is not a raft message and has no term.
 
     `removed`: the receiver was removed from the cluster, and its id can never return.
-    `may_return`: the receiver was removed, but not by an operator, so it can repair itself.
+    `may_return`: lets a receiver of release 0.3 repair itself. A later one goes by `store`.
     `store`: the data directory that was refused. A receiver with another data directory ignores the message, because
     another node has used its id.
     """

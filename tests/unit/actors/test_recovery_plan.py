@@ -154,6 +154,15 @@ def test_no_survivor_is_chosen_between_two_committed_histories() -> None:
         make_plan(N1, moved_with_logs((2, 45, 45), (7, 12, 12), (7, 12, 12)))
 
 
+def test_survivor_lets_a_member_of_release_0_3_return_only_if_that_has_answered() -> None:
+    driver = member_of_version_0_3()
+    table = raft_of(driver).configuration
+    plan = peer.RequestLogState(number=0, peer_urls=((N1, ("http://n1:2380",)), (N2, ("http://n2:2380",))))
+    driver.turn(plan, sender=N2)
+    recovered = table.alone(N1, table.members[N1]).with_returning(table, [N2, N3])
+    assert [driver.actor.addresses.removal_notice(recovered, each).may_return for each in (N2, N3)] == [True, False]
+
+
 def member_of_version_0_3() -> RaftDriver:
     driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_3)
     entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
