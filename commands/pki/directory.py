@@ -39,7 +39,7 @@ from config.flags.sources import read_settings
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
 from protocol.errors import ConfigError, DiskFailed, NodeError
-from protocol.files import replace_file
+from protocol.files import replace_file, sync_file
 from protocol.protobuf.rpc_pb2 import StatusResponse
 from protocol.timeline import NO_TIMELINE, may_be_same
 from protocol.urls import Address, parse_listen_url, parse_url
@@ -240,6 +240,12 @@ class NodeDirectory:
     def unnoted(self) -> Path:
         """Has a file for each name that got a certificate while the cluster followed, and so took no `note_names`."""
         return self.pki / "unnoted"
+
+    def note_recipient(self, host: str) -> None:
+        """Add a caller that gets the keys for a token to `recipients.log`. A log can drop lines, or be filtered."""
+        with (self.pki / "recipients.log").open("a") as file:
+            print(time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), host, file=file)
+            sync_file(file)
 
     def has_namesake(self, user: str) -> bool:
         """Return whether a deleted user of this name got a certificate here while the cluster followed, which works."""

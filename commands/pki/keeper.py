@@ -1,7 +1,7 @@
 """The keeper: the process of a node that renews its certificates, admits new machines, and takes part in rotations.
 
 It runs beside the supervisor, so it also works while the node has no data or no quorum, and no actor waits for it.
-Invariants: the authorities' keys are sent only for a valid token, and only after the log has the caller; keepers never
+Invariants: the authorities' keys are sent only for a valid token, and only after the disk has the caller; keepers never
 call each other; a certificate counts only if its authority is trusted when the request takes effect; a stranger gets at
 most one handshake per `ACCEPT_PAUSE_S`, and `STRANGER_BYTES_MAX` bytes are read within `STRANGER_S_MAX`.
 """
@@ -290,6 +290,7 @@ class Keeper:
                 members = client.members()
         self._node.remember(members)
         authorities = self._authorities_for(request.token, caller)  # a rotation can have ended the token meanwhile
+        self._node.note_recipient(caller.host)
         self._log.warning("authorities_sent", caller=caller.host, **authorities.generations)
         return port.Reply(authorities=authorities, members=list(members), shared_flags=self._node.shared_flags())
 

@@ -209,8 +209,13 @@ def test_member_with_data_gets_the_keys_from_a_node_that_serves_nothing_without_
     )
     with pytest.raises(ConnectionError):
         port.ask(address, context, port.Join(token=token, peer_url=own.peer_urls[0]))
+    recipients = nodes[0].pki / "recipients.log"
+    recipients.mkdir()  # so that it cannot be written
+    with pytest.raises(ConfigError, match=recipients.name):
+        port.ask(address, context, port.Join(token=token, peer_url=None))
+    recipients.rmdir()
     reply = port.ask(address, context, port.Join(token=token, peer_url=None))
-    assert reply.authorities == nodes[0].authorities()
+    assert (reply.authorities, recipients.read_text().split()[1:]) == (nodes[0].authorities(), ["127.0.0.1"])
     nodes[1].remember([node.member() for node in nodes])
     before = files_of(nodes)
     nodes[1].create(own, reply.members, reply.authorities)
