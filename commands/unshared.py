@@ -23,10 +23,13 @@ from commands.command import Command
 from commands.local_node import DataDir, member_directory
 from commands.snapshot import copy_store, whole_log
 from config.cluster import StorageConfig
+from protocol.caller import decode_with_identity
+from protocol.commands import CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind, time_of
 from protocol.errors import Corruption, NodeError, StartRefused
 from protocol.files import sync_file
 from protocol.protobuf.mvcc_pb2 import KeyValue
+from protocol.protobuf.rpc_pb2 import AuthUserDeleteRequest
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
@@ -43,6 +46,7 @@ from storage.wal.reader import WAL_DIR, Replay
 app = Command("unshared", __doc__)
 Folder = Annotated[Path, typer.Argument(help="a folder that `actd unshared list` or `actdctl doctor` names")]
 _WRITING: Final = (EntryKind.COMMANDS, EntryKind.LEASE_UPKEEP)
+_OF_RIGHTS: Final = frozenset(each for each in CommandKind if each.name.startswith(("AUTH_", "USER_", "ROLE_")))
 _USE_ALL: Final = "With --all you get all its keys, and `actdctl import --dry-run` counts those that differ"
 
 
@@ -168,6 +172,16 @@ def _pair_fields(record: bytes) -> dict[str, object]:
     return {**json_field("value", pair.value), **numbers, **({"lease": f"{pair.lease:x}"} if pair.lease else {})}
 
 
+def changes_of_rights(entries: Iterable[Entry]) -> Iterator[str]:
+    """Yield the changes of users and roles in these entries, each as its kind and the name; also refused ones."""
+    for entry in entries:
+        for kind, body in decode_batch(entry.data).commands if entry.kind == EntryKind.COMMANDS else ():
+            inner, request = decode_with_identity(body)[1:] if kind == CommandKind.AS_USER else (kind, body)
+            if inner in _OF_RIGHTS:  # each of these requests has the name as its first field
+                name = AuthUserDeleteRequest.FromString(request).name
+                yield f"{CommandKind(inner).name.lower().replace('_', ' ')} {name!r}".removesuffix(" ''")
+
+
 def _require_marked(folder: Path) -> None:
     if not (folder / MARK_FILE).exists():
         raise StartRefused(f"{folder}: is no folder with unshared writes; `actd unshared list DATA_DIR` names them")
@@ -214,10 +228,14 @@ def export(
         raise StartRefused(f"{folder}: is a data directory; give one of its folders damaged.N")
     put, deleted = export_writes(folder, file, after, uses_log=not without_log)
     typer.echo(f"{file}: keys with a value: {put:,}, deleted keys: {deleted:,}")
+    later = [each for each in whole_log(folder).entries if each.index > after] if after else []
+    if rights := list(changes_of_rights(later)):
+        typer.echo("No export has users and roles. These changes were asked for too, so repeat them by hand:")
+        typer.echo("\n".join(f"  {each}" for each in rights))
     if not after:
         typer.echo(
             "These are all its keys, changed or not, and none of its deletions. An import also brings back the keys "
-            "that the cluster has deleted since, so choose the lines first."
+            "that the cluster has deleted since, so choose the lines first. No export has users and roles: check them."
         )
 
 

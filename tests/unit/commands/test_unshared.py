@@ -31,10 +31,12 @@ ALL = {"changed": "2", "cut": "0", "new": LARGE, "old": "1"}
 
 
 def entry(index: int, write: str, unix_ms: int) -> Entry:
-    """Return the entry for `key=value`, the deletion `key`, or the compaction `@revision`."""
+    """Return the entry for `key=value`, the deletion `key`, the compaction `@revision`, or the deletion `-user`."""
     key, _, value = write.encode().partition(b"=")
     if write.startswith("@"):
         command = [CommandKind.COMPACT, rpc.CompactionRequest(revision=int(write[1:])).SerializeToString()]
+    elif write.startswith("-"):
+        command = [CommandKind.USER_DELETE, rpc.AuthUserDeleteRequest(name=write[1:]).SerializeToString()]
     elif value:
         command = [CommandKind.PUT, rpc.PutRequest(key=key, value=value).SerializeToString()]
     else:
@@ -104,6 +106,11 @@ def test_export_has_the_writes_after_the_index_however_far_the_store_is(tmp_path
 @pytest.mark.parametrize(("after", "expected"), [(0, ALL), (len(WRITES), {})])
 def test_export_after_the_first_and_the_last_index(tmp_path: Path, after: int, expected: dict[str, str]) -> None:
     assert exported(old_data(tmp_path, 6, after=after)) == expected
+
+
+def test_export_names_the_changes_of_users_after_the_index(tmp_path: Path) -> None:
+    folder = old_data(tmp_path, 2, after=2, writes=("a=1", "-shared", "-alice", "b=1"))
+    assert command("export", folder, tmp_path / "export").endswith("by hand:\n  user delete 'alice'\n")
 
 
 def test_export_of_a_restored_side_begins_at_the_revision_without_a_time(tmp_path: Path) -> None:
