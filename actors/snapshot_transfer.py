@@ -14,6 +14,7 @@ Invariants:
   Duplicate chunks and chunks out of order do no harm.
 """
 
+import errno
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
@@ -126,7 +127,8 @@ class SnapshotSender:
         self._sent_before_probe: dict[int, int] = {}
         """The number of chunks that were sent before each unanswered probe."""
         self._reading: Generator[None, None, None] | None = None
-        """The search for the damage that the receiver has reported."""
+        """The search for the damage that the receiver has reported, or at which a read has failed."""
+        self._failure = ""
         self._ended = False
         self._report = _ProgressReport("snapshot_being_sent", self._to)
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
@@ -158,8 +160,7 @@ class SnapshotSender:
         if message.state == "staged":
             return self._end(delivered=True, reason="staged")
         if message.state == "refused" and message.next_chunk == self._chunk_count and not self._ended:
-            self._reading, self.deadline = scrub_slices(self._open_engine, snapshot_path(self._snapshot)), now
-            return []
+            return self._search_damage("damaged at the receiver", now)
         if message.state == "refused":
             return self._end(delivered=False, reason="refused")
         received = min(message.next_chunk, self._chunk_count)
@@ -170,7 +171,7 @@ class SnapshotSender:
         self._acknowledged = received
         self._sent = max(self._sent, received)
         self.deadline = Millis(now + PROBE_MS)
-        return [*self._report.at(received, self._files, now), *self._stream_or_end()]
+        return [*self._report.at(received, self._files, now), *self._stream_or_end(now)]
 
     def _on_probe_reply(self, reply: peer.ProbeSnapshotReply, now: Millis) -> list[Effect]:
         """Go back to the first missing chunk. That is the very first one if the receiver was started again."""
@@ -180,7 +181,7 @@ class SnapshotSender:
             return []
         self._sent_before_probe.clear()  # the other probes would report the same loss
         self._acknowledged = self._sent = reply.next_chunk
-        return self._stream_or_end()
+        return self._stream_or_end(now)
 
     def wake(self, now: Millis) -> list[Effect]:
         """Hash the next file, or send the offer; once that is accepted, with a probe."""
@@ -188,14 +189,14 @@ class SnapshotSender:
             return []
         if self._reading is not None:
             try:
-                return [] if _read_more(self._reading) else self._end(delivered=False, reason="damaged at the receiver")
+                return [] if _read_more(self._reading) else self._end(delivered=False, reason=self._failure)
             except (DiskFailed, Corruption) as error:
                 return self._end_unreadable(error)
         if self._to_hash:
             try:
                 self._hash_one()
             except DiskFailed as error:
-                return self._end(delivered=False, reason=str(error))
+                return self._on_read_error(error, now)
             self._progress_at = now
             self.deadline = now
             return []
@@ -242,12 +243,23 @@ class SnapshotSender:
         )
         return SendPeer(self._to, codec.encode(offer), bulk=True)
 
-    def _stream_or_end(self) -> list[Effect]:
-        """Send the next chunks; end the transfer if a file is missing, because raft may have dropped the snapshot."""
+    def _search_damage(self, failure: str, now: Millis) -> list[Effect]:
+        """Read the snapshot as a scrub does, which tells a bad sector from an outage, and then end with `failure`."""
+        self._reading = scrub_slices(self._open_engine, snapshot_path(self._snapshot))
+        self._failure, self.deadline = failure, now
+        return []
+
+    def _on_read_error(self, error: DiskFailed, now: Millis) -> list[Effect]:
+        """A missing file is no damage, because raft may have dropped the snapshot."""
+        if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO:
+            return self._search_damage(str(error), now)
+        return self._end(delivered=False, reason=str(error))
+
+    def _stream_or_end(self, now: Millis) -> list[Effect]:
         try:
             return self._stream()
         except DiskFailed as error:
-            return self._end(delivered=False, reason=str(error))
+            return self._on_read_error(error, now)
 
     def _stream(self) -> list[Effect]:
         effects: list[Effect] = []

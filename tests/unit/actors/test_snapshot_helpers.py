@@ -1,5 +1,6 @@
 """The snapshot sender and receiver: a complete, checked and durable snapshot is staged, or nothing."""
 
+import errno
 import random
 from collections.abc import Iterable
 from typing import Any
@@ -18,7 +19,7 @@ from actors.snapshot_transfer import (
     SnapshotSender,
 )
 from protocol import codec
-from protocol.errors import StoreDamaged
+from protocol.errors import DiskFailed, StoreDamaged
 from protocol.message import Message
 from protocol.messages import peer, raft_applier
 from protocol.node import NodeIdentity
@@ -284,6 +285,17 @@ def test_damaged_block_is_not_staged_and_the_source_believes_only_its_own_files(
     assert (transfer.staged, transfer.to_disk.list("stage")) == ([], [])
     told = [type(each.message) for each in transfer.sender.wake(transfer.now) if isinstance(each, Send)]
     assert told == [*[raft_applier.CheckpointDamaged] * is_at_source, raft_applier.SnapshotSendEnded]
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ENOENT])
+def test_source_that_meets_a_bad_sector_looks_for_damage(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    transfer, error = Transfer(), DiskFailed("read")
+    error.__cause__ = OSError(number, "")
+    transfer.source.scan.side_effect = StoreDamaged("bad sector")
+    monkeypatch.setattr(transfer.from_disk, "open", Mock(side_effect=error))
+    effects = transfer.sender.wake(transfer.now) + transfer.sender.wake(transfer.now)
+    told = [type(each.message) for each in effects if isinstance(each, Send)]
+    assert told == [*[raft_applier.CheckpointDamaged] * (number == errno.EIO), raft_applier.SnapshotSendEnded]
 
 
 def test_sender_waits_for_as_long_as_the_receiver_reads() -> None:
