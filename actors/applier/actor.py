@@ -24,6 +24,7 @@ from actors.applier.inbox import Inbox
 from actors.applier.lessor import LeaseRequests, Lessor
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
 from actors.applier.opener import StoreOpener, check_timeline
+from actors.applier.predecessor import Predecessor
 from actors.applier.reads import ReadQueue, answered
 from actors.applier.reports import AppliedReports, auth_update
 from actors.applier.scrub import Scrub
@@ -209,6 +210,8 @@ class ApplierActor:
         self._scrub = Scrub(
             interval_ms, Timer(scheduler, self._advance_scrub), disk, self._checkpoints, self._open_checkpoint, unix_ms
         )
+        self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms)
+        self._kept_at_start = "" if identity.repair is None else identity.repair.kept
         self._inbox = Inbox()
         self._unserved: deque[tuple[ServeReads, Millis]] = deque()
         """Batches of reads, each with the time since which the store has been ready for it."""
@@ -219,6 +222,7 @@ class ApplierActor:
         self._add_bulk_work(self._reads.has_work, self._advance_reads)
         self._add_bulk_work(self._v2_waits.has_work, self._v2_waits.advance)
         self._add_bulk_work(lambda _store: self._hash_checks.busy, self._hash_checks.advance)
+        self._add_bulk_work(self._predecessor.has_work, self._predecessor.advance)
         self._add_bulk_work(self._may_compact, self._advance_compaction, self._is_walk_behind)
         self.slices_per_flush = SLICES_PER_FLUSH
         self._unflushed_slices = 0.0
@@ -458,7 +462,9 @@ class ApplierActor:
         )
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
+        kept = self._kept_at_start if self.store is not None and self.store.applied == 0 else ""
         self._hash_checks.cancel()
+        self._predecessor.cancel()
         self._opener.close()
         self.store = None
         if is_damaged:
@@ -473,6 +479,7 @@ class ApplierActor:
         if store.version >= V0_4:  # see `actors.snapshot_transfer.OLD_SENDER_READING_MS`
             self._scrub.store_received()
         self._use(store)
+        self._predecessor.begin(kept if repair is None else repair.kept, store.engine)
         installed = SnapshotInstalled(
             index=store.applied,
             revision=Revision(store.revision),
@@ -873,6 +880,7 @@ class ApplierActor:
                 self.store.save_counts()
             self.store = None
         self._hash_checks.cancel()
+        self._predecessor.cancel()
         self._opener.close()
         self._stopped = True
         return [*effects, Halt("stopped")]

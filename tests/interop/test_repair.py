@@ -384,6 +384,21 @@ def lead_with_a_wrong_value(member: Member, members: list[Member]) -> None:
 
 
 @pytest.mark.long
+def test_stores_that_a_recovery_replaces_by_one_with_a_wrong_value_are_marked(tmp_path: Path) -> None:
+    with cluster(tmp_path, *RARE_CHECKS) as members:
+        survivor, *others = members
+        lead_with_a_wrong_value(survivor, members)
+        for member in others:
+            member.stop()
+        recover = [ACTD, "recover", survivor.data, "--wait-s=1", "--yes"]
+        wait_until(lambda: subprocess.run(recover, capture_output=True, check=False).returncode == 0, START_S)
+        for member in others:
+            member.start()
+            member.await_line("copy_contradicted")
+        wait_until(lambda: "unshared_writes" in findings(members), START_S)
+
+
+@pytest.mark.long
 def test_wrong_value_is_not_copied_into_the_backup(tmp_path: Path) -> None:
     url = (tmp_path / "bucket").as_uri()
     with cluster(tmp_path, *RARE_CHECKS, f"--backup-url={url}") as members:
