@@ -1,8 +1,8 @@
 """This member's timeline, and its rivals: other timelines with its cluster id, or at one of its addresses.
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
-either may not know the other's ids. A member calls only the addresses in its member table, and answers a call on its
-connection. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
+either may not know the other's ids. A member calls only the addresses in its member table, or in the one before a
+force, and answers a call on its connection. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
 
 Anybody can send a report, so what it claims counts only with a proof: a hash of a secret together with the sender's
 timeline and URLs. One secret is the id of this data directory, which only members and their copies know. The other is a
@@ -70,6 +70,8 @@ RIVALS_MAX: Final = 8
 TICKETS_MAX: Final = 32
 NEWBORN_MS: Final = 10 * 60_000
 """For so long a cluster that was founded empty gives way to an older one."""
+FORMER_MS: Final = 24 * 3_600_000
+"""For so long a forced member reports to its former ones. With other CAs, no cluster is founded there meanwhile."""
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
 RESTORED_LISTENS_MS: Final = 4000
@@ -146,7 +148,7 @@ class Timelines:
         self.own = self.memory.timeline
         self.accepted: int = CLOSED
         """Packets with this timeline need no `admits`."""
-        self.abstains = bool(self.memory.superseded_by)
+        self.abstains = self._has_successor
         self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
         self._asked_about: list[TimelineId] = []
@@ -166,6 +168,11 @@ class Timelines:
         self._deaf_until: Millis | None = None
         """For so long the others can still try the address that it has left, so what reaches it shows nothing.
         Also for `STALE_MS`."""
+
+    @property
+    def _has_successor(self) -> bool:
+        """Whether a timeline has superseded this one. A notice at cluster version 0.3 names none."""
+        return self.memory.superseded_by not in (NO_TIMELINE, BEFORE_UPGRADE.id)
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
@@ -201,6 +208,7 @@ class Timelines:
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         if self.memory.superseded_by:
+            core.elections.only_votes = not self._has_successor
             self._log_superseded()
         self.on_committed(core)
 
@@ -341,8 +349,6 @@ class Timelines:
         since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         self._noticed_at = {member: at for member, at in self._noticed_at.items() if at > since}
-        if core.elections.only_votes:
-            core.elections.ask_whether_removed()  # a notice is only ever an answer
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
@@ -359,14 +365,25 @@ class Timelines:
             for each, record in (core.configuration.awaited() | members).items()
             if each != core.member and (tells_all or each not in members or is_silent(core, each))
         }
-        if not asked:
+        former = self._former_urls(core)
+        if not (asked or former):
             return
         addresses, self._ticket = self._addresses.addresses(core), self._ticket or self._random_bits(63) | 1
-        called = {url: name for each, name in asked.items() for url in addresses.get(each, ())}
+        called = [(url, name) for each, name in asked.items() for url in addresses.get(each, ())]
         report = self._report(core)
-        for url, name in called.items():
-            call = report.model_copy(update={"ticket": self._ticket, "called": (name, url)})
+        # A former address can be anybody's by now, so nobody is called there, and only a relative listens.
+        for url, callee in (dict.fromkeys(former, ("", "")) | {url: (name, url) for url, name in called}).items():
+            call = report.model_copy(update={"ticket": self._ticket, "called": callee})
             self._actor.emit(SendToUrl(url, codec.encode(call)))
+
+    def _former_urls(self, core: Raft) -> list[str]:
+        """Return where another member can have been forced too. Then neither would have the other in its table."""
+        if not self.memory.former_urls or core.version < V0_4:
+            return []
+        timeline = core.configuration.lineage[-1]
+        is_recent = timeline.origin == Origin.FORCE and abs(self._unix_ms(core) - timeline.unix_ms) < FORMER_MS
+        listed = [url for urls in self._addresses.addresses(core).values() for url in urls]
+        return [url for url in self.memory.former_urls if url not in listed and (is_recent or bool(self.rivals))]
 
     def _can_report(self, core: Raft) -> bool:
         return core.log.last.index > 0 and (core.version >= V0_4 or self._reported(core)[0] == BEFORE_UPGRADE.id)
@@ -597,7 +614,7 @@ class Timelines:
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
         if self._has_had_leader:
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
-        self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
+        self.abstains = (is_about_to_leave or self._has_successor) and not self._has_had_leader
         self._update_gate(core)
         self._judge_notices(core, now, has_quorum=has_quorum)
 
@@ -611,11 +628,13 @@ class Timelines:
                 is_removed=self._removed_at is not None,
                 is_vouched=True,
                 is_superseded=bool(self._noticed_at) and not self._has_had_leader,
-                has_gone_on=BEFORE_UPGRADE.id in self.memory.met,
+                has_gone_on=BEFORE_UPGRADE.id in (*self.memory.met, *self.memory.kept),
             )
         )
+        if verdict is Verdict.ABSTAIN:
+            self._supersede(BEFORE_UPGRADE.id)
         # No notice reaches a follower. So it votes for a former leader, which knows that they have gone on.
-        core.elections.only_votes = verdict is Verdict.ABSTAIN
+        core.elections.only_votes = self.memory.superseded_by == BEFORE_UPGRADE.id
         if self._removed_at is None:
             return
         is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
@@ -628,11 +647,18 @@ class Timelines:
             departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
+    def _supersede(self, successor: TimelineId) -> None:
+        if not self.memory.superseded_by:
+            self._remember(self.memory._replace(superseded_by=successor))
+            self._log_superseded()
+
     def _log_superseded(self) -> None:
         own, other = timeline_text(self.own), timeline_text(self.memory.superseded_by)
         reason = f"timeline {other} was forced or restored, and has served without this member"
         rival = self.rivals.get(self.memory.superseded_by)
         joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
+        if not self._has_successor:
+            reason, joining = "a recovery has gone on without this member", "to join it, move this directory away"
         remedy = f"{joining}; `actd timeline keep {own}` serves this one"
         self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
 
@@ -664,9 +690,8 @@ class Timelines:
     def _act(self, core: Raft, rival: Rival, verdict: Verdict, damage: Damage, *, awaits_add: bool = False) -> bool:
         """Carry out a verdict; return whether the actor halts."""
         report, own, other = rival.report, timeline_text(self.own), timeline_text(rival.report.timeline)
-        if verdict is Verdict.ABSTAIN and not self.memory.superseded_by:
-            self._remember(self.memory._replace(superseded_by=report.timeline))
-            self._log_superseded()
+        if verdict is Verdict.ABSTAIN:
+            self._supersede(report.timeline)
         elif verdict is Verdict.WITHDRAW:
             they = f"{report.name} at {','.join(report.peer_urls)}"
             reason = f"this cluster was founded empty minutes ago, and {they} has the older timeline {other}"
@@ -744,7 +769,7 @@ class Timelines:
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
         state = "replaced" if self._served_while_removed else "superseded" if self.memory.superseded_by else state
-        state = "contested" if self._noticed_at else state
+        state = "contested" if self._noticed_at or core.elections.only_votes else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

@@ -711,6 +711,7 @@ class DataDirectory:
                 bool(known.get("has_caught_up")),
                 self._led_urls not in ([], self._own_urls),
                 sum(superseded),
+                known.get("former_urls", ()),
             )
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST
@@ -830,6 +831,7 @@ class DataDirectory:
                 "is_fork": self.is_fork,
                 "origin_urls": self._origin_urls,
                 "has_caught_up": memory.has_caught_up,
+                "former_urls": memory.former_urls,
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},
                 "founders": [

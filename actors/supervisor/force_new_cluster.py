@@ -21,7 +21,7 @@ from protocol.files import replace_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, Times
 from protocol.types import Index, MemberId, Term
-from protocol.urls import parse_url
+from protocol.urls import connect_urls, parse_url
 from protocol.versions import V0_4
 from raft.configuration import Configuration, LoggedConfigurations, MemberRecord, founding_configuration
 from raft.recovery import moved_urls
@@ -49,7 +49,8 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
     with _opened(directory, config.storage, is_forced=True) as (wal, latest, record, highest_ms):
         is_outdated = known_loss(path) is not None
         # New inodes at the same address are a move to another volume, and must not split the cluster.
-        is_new_copy = directory.memory.is_copy and moved_urls(record, config.node(name).peer_urls) != record.peer_urls
+        is_in_place = moved_urls(record, config.node(name).peer_urls) == record.peer_urls
+        is_new_copy = directory.memory.is_copy and not is_in_place
         if (path / FORCED_FILE).exists() and len(latest.members) > 1 and not is_new_copy:
             reason = "the last start had --force-new-cluster too, and members were added since"
             remedy = f"remove the flag; or to go on alone once more, delete {path / FORCED_FILE} and restart"
@@ -59,7 +60,9 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
         alone = latest  # without data it would serve an empty store
         if wal.last_index and (is_new_copy or not is_repeated):
             alone = _branch(wal, latest.alone(directory.member, record), Origin.FORCE, highest_ms)
-            directory.remember(Memory(alone.lineage[-1].id))
+            former = [each for each in latest.members.values() if each != record and is_in_place]
+            urls = connect_urls(tuple(url for each in former for url in each.peer_urls))
+            directory.remember(Memory(alone.lineage[-1].id, former_urls=urls))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
         replace_file(path / FORCED_FILE, b"", 0o600)

@@ -211,6 +211,23 @@ def test_lost_majority_does_not_serve_beside_the_member_that_was_forced(running:
         assert get(member, "side") == b"forced"
 
 
+@pytest.mark.long
+def test_two_forced_members_report_each_other_and_one_command_chooses(running: Running) -> None:
+    first, second = running(2, *QUICK)
+    for member in (first, second):
+        member.stop()
+        member.arguments.append("--force-new-cluster")
+    for member in (first, second):
+        start(member)
+        etcdctl(member.endpoint, "put", "side", member.name)
+    for member in (first, second):
+        wait_until(lambda member=member: "has 1 writes, and the second 1" in finding(member, "two_timelines"), 120)
+    assert actd("timeline", "keep", timeline_of(first)["timeline"], second.data, "--yes")[0] == 0
+    etcdctl(first.endpoint, "member", "add", second.name, f"--peer-urls={second.peer_url}")
+    second.await_line("repair_finished")
+    assert get(second, "side") == first.name.encode()
+
+
 def _restore_alone(member: Member, name: str, directory: Path) -> None:
     """Make `directory / "new"` from a snapshot of `member`, as a cluster of only that one."""
     etcdctl(member.endpoint, "snapshot", "save", str(directory / "saved.db"))

@@ -10,6 +10,7 @@ from protocol.damage import Damage, Departure, outlasts_restart
 from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.messages import peer
 from protocol.messages.raft_applier import ScrubStore, StoreScrubbed
+from protocol.messages.recovery import ChooseTimeline
 from protocol.timeline import TimelineId
 from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_3, V0_4, Version
@@ -200,11 +201,14 @@ def test_member_of_version_0_3_campaigns_beside_a_recovery_only_if_it_has_served
     assert (bool(driver.to_peers(peer.RequestVote)), driver.halts()) == (has_served, [])
 
 
-def test_member_of_version_0_3_votes_beside_a_recovery_and_campaigns_when_that_has_stopped() -> None:
+def test_member_of_version_0_3_votes_beside_a_recovery_and_campaigns_only_after_a_choice() -> None:
     driver = member_of_version_0_3()
     notify(driver, (N3,), 20)
     last = raft_of(driver).log.last
     driver.turn(peer.RequestVote(term=Term(2), last=last, pre_vote=True, transfer=False), sender=N2)
     assert [reply.granted for _, reply in driver.to_peers(peer.RequestVoteReply)] == [True]
     notify(driver, (), 20)
+    assert not driver.to_peers(peer.RequestVote), "silence is no choice"
+    driver.turn(ChooseTimeline(timeline=driver.actor.timelines.own, here=True))
+    notify(driver, (N3,), 20)
     assert driver.to_peers(peer.RequestVote)
