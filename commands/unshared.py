@@ -23,16 +23,16 @@ from commands.command import Command
 from commands.local_node import DataDir, member_directory
 from commands.snapshot import copy_store, whole_log
 from config.cluster import StorageConfig
-from protocol.caller import decode_with_identity
-from protocol.commands import CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind, time_of
 from protocol.errors import Corruption, NodeError, StartRefused
 from protocol.files import sync_file
+from protocol.protobuf.auth_pb2 import Permission
 from protocol.protobuf.mvcc_pb2 import KeyValue
-from protocol.protobuf.rpc_pb2 import AuthUserDeleteRequest
 from protocol.types import NO_MEMBER, ClusterId
+from storage.auth.store import AuthStore
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
+from storage.engine.errors import classifying
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, read_mark, unshared_folders
 from storage.mvcc import records
@@ -46,18 +46,19 @@ from storage.wal.reader import WAL_DIR, Replay
 app = Command("unshared", __doc__)
 Folder = Annotated[Path, typer.Argument(help="a folder that `actd unshared list` or `actdctl doctor` names")]
 _WRITING: Final = (EntryKind.COMMANDS, EntryKind.LEASE_UPKEEP)
-_OF_RIGHTS: Final = frozenset(each for each in CommandKind if each.name.startswith(("AUTH_", "USER_", "ROLE_")))
 _USE_ALL: Final = "With --all you get all its keys, and `actdctl import --dry-run` counts those that differ"
 
 
-def export_writes(folder: Path, file: Path, after: int, *, uses_log: bool = True) -> tuple[int, int]:
+def export_writes(
+    folder: Path, file: Path, after: int, *, uses_log: bool = True, skips: bool = False
+) -> tuple[int, int, list[str]]:
     """Write the keys that have changed after the index `after` to the new `file`; 0: all keys that exist.
 
     Entries at the end of the log count, because they can have been acknowledged without this member's knowledge.
-    `folder` is not changed.
+    `folder` is not changed. If it `skips` damage, the file has only the keys that can be read.
 
     Returns:
-        The number of keys with a value, and that of deleted keys.
+        The number of keys with a value, that of deleted keys, and the last users and roles in words.
 
     Raises:
         StartRefused: the answer would not be exact, or `file` exists. The text has the remedy.
@@ -69,29 +70,31 @@ def export_writes(folder: Path, file: Path, after: int, *, uses_log: bool = True
         raise StartRefused(f"{file}: is among the old data; give a file outside {folder}")
     log = whole_log(folder) if uses_log else None
     try:
-        return _export(folder, file, after, log, uses_store=True)
+        return _export(folder, file, after, log, uses_store=True, skips=skips)
     except (NodeError, OSError) as error:
         # A log that was never cut has everything, whatever is wrong with the store.
         if log is not None and log.entries and log.entries[0].index == 1:
             with suppress(NodeError):
-                return _export(folder, file, after, log, uses_store=False)
+                return _export(folder, file, after, log, uses_store=False, skips=False)
         if not isinstance(error, Corruption):
             raise
-        raise StartRefused(f"{folder}: {error}. `actd inspect db` shows what is still readable") from error
+        raise StartRefused(f"{folder}: {error}. With --readable you get the keys that can still be read") from error
 
 
-def _export(folder: Path, file: Path, after: int, log: Replay | None, *, uses_store: bool) -> tuple[int, int]:
+def _export(
+    folder: Path, file: Path, after: int, log: Replay | None, *, uses_store: bool, skips: bool
+) -> tuple[int, int, list[str]]:
     with scratch_directory(f"{file.name}.", file.parent) as temporary:
         work = Path(temporary)
         if uses_store:
             copy_store(folder, log.mark.stage if log is not None else "", work, may_differ=True)
-        with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
+        with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine, classifying(engine):
             store = MvccStore(engine, ClusterId(0), NO_MEMBER)
             shared = _replay(store, log, after) if log is not None else 0
-            changes = _changes(engine, shared) if after else _all_keys(engine)
+            changes = _changes(engine, shared) if after else _readable_keys(engine) if skips else _all_keys(engine)
             counts = _write(work / "export", store.revision, changes)
         (work / "export").rename(file)
-    return counts
+    return *counts, _rights(store.auth)
 
 
 def _replay(store: MvccStore, log: Replay, after: int) -> int:
@@ -150,6 +153,17 @@ def _all_keys(engine: Engine) -> Iterator[tuple[bytes, bytes | None]]:
         yield records.record_key(record), with_value(engine, record)
 
 
+def _readable_keys(engine: Engine) -> Iterator[tuple[bytes, bytes | None]]:
+    """No scan passes a damaged block, so a second one comes from the other end."""
+    start = records.KV
+    for reverse in (False, True):
+        with suppress(Corruption):
+            for key, row in engine.scan(start, records.KV_END, reverse=reverse):
+                start = key + b"\0"
+                with suppress(Corruption), classifying(engine):
+                    yield records.record_key(row), with_value(engine, row)
+
+
 def _write(path: Path, revision: int, changes: Iterable[tuple[bytes, bytes | None]]) -> tuple[int, int]:
     """Write the format of `actdctl export`, and return the numbers of keys with and without a value."""
     count = deleted = 0
@@ -172,14 +186,14 @@ def _pair_fields(record: bytes) -> dict[str, object]:
     return {**json_field("value", pair.value), **numbers, **({"lease": f"{pair.lease:x}"} if pair.lease else {})}
 
 
-def changes_of_rights(entries: Iterable[Entry]) -> Iterator[str]:
-    """Yield the changes of users and roles in these entries, each as its kind and the name; also refused ones."""
-    for entry in entries:
-        for kind, body in decode_batch(entry.data).commands if entry.kind == EntryKind.COMMANDS else ():
-            inner, request = decode_with_identity(body)[1:] if kind == CommandKind.AS_USER else (kind, body)
-            if inner in _OF_RIGHTS:  # each of these requests has the name as its first field
-                name = AuthUserDeleteRequest.FromString(request).name
-                yield f"{CommandKind(inner).name.lower().replace('_', ' ')} {name!r}".removesuffix(" ''")
+def _rights(auth: AuthStore) -> list[str]:
+    """Return a line for each user and role; none if there has never been one."""
+    lines = [f"authentication is {'enabled' if auth.enabled else 'disabled'}"]
+    lines += [f"user {name!r} has the roles {list(user.roles)}" for name, user in sorted(auth.users.items())]
+    for name, role in sorted(auth.roles.items()):
+        granted = [(Permission.Type.Name(each.permType), each.key, each.range_end) for each in role.keyPermission]
+        lines.append(f"role {name!r} has {granted}")
+    return lines if auth.revision > 1 else []
 
 
 def _require_marked(folder: Path) -> None:
@@ -214,9 +228,12 @@ def export(
     without_log: Annotated[
         bool, typer.Option("--without-log", help="all keys of the store alone, which can lack the last writes")
     ] = False,
+    readable: Annotated[
+        bool, typer.Option("--readable", help="as --without-log, and leave out the keys in damaged blocks")
+    ] = False,
 ) -> None:
     """Save the keys that those writes have put or deleted, with their last values, for `actdctl import`."""
-    after = 0
+    after, without_log = 0, without_log or readable
     if not (all_keys or without_log):
         _require_marked(folder)
         if (mark := read_mark(PosixDisk(folder), ".")) is None:
@@ -226,16 +243,15 @@ def export(
         raise StartRefused(f"{folder}: has neither a log nor a store; `actd unshared list DATA_DIR` names the folders")
     elif (folder / LOCK_FILE).exists():
         raise StartRefused(f"{folder}: is a data directory; give one of its folders damaged.N")
-    put, deleted = export_writes(folder, file, after, uses_log=not without_log)
+    put, deleted, rights = export_writes(folder, file, after, uses_log=not without_log, skips=readable)
     typer.echo(f"{file}: keys with a value: {put:,}, deleted keys: {deleted:,}")
-    later = [each for each in whole_log(folder).entries if each.index > after] if after else []
-    if rights := list(changes_of_rights(later)):
-        typer.echo("No export has users and roles. These changes were asked for too, so repeat them by hand:")
+    if rights:
+        typer.echo("No export has users, passwords and roles. Compare the cluster's with these of the old data:")
         typer.echo("\n".join(f"  {each}" for each in rights))
     if not after:
         typer.echo(
-            "These are all its keys, changed or not, and none of its deletions. An import also brings back the keys "
-            "that the cluster has deleted since, so choose the lines first. No export has users and roles: check them."
+            f"These are all its {'readable ' * readable}keys, changed or not, and none of its deletions. An import "
+            "also brings back the keys that the cluster has deleted since, so choose the lines first."
         )
 
 

@@ -1,6 +1,7 @@
 """`actd unshared`: the export has exactly the writes after the index, or is refused with a remedy."""
 
 import json
+import random
 import shutil
 from collections.abc import Sequence
 from contextlib import closing
@@ -31,12 +32,12 @@ ALL = {"changed": "2", "cut": "0", "new": LARGE, "old": "1"}
 
 
 def entry(index: int, write: str, unix_ms: int) -> Entry:
-    """Return the entry for `key=value`, the deletion `key`, the compaction `@revision`, or the deletion `-user`."""
+    """Return the entry for `key=value`, the deletion `key`, the compaction `@revision`, or the new `+role`."""
     key, _, value = write.encode().partition(b"=")
     if write.startswith("@"):
         command = [CommandKind.COMPACT, rpc.CompactionRequest(revision=int(write[1:])).SerializeToString()]
-    elif write.startswith("-"):
-        command = [CommandKind.USER_DELETE, rpc.AuthUserDeleteRequest(name=write[1:]).SerializeToString()]
+    elif write.startswith("+"):
+        command = [CommandKind.ROLE_ADD, rpc.AuthRoleAddRequest(name=write[1:]).SerializeToString()]
     elif value:
         command = [CommandKind.PUT, rpc.PutRequest(key=key, value=value).SerializeToString()]
     else:
@@ -108,9 +109,10 @@ def test_export_after_the_first_and_the_last_index(tmp_path: Path, after: int, e
     assert exported(old_data(tmp_path, 6, after=after)) == expected
 
 
-def test_export_names_the_changes_of_users_after_the_index(tmp_path: Path) -> None:
-    folder = old_data(tmp_path, 2, after=2, writes=("a=1", "-shared", "-alice", "b=1"))
-    assert command("export", folder, tmp_path / "export").endswith("by hand:\n  user delete 'alice'\n")
+def test_export_prints_the_last_users_and_roles(tmp_path: Path) -> None:
+    folder = old_data(tmp_path, 2, after=2, writes=("a=1", "+shared", "+later", "b=1"))
+    printed = command("export", folder, tmp_path / "export").splitlines()[2:]
+    assert printed == ["  authentication is disabled", "  role 'later' has []", "  role 'shared' has []"]
 
 
 def test_export_of_a_restored_side_begins_at_the_revision_without_a_time(tmp_path: Path) -> None:
@@ -152,6 +154,20 @@ def test_damaged_store_is_replaced_by_a_whole_log_or_refused(tmp_path: Path, cut
         assert "store" in refusal(folder)
     else:
         assert exported(folder) == UNSHARED
+
+
+@pytest.mark.parametrize("size", [900, 20_000], ids=["among the keys", "in a large value"])
+def test_readable_keys_of_a_damaged_store_are_exported_on_request(tmp_path: Path, size: int) -> None:
+    values = {f"k{at:02}": random.Random(at).randbytes(size // 2).hex() for at in range(60)}
+    folder = old_data(tmp_path, 60, cut=60, after=0, writes=[f"{key}={value}" for key, value in values.items()])
+    table = max((folder / "store").glob("*.sst"), key=lambda path: path.stat().st_size)
+    with table.open("r+b") as file:
+        file.seek(table.stat().st_size // 4)
+        file.write(b"damage")
+    assert "--readable" in refusal(folder)
+    found = exported(folder, "--readable")
+    assert 45 < len(found) < 60
+    assert found.items() <= values.items()
 
 
 def test_log_that_has_lost_its_end_is_refused_and_the_store_alone_can_be_exported(tmp_path: Path) -> None:
