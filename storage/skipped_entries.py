@@ -51,11 +51,13 @@ def origin_of(entry: Entry) -> Origin | None:
 
 
 def apply_error(entry: Entry, error: Exception) -> Exception:
-    """Return an error that names the entry and the cause; return errors of disk, store and memory unchanged.
+    """Return an error that names the entry and the cause; errors of disk, store and memory keep their kind.
 
     Those are not caused by the entry, which is applied after a restart or a repair.
     """
-    if isinstance(error, DiskFailed | StoreDamaged | MemoryError):
+    if isinstance(error, StoreDamaged):
+        return StoreDamaged(f"entry {entry.index} has met damage: {error}")
+    if isinstance(error, DiskFailed | MemoryError):
         return error
     what = f"entry {entry.index} ({entry_kind_name(entry.kind)}, {len(entry.data)} bytes) cannot be applied"
     text = f"{what}: {type(error).__name__}: {error}; {ADVICE}"

@@ -210,8 +210,7 @@ class ApplierActor:
         self._scrub = Scrub(
             interval_ms, Timer(scheduler, self._advance_scrub), disk, self._checkpoints, self._open_checkpoint, unix_ms
         )
-        self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms)
-        self._kept_at_start = "" if identity.repair is None else identity.repair.kept
+        self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms, self._errors)
         self._inbox = Inbox()
         self._unserved: deque[tuple[ServeReads, Millis]] = deque()
         """Batches of reads, each with the time since which the store has been ready for it."""
@@ -446,6 +445,7 @@ class ApplierActor:
         self._walk_began = None
         self._event_publisher.store_opened(store)
         self._scrub.store_opened(self._scheduler.now)
+        self._predecessor.store_opened(store)
         self._reports.raft_knows = self._reports.opened_at = store.applied
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> list[Effect]:
@@ -462,7 +462,6 @@ class ApplierActor:
         )
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
-        kept = self._kept_at_start if self.store is not None and self.store.applied == 0 else ""
         self._hash_checks.cancel()
         self._predecessor.cancel()
         self._opener.close()
@@ -479,7 +478,6 @@ class ApplierActor:
         if store.version >= V0_4:  # see `actors.snapshot_transfer.OLD_SENDER_READING_MS`
             self._scrub.store_received()
         self._use(store)
-        self._predecessor.begin(kept if repair is None else repair.kept, store.engine)
         installed = SnapshotInstalled(
             index=store.applied,
             revision=Revision(store.revision),

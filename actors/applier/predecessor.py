@@ -6,22 +6,32 @@ old one, and `actdctl doctor` tells a person.
 
 from collections.abc import Callable, Generator
 from contextlib import closing, suppress
+from typing import Final
 
 from actors.runtime.effects import Effect, Log
+from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import Corruption, DiskFailed
-from storage.engine.disk import Disk
+from storage.engine.disk import Disk, write_file
 from storage.engine.engine import Engine, SliceBudget
-from storage.kept_data import MARK_FILE, Unshared, replace_json, unshared_folders
-from storage.mvcc.records import KV, KV_END, key_value_bytes, main_and_sub
+from storage.engine.errors import classifying
+from storage.hash import state_crc
+from storage.kept_data import MARK_FILE, Unshared, kept_folders, replace_json, unshared_folders
+from storage.mvcc.records import AUTH_KEY, KV, KV_END, key_value_bytes, main_and_sub, record_key
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
+
+COMPARED_FILE: Final = "COMPARED"
+KEY_BYTES_SHOWN: Final = 200
 
 
 class Predecessor:
     """The store in the folder of the last repair, until it is compared."""
 
-    def __init__(self, disk: Disk, open_for_reading: Callable[[str], Engine], unix_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, disk: Disk, open_for_reading: Callable[[str], Engine], unix_ms: Callable[[], int], errors: InternalErrors
+    ) -> None:
+        self._errors = errors
         self._disk = disk
         self._open_for_reading = open_for_reading
         self._unix_ms = unix_ms
@@ -32,50 +42,65 @@ class Predecessor:
             self._slices.close()
         self._slices = None
 
-    def begin(self, folder: str, copy: Engine) -> None:
-        """Compare `copy` with the store in `folder`, if that has one and is not marked yet."""
-        if folder and self._disk.exists(f"{folder}/{STORE_DIR}") and folder not in unshared_folders(self._disk):
-            self._slices = self._compare(folder, copy)
+    def store_opened(self, store: MvccStore) -> None:
+        """Plan the comparison with `store`, unless it was made before, or the folder is marked anyway."""
+        folder = max(kept_folders(self._disk).items(), default=(0, ""))[1]
+        old = f"{folder}/{STORE_DIR}"
+        if folder and self._disk.exists(old) and not self._disk.exists(f"{old}/{COMPARED_FILE}"):
+            self._slices = self._compare(folder, store.engine)
 
     def has_work(self, store: MvccStore) -> bool:
         """The check by the other members comes first, because the member's vote waits for it."""
-        return self._slices is not None and not store.is_copy
+        return self._slices is not None and store.applied > 0 and not store.is_copy
 
     def advance(self, _store: MvccStore) -> list[Effect]:
         assert self._slices is not None, "it has work"
-        effects = next(self._slices, None)
-        if effects is None:
-            self._slices = None
-        return effects or []
+        try:
+            return next(self._slices)
+        except StopIteration:
+            pass
+        except Exception as error:  # noqa: BLE001 - only the comparison fails, and the next start repeats it
+            self._errors.report(error, "comparison with the old store")
+        self._slices = None
+        return []
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
-        with suppress(Corruption, DiskFailed), closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
-            budget, start = SliceBudget(copy.timings), KV
-            while True:  # no iterator outlasts its slice, or a compaction could delete the values of its rows
-                for key, row in copy.scan(start, KV_END):
-                    record = with_value(copy, row)
-                    if _contradicts(old, key, record):
-                        reason = f"it has another value in revision {main_and_sub(row)[0]} than the copy in its place"
-                        mark = Unshared(0, 0, self._unix_ms() // 1000, reason)
-                        replace_json(self._disk, folder, MARK_FILE, mark._asdict())
-                        yield [Log("error", "copy_contradicted", {"kept": folder, "reason": reason})]
-                        return
-                    if budget.is_spent_by(record, lookups=3):
-                        start = key + b"\0"
-                        break
-                else:
-                    return
-                yield []
+        with suppress(Corruption, DiskFailed):  # the old store cannot be opened; the next start tries again
+            if folder not in unshared_folders(self._disk):
+                with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
+                    what = yield from _first_contradiction(old, copy)
+                if what:
+                    reason = f"the copy in its place has {what}, and may differ in more"
+                    mark = Unshared(0, 0, self._unix_ms() // 1000, reason)
+                    replace_json(self._disk, folder, MARK_FILE, mark._asdict())
+                    yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
+            write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
+
+
+def _first_contradiction(old: Engine, copy: Engine) -> Generator[list[Effect], None, str]:
+    """Return it in words. No iterator outlasts its slice, or a compaction could delete the values of its rows."""
+    with suppress(Corruption, DiskFailed), classifying(old):
+        rights = [state_crc(each, 0, is_auth_enabled=False) for each in (old, copy)]
+        if old.get(AUTH_KEY) == copy.get(AUTH_KEY) and rights[0] != rights[1]:  # that row has their revision
+            return "other users or roles"
+    budget, start = SliceBudget(copy.timings), KV
+    while True:
+        for key, row in copy.scan(start, KV_END):
+            record = with_value(copy, row)
+            if _contradicts(old, key, record):
+                return f"another value for {record_key(record)[:KEY_BYTES_SHOWN]!r}"
+            if budget.is_spent_by(record, lookups=3):
+                start = key + b"\0"
+                break
+        else:
+            return ""
+        yield []
 
 
 def _contradicts(old: Engine, key: bytes, record: bytes) -> bool:
     """Return whether `old` can read the same version of a key, with other contents."""
-    try:
+    with suppress(Corruption, DiskFailed), classifying(old):
         row = old.get(key)
-        if row is None or main_and_sub(row) != main_and_sub(record):
-            return False
-        return key_value_bytes(with_value(old, row)) != key_value_bytes(record)
-    except Exception as error:
-        if isinstance(old.classify_error(error), Corruption | DiskFailed):
-            return False
-        raise
+        if row is not None and main_and_sub(row) == main_and_sub(record):
+            return key_value_bytes(with_value(old, row)) != key_value_bytes(record)
+    return False

@@ -1,0 +1,83 @@
+"""A store that a copy has replaced is marked if the two contradict each other, and only then."""
+
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from actors.applier.predecessor import Predecessor
+from actors.runtime.actor import ActorMetrics
+from actors.runtime.internal_errors import InternalErrors
+from config.cluster import StorageConfig
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import Entry, EntryKind
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import NO_MEMBER, ClusterId, Index, Term
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from storage.kept_data import MARK_FILE, read_mark
+from storage.mvcc.store import MvccStore
+
+KEPT = "damaged.1"
+
+
+def put(key: str, value: str) -> list[int | bytes]:
+    return [CommandKind.PUT, rpc.PutRequest(key=key.encode(), value=value.encode()).SerializeToString()]
+
+
+def role(name: str) -> list[int | bytes]:
+    return [CommandKind.ROLE_ADD, rpc.AuthRoleAddRequest(name=name).SerializeToString()]
+
+
+def store_with(root: Path, path: str, commands: list[list[int | bytes]]) -> MvccStore:
+    """Return an open store with many keys, which need several slices, and then `commands`."""
+    (root / path).mkdir(parents=True)
+    store = MvccStore(RocksEngine(root, path, StorageConfig()), ClusterId(1), NO_MEMBER)
+    for index, command in enumerate([*(put(f"key {at}", "") for at in range(300)), *commands], 1):
+        store.apply(Entry(Term(1), Index(index), EntryKind.COMMANDS, encode_batch(Origin(1, 1, index), command)))
+    return store
+
+
+def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
+    """Run as after a start, and return the reason in the mark."""
+    disk, opener = PosixDisk(root), partial(RocksEngine, root, config=StorageConfig(), read_only=True)
+    predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
+    predecessor.store_opened(copy)
+    for _ in range(slices):
+        if predecessor.has_work(copy):
+            predecessor.advance(copy)
+    predecessor.cancel()
+    mark = read_mark(disk, KEPT)
+    return mark.reason if mark else ""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "found"),
+    [
+        ([put("last", "100")], [put("last", "100"), put("last", "900"), put("more", ""), role("later")], ""),
+        ([put("last", "100")], [put("last", "900")], "another value for b'last'"),
+        ([put("last", "1" * 50_000)], [put("last", "9" * 50_000)], "another value for b'last'"),
+        ([role("reader")], [role("writer")], "other users or roles"),
+    ],
+    ids=["later writes", "value", "large value", "rights"],
+)
+def test_only_the_same_version_with_other_contents_is_a_contradiction(
+    tmp_path: Path, old: list[list[int | bytes]], new: list[list[int | bytes]], found: str
+) -> None:
+    store_with(tmp_path, f"{KEPT}/store", old).engine.close()
+    copy = store_with(tmp_path, "store", new)
+    with closing(copy.engine):
+        reason = compare(tmp_path, copy)
+    assert found in reason
+    assert bool(reason) == bool(found)
+
+
+def test_start_repeats_an_interrupted_comparison_but_not_a_dismissed_one(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    copy = store_with(tmp_path, "store", [put("last", "900")])
+    with closing(copy.engine):
+        assert not compare(tmp_path, copy, slices=1)
+        assert compare(tmp_path, copy)
+        (tmp_path / KEPT / MARK_FILE).unlink()
+        assert not compare(tmp_path, copy)
