@@ -64,8 +64,6 @@ class Elections:
         """This member neither votes nor campaigns, because it does not know yet whether it still is one."""
         self.is_barred = False
         """As `abstains`, because its history may not be the cluster's."""
-        self.only_votes = False
-        """It does not campaign, for the same reason, but votes for a member that knows better."""
         self.is_stopping = False
         """It votes, but does not campaign: its backup would get no entries of that term."""
         self.has_twin = False
@@ -160,8 +158,7 @@ class Elections:
     def _is_unfit(self) -> bool:
         lacks_store = self._state.lacks_store and not self._has_longer_log
         lacks_entries = self._state.log.last < self.lost and len(self._state.configuration.voters) > 1
-        is_held_back = self.is_stopping or self.only_votes or self._takes_no_part()
-        return self._state.disk_stuck or lacks_store or lacks_entries or is_held_back
+        return self._state.disk_stuck or lacks_store or lacks_entries or self.is_stopping or self._takes_no_part()
 
     def _takes_no_part(self) -> bool:
         return self.abstains or self.is_barred or self.has_twin

@@ -71,7 +71,9 @@ TICKETS_MAX: Final = 32
 NEWBORN_MS: Final = 10 * 60_000
 """For so long a cluster that was founded empty gives way to an older one."""
 FORMER_MS: Final = 24 * 3_600_000
-"""For so long a forced member reports to its former ones. With other CAs, no cluster is founded there meanwhile."""
+"""For so long a forced member reports to its former ones all the time."""
+FORMER_PAUSE_MS: Final = 10 * 60_000
+"""Later only at this interval, because no cluster with other CAs is founded at an address while it is called."""
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
 RESTORED_LISTENS_MS: Final = 4000
@@ -148,14 +150,14 @@ class Timelines:
         self.own = self.memory.timeline
         self.accepted: int = CLOSED
         """Packets with this timeline need no `admits`."""
-        self.abstains = self._has_successor
+        self.abstains = bool(self.memory.superseded_by)
         self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
         self._asked_about: list[TimelineId] = []
         self._ticket = 0
         self.echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
-        self._eager_until = Millis(0)
+        self._started_at = self._eager_until = Millis(0)
         self._quorum_until = Millis(0)
         self._has_had_leader = self._is_at_member = self._has_met_old_release = False
         self._removed_at: Millis | None = None
@@ -169,17 +171,13 @@ class Timelines:
         """For so long the others can still try the address that it has left, so what reaches it shows nothing.
         Also for `STALE_MS`."""
 
-    @property
-    def _has_successor(self) -> bool:
-        """Whether a timeline has superseded this one. A notice at cluster version 0.3 names none."""
-        return self.memory.superseded_by not in (NO_TIMELINE, BEFORE_UPGRADE.id)
-
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
 
     # --- the own timeline ---------------------------------------------------------------------------
 
     def on_start(self, core: Raft, now: Millis) -> None:
+        self._started_at = now
         core.name_timeline = lambda timeline: timeline.named(self._random_bits(32), self._unix_ms(core))
         self._timer.set(Millis(now + core.config.heartbeat_interval_ms), deferrable=not core.elections.abstains)
         self._quorum_until = Millis(now + QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
@@ -208,7 +206,6 @@ class Timelines:
             reason = "this node is not at its member's address, so it can be a copy"
             self._actor.emit(Log("error", "copy_waits", {"reason": reason, "remedy": remedy}))
         if self.memory.superseded_by:
-            core.elections.only_votes = not self._has_successor
             self._log_superseded()
         self.on_committed(core)
 
@@ -342,13 +339,15 @@ class Timelines:
         # A member that restarts must hear of a recovery before it votes.
         is_urgent = is_eager or core.elections.abstains or self._may_be_left
         pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
-        self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent)
+        self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent and core.version >= V0_4)
         if self._deaf_until is not None and now >= self._deaf_until:
             self._deaf_until = None
             self._update_gate(core)
         since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         self._noticed_at = {member: at for member, at in self._noticed_at.items() if at > since}
+        if core.version < V0_4 and core.leader not in (NO_MEMBER, core.member):
+            core.elections.ask_whether_removed()  # a notice is only an answer, and each must `note_met` itself
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
@@ -365,7 +364,7 @@ class Timelines:
             for each, record in (core.configuration.awaited() | members).items()
             if each != core.member and (tells_all or each not in members or is_silent(core, each))
         }
-        former = self._former_urls(core)
+        former = self._former_urls(core, now)
         if not (asked or former):
             return
         addresses, self._ticket = self._addresses.addresses(core), self._ticket or self._random_bits(63) | 1
@@ -376,14 +375,16 @@ class Timelines:
             call = report.model_copy(update={"ticket": self._ticket, "called": callee})
             self._actor.emit(SendToUrl(url, codec.encode(call)))
 
-    def _former_urls(self, core: Raft) -> list[str]:
+    def _former_urls(self, core: Raft, now: Millis) -> tuple[str, ...]:
         """Return where another member can have been forced too. Then neither would have the other in its table."""
-        if not self.memory.former_urls or core.version < V0_4:
-            return []
-        timeline = core.configuration.lineage[-1]
-        is_recent = timeline.origin == Origin.FORCE and abs(self._unix_ms(core) - timeline.unix_ms) < FORMER_MS
+        if not self.memory.former_urls:
+            return ()
         listed = [url for urls in self._addresses.addresses(core).values() for url in urls]
-        return [url for url in self.memory.former_urls if url not in listed and (is_recent or bool(self.rivals))]
+        former = tuple([url for url in self.memory.former_urls if url not in listed])
+        self._remember(self.memory._replace(former_urls=former))
+        is_recent = abs(self._unix_ms(core) - core.configuration.lineage[-1].unix_ms) < FORMER_MS
+        is_due = (now - self._started_at) % FORMER_PAUSE_MS < RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        return former if core.version >= V0_4 and (is_recent or is_due or self.rivals) else ()
 
     def _can_report(self, core: Raft) -> bool:
         return core.log.last.index > 0 and (core.version >= V0_4 or self._reported(core)[0] == BEFORE_UPGRADE.id)
@@ -611,12 +612,12 @@ class Timelines:
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
+        self._judge_notices(core, now, has_quorum=has_quorum)
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
         if self._has_had_leader:
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
-        self.abstains = (is_about_to_leave or self._has_successor) and not self._has_had_leader
+        self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
-        self._judge_notices(core, now, has_quorum=has_quorum)
 
     def _judge_notices(self, core: Raft, now: Millis, *, has_quorum: bool) -> None:
         if self._noticed_at and _has_leader(core):
@@ -633,8 +634,6 @@ class Timelines:
         )
         if verdict is Verdict.ABSTAIN:
             self._supersede(BEFORE_UPGRADE.id)
-        # No notice reaches a follower. So it votes for a former leader, which knows that they have gone on.
-        core.elections.only_votes = self.memory.superseded_by == BEFORE_UPGRADE.id
         if self._removed_at is None:
             return
         is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
@@ -657,7 +656,7 @@ class Timelines:
         reason = f"timeline {other} was forced or restored, and has served without this member"
         rival = self.rivals.get(self.memory.superseded_by)
         joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
-        if not self._has_successor:
+        if self.memory.superseded_by == BEFORE_UPGRADE.id:
             reason, joining = "a recovery has gone on without this member", "to join it, move this directory away"
         remedy = f"{joining}; `actd timeline keep {own}` serves this one"
         self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
@@ -668,7 +667,7 @@ class Timelines:
         Without timelines that shows no choice of this cluster, unless this member is in the confirmed plan of a
         recovery, or the voters that say so leave it no quorum.
         """
-        if core.version >= V0_4 or core.member in self._addresses.planned:
+        if self._reported(core)[0] != BEFORE_UPGRADE.id or core.member in self._addresses.planned:
             self.on_replaced(core, now)
             return
         if not self._noticed_at:
@@ -769,7 +768,7 @@ class Timelines:
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
         state = "replaced" if self._served_while_removed else "superseded" if self.memory.superseded_by else state
-        state = "contested" if self._noticed_at or core.elections.only_votes else state
+        state = "contested" if self._noticed_at or self.memory.superseded_by == BEFORE_UPGRADE.id else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

@@ -10,7 +10,6 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
-from unittest import mock
 
 import bcrypt
 import pytest
@@ -21,14 +20,14 @@ from etcd_versions import INSTALLED, VERSIONS, etcd_version
 from flag_nodes import ACTD, FlagNode, etcdctl, single_node
 from programs import need
 
-from commands.takeover import new_directory
+from commands.snapshot import whole_log
 from commands.takeover.new_directory import needs_takeover, take_over
 from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
-from protocol.timeline import Timeline
 from protocol.types import Index, Term
+from raft.configuration import Configuration
 from storage.bbolt import BoltFile
 from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
@@ -51,7 +50,11 @@ WRITES = 200
 TAKE_OVER = """
 import sys
 from pathlib import Path
+from commands.snapshot import whole_log
+from raft.configuration import Configuration
 from config.flags.translation import plan
+from commands.snapshot import whole_log
+from raft.configuration import Configuration
 from config.flags.sources import read_settings
 from commands.takeover.new_directory import take_over
 config = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
@@ -330,9 +333,8 @@ def test_members_that_etcd_has_restored_from_different_files_get_different_timel
     found = []
     for at, name in enumerate(("old", "old", "new")):
         etcdctl("", "snapshot", "restore", f"{tmp_path}/{name}", f"--data-dir={tmp_path}/s{at}")
-        with mock.patch.object(new_directory, "Timeline", wraps=Timeline) as made:
-            take_over(tmp_path / f"s{at}", CONFIG)
-        found.append(made.call_args.args[0])
+        take_over(tmp_path / f"s{at}", CONFIG)
+        found.append(Configuration.decode(whole_log(tmp_path / f"s{at}").mark.configuration).lineage)
     assert found[0] == found[1] != found[2]
 
 
