@@ -20,6 +20,8 @@ from typing import Any, Final, Protocol
 from protocol.errors import DiskFailed
 
 _FREED_AT_ONCE_BYTES_MAX: Final = 8 << 20
+MEDIUM_ERRORS: Final = (errno.EIO, errno.ENODATA, errno.EILSEQ)
+"""What Linux answers to the read of a bad sector."""
 DISK_HINTS: Final = {
     errno.ENOSPC: "the disk is full: make room, then start this node again",
     errno.EDQUOT: "the quota of this user is used up: make room, then start this node again",

@@ -36,7 +36,7 @@ from rocksdict import (
 from config.cluster import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StoreDamaged
 from storage.engine.checkpoint import CURRENT, link_store, manifest_of
-from storage.engine.disk import DISK_HINTS
+from storage.engine.disk import DISK_HINTS, MEDIUM_ERRORS
 from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, UNREADABLE, ProgressCallback, Rows, Timings, no_report
 
 _BACKGROUND_JOBS_MAX: Final = 3
@@ -79,6 +79,7 @@ _DICTIONARY_BYTES: Final = 32 << 10
 _DISK_BYTES_PER_CACHE_BYTE: Final = 32
 """Indexes, filters and dictionaries grow with the store. With 32 MiB for 7 GB, each update read ten blocks again."""
 _SYNC_EVERY_BYTES: Final = 1 << 20
+_FOLIO_BYTES_MAX: Final = 2 << 20
 _FLUSH_POLL_S: Final = 0.002
 _DELETIONS_IN_A_ROW: Final = 4096
 """A file in which so many of twice as many neighbours are deletions is merged early, because scans must skip them.
@@ -424,12 +425,18 @@ def _check(iterator: Any, bounds: ReadOptions) -> None:
 def _is_bad_sector(message: str) -> bool:
     """Return whether a read has failed that fails again while the disk answers others, unlike in an outage.
 
-    ZFS and btrfs report every wrong checksum in this way too.
+    ZFS and btrfs report every wrong checksum in this way too. The page cache fails a whole folio for one sector, so
+    the neighbours are read as well; and past the cache the error can be another one, such as ENODATA.
     """
     found = re.search(r"While pread offset (\d+) len (\d+): (.+\.sst): ", message)
     if found is None or _read_error(Path(found[3]).with_name("CURRENT"), 0, 1):
         return False
-    return _read_error(Path(found[3]), int(found[1]), int(found[2])) == errno.EIO
+    offset, size = int(found[1]), int(found[2])
+    before = offset % _FOLIO_BYTES_MAX
+    # First the range itself: without direct reads a longer one can end early, without an error.
+    errors = [_read_error(Path(found[3]), offset, size)]
+    errors.append(_read_error(Path(found[3]), offset - before, before + size + -(offset + size) % _FOLIO_BYTES_MAX))
+    return not set(errors).isdisjoint(MEDIUM_ERRORS)
 
 
 def _read_error(file: Path, offset: int, size: int) -> int | None:

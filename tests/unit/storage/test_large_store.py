@@ -1,5 +1,6 @@
 """RocksDB's options for stores of many gigabytes."""
 
+import errno
 import os
 import random
 import re
@@ -56,6 +57,18 @@ def test_bad_sector_is_a_damaged_block_and_an_outage_is_not(
         (tmp_path / name).symlink_to("whole" if answers else "/proc/self/mem")  # whose first page gives EIO
     error = Exception(f"IO error: While pread offset 9 len 7: {tmp_path}/000012.sst: Input/output error")
     assert type(_failure("read failed", error)) is expected
+
+
+@pytest.mark.sources
+@pytest.mark.parametrize("number", [errno.EIO, errno.ENODATA])
+def test_read_that_fails_for_a_bad_sector_in_its_folio_is_damage(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    def read_error(file: Path, offset: int, size: int) -> int | None:
+        return number if file.suffix == ".sst" and offset <= 3_000_000 < offset + size else None
+
+    monkeypatch.setattr("storage.engine.rocksdb._read_error", read_error)
+    for offset, expected in ((2_900_000, StoreDamaged), (900_000, DiskFailed)):
+        error = Exception(f"IO error: While pread offset {offset} len 8000: store/000012.sst: Input/output error")
+        assert type(_failure("read failed", error)) is expected
 
 
 def test_direct_engine_reads_past_the_page_cache(tmp_path: Path) -> None:
