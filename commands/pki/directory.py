@@ -242,7 +242,7 @@ class NodeDirectory:
         return self.pki / "unnoted"
 
     def note_recipient(self, host: str) -> None:
-        """Add a caller that gets the keys for a token to `recipients.log`. A log can drop lines, or be filtered."""
+        """Add a caller that gets the keys for a token to `recipients.log`. The log drops lines on a full disk."""
         with (self.pki / "recipients.log").open("a") as file:
             print(time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), host, file=file)
             sync_file(file)

@@ -6,6 +6,7 @@ call each other; a certificate counts only if its authority is trusted when the 
 most one handshake per `ACCEPT_PAUSE_S`, and `STRANGER_BYTES_MAX` bytes are read within `STRANGER_S_MAX`.
 """
 
+import logging
 import os
 import signal
 import socket
@@ -78,6 +79,9 @@ class Keeper:
         with suppress(OSError, DiskFailed, ConfigError):  # the old certificates may do; `_run` tries again, and reports
             self._node.renew()
         self._log = structlog.get_logger(actor="keeper")
+        every_level = structlog.make_filtering_bound_logger(logging.DEBUG)
+        self._audit = structlog.wrap_logger(None, wrapper_class=every_level, actor="keeper")
+        """For who gets keys, or tries to. No log level hides that."""
         self._user_failures: dict[str, str] = {}
         self._callers: list[str] = []
         """The host of each open connection."""
@@ -251,9 +255,9 @@ class Keeper:
                     self._retire(request.users.copy)
         merged = self._node.merge(request.authorities, caller)
         is_finished = not merged.is_rotating
-        self._log.warning("authorities_received", caller=caller.host, **merged.generations, is_finished=is_finished)
+        self._audit.warning("authorities_received", caller=caller.host, **merged.generations, is_finished=is_finished)
         for peer_url in request.recipients:
-            self._log.warning("rotation_recipient", peer_url=peer_url, caller=caller.host)
+            self._audit.warning("rotation_recipient", peer_url=peer_url, caller=caller.host)
         signers = [merged.signer(side).certificate for side in SIDES]
         return port.Reply(certificates=signers, generations=merged.generations)
 
@@ -263,13 +267,13 @@ class Keeper:
         try:
             authorities.check_token(token)
         except ConfigError as error:
-            self._log.warning("join_token_refused", caller=caller.host, reason=str(error).partition(";")[0])
+            self._audit.warning("join_token_refused", caller=caller.host, reason=str(error).partition(";")[0])
             raise
         return authorities
 
     def _admit(self, request: port.Join, caller: Caller) -> port.Reply:
         self._authorities_for(request.token, caller)
-        self._log.warning("join_token_used", caller=caller.host, peer_url=request.peer_url)
+        self._audit.warning("join_token_used", caller=caller.host, peer_url=request.peer_url)
         if request.peer_url and not self._node.has_leader:
             return port.Reply(refusal="this member has no leader; see `actdctl doctor` there", is_temporary=True)
         with self._node.client(CALL_S_MAX) as client:
@@ -291,7 +295,7 @@ class Keeper:
         self._node.remember(members)
         authorities = self._authorities_for(request.token, caller)  # a rotation can have ended the token meanwhile
         self._node.note_recipient(caller.host)
-        self._log.warning("authorities_sent", caller=caller.host, **authorities.generations)
+        self._audit.warning("authorities_sent", caller=caller.host, **authorities.generations)
         return port.Reply(authorities=authorities, members=list(members), shared_flags=self._node.shared_flags())
 
     def _renew_user(self, request: port.Renew, caller: Caller) -> port.Reply:
