@@ -86,7 +86,7 @@ def await_repair(member: Member, members: list[Member], cause: str) -> None:
 
 def newest_segment(member: Member) -> tuple[Path, bytearray, int]:
     """Return the newest file of the log, its content, and where that ends."""
-    path = max((member.data / "wal").iterdir())
+    path = max((member.data / "wal").glob("*.wal"))
     data = bytearray(path.read_bytes())
     return path, data, len(data.rstrip(b"\0"))
 
