@@ -16,6 +16,7 @@ from commands.local_node import ASK_INTERVAL_S, DataDir, Node, States, connected
 from protocol.errors import ConfigError, NodeError
 from protocol.messages.recovery import JOINING, ChooseTimeline, Circumstances, RivalView
 from protocol.timeline import Origin, TimelineId, timeline_text
+from protocol.versions import V0_4
 
 SURVEY_S: Final = 2.0
 CHOICE_TIMEOUT_S: Final = 15.0
@@ -69,9 +70,12 @@ def keep(
         node.survey(SURVEY_S)
         rival_for(node.circumstances, timeline)  # it can have given up while the question was open
         choose(node, TimelineId(int(timeline, 16)), states, is_leaving=rival is not None)
-    typer.echo(
-        "This timeline serves again." if rival is None else "They are joining it; `actdctl doctor` follows them."
-    )
+    if rival is not None:
+        typer.echo("They are joining it; `actdctl doctor` follows them.")
+    elif table_of(states).version < V0_4:
+        typer.echo("This member votes again. Cluster version 0.3 cannot tell the others, so repeat this on each.")
+    else:
+        typer.echo("This timeline serves again.")
 
 
 def rival_for(known: Circumstances, timeline: str) -> RivalView | None:

@@ -53,7 +53,7 @@ from protocol.timeline import (
     timeline_text,
 )
 from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, Index, MemberId, Millis
-from protocol.urls import parse_url
+from protocol.urls import connect_urls, parse_url
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -97,6 +97,8 @@ class Rival:
         self.is_vouched = False
         self.is_removed = False
         self.is_foreign = False
+        self.is_former = False
+        """It names an address that a member had before a force. That is only shown."""
         self.is_judged = False
         """Otherwise it is only shown: it has an address of this cluster, but can be a drill or a stranger."""
         self.is_rolled_back = False
@@ -368,12 +370,13 @@ class Timelines:
         if not (asked or former):
             return
         addresses, self._ticket = self._addresses.addresses(core), self._ticket or self._random_bits(63) | 1
-        called = [(url, name) for each, name in asked.items() for url in addresses.get(each, ())]
+        called = {url: name for each, name in asked.items() for url in addresses.get(each, ())}
         report = self._report(core)
-        # A former address can be anybody's by now, so nobody is called there, and only a relative listens.
-        for url, callee in (dict.fromkeys(former, ("", "")) | {url: (name, url) for url, name in called}).items():
-            call = report.model_copy(update={"ticket": self._ticket, "called": callee})
+        for url, name in called.items():
+            call = report.model_copy(update={"ticket": self._ticket, "called": (name, url)})
             self._actor.emit(SendToUrl(url, codec.encode(call)))
+        for url in former:  # it can be anybody's by now, so it gets no ticket with which to vouch for itself
+            self._actor.emit(SendToUrl(url, codec.encode(report)))
 
     def _former_urls(self, core: Raft, now: Millis) -> tuple[str, ...]:
         """Return where another member can have been forced too. Then neither would have the other in its table."""
@@ -473,6 +476,7 @@ class Timelines:
             return
         rival.report, rival.comparison, rival.heard_at = report, comparison, now
         rival.is_foreign = is_foreign
+        rival.is_former = not set(self.memory.former_urls).isdisjoint(connect_urls(report.peer_urls))
         rival.is_judged |= is_judged
         rival.compare_logs(core, is_told=self.own in report.rolled_back)
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
@@ -903,7 +907,7 @@ def _view(rival: Rival) -> recovery.RivalView:
         own_writes=_writes_text(_counted(rival.writes)),
         their_writes=_writes_text(rival.their_writes),
         state="serving" if report.has_leader else "waiting",
-        address="member" if rival.is_vouched else "other",
+        address="member" if rival.is_vouched or rival.is_former else "other",
         foreign_cluster=f"{report.cluster:x}" if rival.is_foreign else "",
         places=(*report.addresses, *report.expected),
     )
