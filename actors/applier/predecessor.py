@@ -15,8 +15,18 @@ from storage.engine.disk import Disk, write_file
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import classifying
 from storage.hash import state_crc
-from storage.kept_data import MARK_FILE, Unshared, kept_folders, replace_json, unshared_folders
-from storage.mvcc.records import AUTH_KEY, KV, KV_END, key_value_bytes, main_and_sub, record_key
+from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, replace_json, unshared_folders
+from storage.mvcc.records import (
+    AUTH_KEY,
+    KV,
+    KV_END,
+    STATE_KEY,
+    key_value_bytes,
+    main_and_sub,
+    record_key,
+    unpack_state,
+)
+from storage.mvcc.stamps import stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
@@ -43,7 +53,7 @@ class Predecessor:
         self._slices = None
 
     def store_opened(self, store: MvccStore) -> None:
-        """Plan the comparison with `store`, unless it was made before, or the folder is marked anyway."""
+        """Plan the comparison with `store`, unless it was made before."""
         folder = max(kept_folders(self._disk).items(), default=(0, ""))[1]
         old = f"{folder}/{STORE_DIR}"
         if folder and self._disk.exists(old) and not self._disk.exists(f"{old}/{COMPARED_FILE}"):
@@ -66,28 +76,35 @@ class Predecessor:
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
         with suppress(Corruption, DiskFailed):  # the old store cannot be opened; the next start tries again
-            if folder not in unshared_folders(self._disk):
+            is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
+            if not is_marked or (mark is not None and mark.after):  # otherwise all its data is a finding already
                 with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
-                    what = yield from _first_contradiction(old, copy)
+                    what = yield from _first_contradiction(old, copy, has_parted=is_marked)
                 if what:
                     reason = f"the copy in its place has {what}, and may differ in more"
-                    mark = Unshared(0, 0, self._unix_ms() // 1000, reason)
+                    mark = Unshared(0, mark.store if mark else 0, self._unix_ms() // 1000, reason)
                     replace_json(self._disk, folder, MARK_FILE, mark._asdict())
                     yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
             write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
 
 
-def _first_contradiction(old: Engine, copy: Engine) -> Generator[list[Effect], None, str]:
-    """Return it in words. No iterator outlasts its slice, or a compaction could delete the values of its rows."""
+def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Generator[list[Effect], None, str]:
+    """Return it in words. If the old store `has_parted` from the copy's history, it has revisions of its own.
+
+    No iterator outlasts its slice, or a compaction could delete the values of its rows.
+    """
+    with classifying(old):
+        revision = unpack_state(old.get(STATE_KEY)).revision
+    is_past = not has_parted and revision <= unpack_state(copy.get(STATE_KEY)).revision
     with suppress(Corruption, DiskFailed), classifying(old):
         rights = [state_crc(each, 0, is_auth_enabled=False) for each in (old, copy)]
-        if old.get(AUTH_KEY) == copy.get(AUTH_KEY) and rights[0] != rights[1]:  # that row has their revision
+        if is_past and old.get(AUTH_KEY) == copy.get(AUTH_KEY) and rights[0] != rights[1]:  # that has their revision
             return "other users or roles"
     budget, start = SliceBudget(copy.timings), KV
     while True:
         for key, row in copy.scan(start, KV_END):
             record = with_value(copy, row)
-            if _contradicts(old, key, record):
+            if _contradicts(old, copy, key, record, revision if is_past else 0):
                 return f"another value for {record_key(record)[:KEY_BYTES_SHOWN]!r}"
             if budget.is_spent_by(record, lookups=3):
                 start = key + b"\0"
@@ -97,10 +114,14 @@ def _first_contradiction(old: Engine, copy: Engine) -> Generator[list[Effect], N
         yield []
 
 
-def _contradicts(old: Engine, key: bytes, record: bytes) -> bool:
-    """Return whether `old` can read the same version of a key, with other contents."""
+def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int) -> bool:
+    """Return whether `old` has other contents in this version of a key, or lacks a version up to `past_revision`."""
+    revision = main_and_sub(record)[0]
     with suppress(Corruption, DiskFailed), classifying(old):
         row = old.get(key)
-        if row is not None and main_and_sub(row) == main_and_sub(record):
-            return key_value_bytes(with_value(old, row)) != key_value_bytes(record)
+        if row is None or main_and_sub(row) != main_and_sub(record):
+            return revision <= past_revision
+        if key_value_bytes(with_value(old, row)) != key_value_bytes(record):
+            times = {stamp.unix_ms for each in (old, copy) if (stamp := stamp_of(each, revision))}
+            return past_revision > 0 or len(times) < 2  # two histories use a revision at different times
     return False

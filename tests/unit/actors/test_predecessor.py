@@ -11,12 +11,12 @@ from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
-from protocol.entries import Entry, EntryKind
+from protocol.entries import Entry, EntryKind, with_time
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, ClusterId, Index, Term
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import MARK_FILE, read_mark
+from storage.kept_data import MARK_FILE, Unshared, read_mark, replace_json
 from storage.mvcc.store import MvccStore
 
 KEPT = "damaged.1"
@@ -30,12 +30,14 @@ def role(name: str) -> list[int | bytes]:
     return [CommandKind.ROLE_ADD, rpc.AuthRoleAddRequest(name=name).SerializeToString()]
 
 
-def store_with(root: Path, path: str, commands: list[list[int | bytes]]) -> MvccStore:
-    """Return an open store with many keys, which need several slices, and then `commands`."""
+def store_with(root: Path, path: str, commands: list[list[int | bytes]], last_ms: int = 0) -> MvccStore:
+    """Return an open store with many keys, which need several slices, and then `commands`; the last `last_ms` later."""
     (root / path).mkdir(parents=True)
     store = MvccStore(RocksEngine(root, path, StorageConfig()), ClusterId(1), NO_MEMBER)
     for index, command in enumerate([*(put(f"key {at}", "") for at in range(300)), *commands], 1):
-        store.apply(Entry(Term(1), Index(index), EntryKind.COMMANDS, encode_batch(Origin(1, 1, index), command)))
+        unix_ms = 1000 + index + last_ms * (index == 300 + len(commands))
+        data = with_time(encode_batch(Origin(1, 1, index), command), unix_ms)
+        store.apply(Entry(Term(1), Index(index), EntryKind.COMMANDS, data))
     return store
 
 
@@ -58,9 +60,11 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
         ([put("last", "100")], [put("last", "100"), put("last", "900"), put("more", ""), role("later")], ""),
         ([put("last", "100")], [put("last", "900")], "another value for b'last'"),
         ([put("last", "1" * 50_000)], [put("last", "9" * 50_000)], "another value for b'last'"),
+        ([put("last", "100")], [put("lasu", "100")], "another value for b'lasu'"),
+        ([put("last", "100"), put("last", "200")], [put("last", "100")], ""),
         ([role("reader")], [role("writer")], "other users or roles"),
     ],
-    ids=["later writes", "value", "large value", "rights"],
+    ids=["later writes", "value", "large value", "key", "the copy is behind", "rights"],
 )
 def test_only_the_same_version_with_other_contents_is_a_contradiction(
     tmp_path: Path, old: list[list[int | bytes]], new: list[list[int | bytes]], found: str
@@ -71,6 +75,16 @@ def test_only_the_same_version_with_other_contents_is_a_contradiction(
         reason = compare(tmp_path, copy)
     assert found in reason
     assert bool(reason) == bool(found)
+
+
+@pytest.mark.parametrize("value", ["100", "900"])
+def test_store_with_writes_of_its_own_is_compared_up_to_them(tmp_path: Path, value: str) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("account", "100"), put("side", "old")]).engine.close()
+    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(301, 5, 0, "parted")._asdict())
+    copy = store_with(tmp_path, "store", [put("account", value), put("side", "recovered")], last_ms=2000)
+    with closing(copy.engine):
+        reason = compare(tmp_path, copy)
+    assert reason == "parted" if value == "100" else "b'account'" in reason
 
 
 def test_start_repeats_an_interrupted_comparison_but_not_a_dismissed_one(tmp_path: Path) -> None:
