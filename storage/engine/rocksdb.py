@@ -428,14 +428,16 @@ def _is_bad_sector(message: str) -> bool:
     ZFS and btrfs report every wrong checksum in this way too. The page cache fails a whole folio for one sector, so
     the neighbours are read as well; and past the cache the error can be another one, such as ENODATA.
     """
-    found = re.search(r"While pread offset (\d+) len (\d+): (.+\.sst): ", message)
-    if found is None or _read_error(Path(found[3]).with_name("CURRENT"), 0, 1):
+    found = re.search(r"While (?:pread offset (\d+) len (\d+)|reading file sequentially): (.+?): ", message)
+    if found is None:
         return False
-    offset, size = int(found[1]), int(found[2])
+    file, offset, size = Path(found[3]), int(found[1] or 0), int(found[2] or 2 * _MANIFEST_BYTES_MAX)
+    if _read_error(file.with_name("IDENTITY" if file.name == CURRENT else CURRENT), 0, 1):
+        return False
     before = offset % _FOLIO_BYTES_MAX
     # First the range itself: without direct reads a longer one can end early, without an error.
-    errors = [_read_error(Path(found[3]), offset, size)]
-    errors.append(_read_error(Path(found[3]), offset - before, before + size + -(offset + size) % _FOLIO_BYTES_MAX))
+    errors = [_read_error(file, offset, size)]
+    errors.append(_read_error(file, offset - before, before + size + -(offset + size) % _FOLIO_BYTES_MAX))
     return not set(errors).isdisjoint(MEDIUM_ERRORS)
 
 

@@ -59,6 +59,15 @@ def test_bad_sector_is_a_damaged_block_and_an_outage_is_not(
     assert type(_failure("read failed", error)) is expected
 
 
+@pytest.mark.parametrize("bad", ["CURRENT", "MANIFEST-000005"])
+def test_bad_sector_in_a_file_that_only_a_start_reads_is_damage(tmp_path: Path, bad: str) -> None:
+    (tmp_path / "whole").write_text("data")
+    for name in ("CURRENT", "IDENTITY", "MANIFEST-000005"):
+        (tmp_path / name).symlink_to("/proc/self/mem" if name == bad else "whole")
+    error = Exception(f"IO error: While reading file sequentially: {tmp_path}/{bad}: Input/output error")
+    assert type(_failure("cannot be opened", error)) is StoreDamaged
+
+
 @pytest.mark.sources
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENODATA])
 def test_read_that_fails_for_a_bad_sector_in_its_folio_is_damage(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
