@@ -78,7 +78,8 @@ def export_writes(
                 return _export(folder, file, after, log, uses_store=False, skips=False)
         if not isinstance(error, Corruption):
             raise
-        raise StartRefused(f"{folder}: {error}. With --readable you get the keys that can still be read") from error
+        remedy = "`actd inspect db` may show more" if skips else "With --readable you get keys that can still be read"
+        raise StartRefused(f"{folder}: {error}. {remedy}") from error
 
 
 def _export(
@@ -89,12 +90,17 @@ def _export(
         if uses_store:
             copy_store(folder, log.mark.stage if log is not None else "", work, may_differ=True)
         with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine, classifying(engine):
-            store = MvccStore(engine, ClusterId(0), NO_MEMBER)
-            shared = _replay(store, log, after) if log is not None else 0
-            changes = _changes(engine, shared) if after else _readable_keys(engine) if skips else _all_keys(engine)
-            counts = _write(work / "export", store.revision, changes)
+            if skips:  # a store does not open if one of its other tables is damaged
+                revision, rights = records.unpack_state(engine.get(records.STATE_KEY)).revision, []
+                changes = _readable_keys(engine)
+            else:
+                store = MvccStore(engine, ClusterId(0), NO_MEMBER)
+                shared = _replay(store, log, after) if log is not None else 0
+                revision, rights = store.revision, _rights(store.auth)
+                changes = _changes(engine, shared) if after else _all_keys(engine)
+            counts = _write(work / "export", revision, changes)
         (work / "export").rename(file)
-    return *counts, _rights(store.auth)
+    return *counts, rights
 
 
 def _replay(store: MvccStore, log: Replay, after: int) -> int:
@@ -229,7 +235,7 @@ def export(
         bool, typer.Option("--without-log", help="all keys of the store alone, which can lack the last writes")
     ] = False,
     readable: Annotated[
-        bool, typer.Option("--readable", help="as --without-log, and leave out the keys in damaged blocks")
+        bool, typer.Option("--readable", help="as --without-log, but no keys in or between damaged blocks")
     ] = False,
 ) -> None:
     """Save the keys that those writes have put or deleted, with their last values, for `actdctl import`."""
