@@ -91,7 +91,7 @@ def _export(
             copy_store(folder, log.mark.stage if log is not None else "", work, may_differ=True)
         with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine, classifying(engine):
             if skips:  # a store does not open if one of its other tables is damaged
-                revision, rights = records.unpack_state(engine.get(records.STATE_KEY)).revision, []
+                revision, rights = int(records.unpack_state(engine.get(records.STATE_KEY)).revision), []
                 changes = _readable_keys(engine)
             else:
                 store = MvccStore(engine, ClusterId(0), NO_MEMBER)

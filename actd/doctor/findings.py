@@ -331,6 +331,7 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
         folder = shlex.quote(each)
         evidence = f"A repair has moved its old data to {each}. Those writes can be acknowledged ones."
         evidence += " If a hash check has outvoted that store, it is probably wrong: then only compare, and dismiss it."
+        evidence += " If `actd unshared list` says that the copy differs, either of the two can be wrong."
         remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
         steps = (
             f"actd unshared export {folder} unshared.jsonl",

@@ -4,16 +4,17 @@ That is so with two voters, and after a recovery. Two stores do not show who is 
 old one, and `actdctl doctor` tells a person.
 """
 
-from collections.abc import Callable, Generator
-from contextlib import closing, suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import Final
 
+from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import Corruption, DiskFailed
-from storage.engine.disk import Disk, write_file
+from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
-from storage.engine.errors import classifying
+from storage.engine.errors import classifying, is_of_disk
 from storage.hash import state_crc
 from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, replace_json, unshared_folders
 from storage.mvcc.records import (
@@ -75,17 +76,43 @@ class Predecessor:
         return []
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
-        with suppress(Corruption, DiskFailed):  # the old store cannot be opened; the next start tries again
-            is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
-            if not is_marked or (mark is not None and mark.after):  # otherwise all its data is a finding already
+        is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
+        what, failure = "", ""
+        if not is_marked or (mark is not None and mark.after):  # otherwise all its data is a finding already
+            try:
+                self._check_disk(folder)
                 with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
                     what = yield from _first_contradiction(old, copy, has_parted=is_marked)
-                if what:
-                    reason = f"the copy in its place has {what}, and may differ in more"
-                    mark = Unshared(0, mark.store if mark else 0, self._unix_ms() // 1000, reason)
-                    replace_json(self._disk, folder, MARK_FILE, mark._asdict())
-                    yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
+            except Exception as error:
+                if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
+                    raise
+                failure = str(error)
+        with suppress(DiskFailed):  # the next start tries again
+            if what:
+                reason = f"the copy in its place has {what}, and may differ in more"
+                mark = Unshared(0, mark.store if mark else 0, self._unix_ms() // 1000, reason)
+                replace_json(self._disk, folder, MARK_FILE, mark._asdict())
             write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
+        if what:
+            yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
+        elif failure:
+            yield [Log("warning", "copy_not_compared", {"kept": folder, "reason": failure})]
+
+    def _check_disk(self, folder: str) -> None:
+        """Raise `DiskFailed` if the old store is known to have a bad sector."""
+        known = DiskFailed((read_file(self._disk, f"{folder}/{UNREADABLE_FILE}") or b"").decode(errors="replace"))
+        if is_of_disk(known):
+            raise known
+
+
+@contextmanager
+def _past_wrong_checksums(old: Engine) -> Iterator[None]:
+    """Return a context that such damage ends in silence. A bad sector takes seconds to fail, so it ends all."""
+    try:
+        yield
+    except Exception as error:
+        if is_of_disk(error) or not isinstance(old.classify_error(error), Corruption):
+            raise
 
 
 def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Generator[list[Effect], None, str]:
@@ -96,7 +123,7 @@ def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Gene
     with classifying(old):
         revision = unpack_state(old.get(STATE_KEY)).revision
     is_past = not has_parted and revision <= unpack_state(copy.get(STATE_KEY)).revision
-    with suppress(Corruption, DiskFailed), classifying(old):
+    with _past_wrong_checksums(old):
         rights = [state_crc(each, 0, is_auth_enabled=False) for each in (old, copy)]
         if is_past and old.get(AUTH_KEY) == copy.get(AUTH_KEY) and rights[0] != rights[1]:  # that has their revision
             return "other users or roles"
@@ -117,7 +144,7 @@ def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Gene
 def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int) -> bool:
     """Return whether `old` has other contents in this version of a key, or lacks a version up to `past_revision`."""
     revision = main_and_sub(record)[0]
-    with suppress(Corruption, DiskFailed), classifying(old):
+    with _past_wrong_checksums(old):
         row = old.get(key)
         if row is None or main_and_sub(row) != main_and_sub(record):
             return revision <= past_revision

@@ -16,3 +16,8 @@ def classifying(engine: Engine) -> Iterator[None]:
         if classified is error:
             raise
         raise classified from error
+
+
+def is_of_disk(error: Exception) -> bool:
+    """Return whether the disk has failed a read, without reading again as `Engine.classify_error` does."""
+    return "IO error" in str(error)

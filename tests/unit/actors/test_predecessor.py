@@ -3,6 +3,7 @@
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -85,6 +86,23 @@ def test_store_with_writes_of_its_own_is_compared_up_to_them(tmp_path: Path, val
     with closing(copy.engine):
         reason = compare(tmp_path, copy)
     assert reason == "parted" if value == "100" else "b'account'" in reason
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_bad_sector_of_the_old_store_is_read_once_at_most(tmp_path: Path, *, is_known: bool) -> None:
+    error, old = Exception("IO error: While pread offset 0 len 9"), store_with(tmp_path, f"{KEPT}/store", []).engine
+    failed = Mock(side_effect=error)
+    bad = Mock(wraps=old, get=lambda key: failed() if key.startswith(b"k") else old.get(key), close=lambda: None)
+    if is_known:
+        (tmp_path / KEPT / "store" / "UNREADABLE").write_text(str(error))
+    copy = store_with(tmp_path, "store", [])
+    with closing(old), closing(copy.engine):
+        for _ in range(2):  # also after a restart
+            predecessor = Predecessor(PosixDisk(tmp_path), lambda _: bad, lambda: 0, InternalErrors(ActorMetrics()))
+            predecessor.store_opened(copy)
+            while predecessor.has_work(copy):
+                predecessor.advance(copy)
+    assert failed.call_count == (not is_known)
 
 
 def test_start_repeats_an_interrupted_comparison_but_not_a_dismissed_one(tmp_path: Path) -> None:
