@@ -160,14 +160,16 @@ def _all_keys(engine: Engine) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 def _readable_keys(engine: Engine) -> Iterator[tuple[bytes, bytes | None]]:
-    """No scan passes a damaged block, so a second one comes from the other end."""
-    start = records.KV
+    """No scan passes a damaged block, so a second one comes from the other end. An import needs the keys in order."""
+    keys: set[bytes] = set()
     for reverse in (False, True):
         with suppress(Corruption):
-            for key, row in engine.scan(start, records.KV_END, reverse=reverse):
-                start = key + b"\0"
-                with suppress(Corruption), classifying(engine):
-                    yield records.record_key(row), with_value(engine, row)
+            keys.update(key for key, _ in engine.scan(records.KV, records.KV_END, reverse=reverse))
+            break
+    for key in sorted(keys):
+        with suppress(Corruption), classifying(engine):
+            if (row := engine.get(key)) is not None:
+                yield records.record_key(row), with_value(engine, row)
 
 
 def _write(path: Path, revision: int, changes: Iterable[tuple[bytes, bytes | None]]) -> tuple[int, int]:
@@ -255,8 +257,9 @@ def export(
         typer.echo("No export has users, passwords and roles. Compare the cluster's with these of the old data:")
         typer.echo("\n".join(f"  {each}" for each in rights))
     if not after:
+        which = "its keys except those in or between damaged blocks" if readable else "all its keys"
         typer.echo(
-            f"These are all its {'readable ' * readable}keys, changed or not, and none of its deletions. An import "
+            f"These are {which}, changed or not, and none of its deletions. An import "
             "also brings back the keys that the cluster has deleted since, so choose the lines first."
         )
 

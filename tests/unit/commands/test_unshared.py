@@ -167,6 +167,7 @@ def test_readable_keys_of_a_damaged_store_are_exported_on_request(tmp_path: Path
     assert "--readable" in refusal(folder)
     found = exported(folder, "--readable")
     assert 45 < len(found) < 60
+    assert list(found) == sorted(found)
     assert found.items() <= values.items()
 
 
