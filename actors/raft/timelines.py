@@ -341,14 +341,15 @@ class Timelines:
         # A member that restarts must hear of a recovery before it votes.
         is_urgent = is_eager or core.elections.abstains or self._may_be_left
         pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
-        self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent and core.version >= V0_4)
+        is_old = self._reported(core)[0] == BEFORE_UPGRADE.id
+        self._timer.set(Millis(now + pause_ms), deferrable=not (is_urgent or is_old))
         if self._deaf_until is not None and now >= self._deaf_until:
             self._deaf_until = None
             self._update_gate(core)
         since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         self._noticed_at = {member: at for member, at in self._noticed_at.items() if at > since}
-        if core.version < V0_4 and core.leader not in (NO_MEMBER, core.member):
+        if is_old and core.leader not in (NO_MEMBER, core.member):
             core.elections.ask_whether_removed()  # a notice is only an answer, and each must `note_met` itself
         for rival in self.rivals.values():
             rival.writes.advance(core.log)

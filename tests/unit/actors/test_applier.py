@@ -688,16 +688,25 @@ def test_compaction_that_meets_a_corrupt_block_waits_and_entries_are_still_appli
     assert sent(node.apply(node.puts(b"new")), CommandsApplied)
 
 
-@pytest.mark.parametrize("work", ["entry", "defragmentation"])
-def test_write_that_meets_a_corrupt_block_closes_the_store_until_a_snapshot_replaces_it(node: Node, work: str) -> None:
+def test_merge_that_meets_a_corrupt_block_restarts_the_applier_once(node: Node) -> None:
     damage_a_block(node)
-    if work == "entry":
-        effects = node.apply(node.puts(*(b"%04d" % number for number in range(300))))
-    else:
+    for is_restarted in (False, True):
         node.apply(node.puts(b"0150x"))
         effects = node.read(ReadKind.DEFRAGMENT, DefragmentRequest().SerializeToString())
         while node.background:
             effects += node.run_background()
+        assert [each.fatal for each in effects if isinstance(each, Halt)] == [False] * (not is_restarted)
+        if not is_restarted:
+            node.actor._opener.close()  # as the end of its process does
+            node.actor = node._make()
+            (opened,) = sent(node.open(), StoreOpened)
+            assert opened.damage.is_usable
+            node.index = opened.applied
+
+
+def test_write_that_meets_a_corrupt_block_closes_the_store_until_a_snapshot_replaces_it(node: Node) -> None:
+    damage_a_block(node)
+    effects = node.apply(node.puts(*(b"%04d" % number for number in range(300))))
     assert not sent(effects, StoreDamageFound)[-1].damage.is_usable
     assert node.apply(node.puts(b"dropped")) == []
     assert sent(node.read(ReadKind.RANGE, range_of(b"0000")), ReadsServed)[0].results[0][0] == ErrorCode.UNHEALTHY
