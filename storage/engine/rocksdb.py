@@ -458,7 +458,7 @@ def _read_error(file: Path, offset: int, size: int) -> int | None:
 def _failure(what: str, error: Exception) -> Corruption | DiskFailed:
     """Return `StoreDamaged` if the message names corruption, a bad sector or a missing file; else `DiskFailed`."""
     text = f"{what}: {error}"
-    if "Corruption" in text or _is_bad_sector(text) or ("No such file" in text and "MANIFEST" in text):
+    if "Corruption" in text or _is_bad_sector(text) or os.strerror(errno.ENOENT) in text:
         return StoreDamaged(text)
     hint = next((hint for number, hint in DISK_HINTS.items() if os.strerror(number) in text), "")
     return DiskFailed(f"{text} ({hint})" if hint else text)

@@ -5,7 +5,9 @@ import os
 import random
 import re
 import resource
+import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -78,6 +80,16 @@ def test_read_that_fails_for_a_bad_sector_in_its_folio_is_damage(monkeypatch: py
     for offset, expected in ((2_900_000, StoreDamaged), (900_000, DiskFailed)):
         error = Exception(f"IO error: While pread offset {offset} len 8000: store/000012.sst: Input/output error")
         assert type(_failure("read failed", error)) is expected
+
+
+def test_store_that_is_deleted_while_it_is_open_is_damaged(tmp_path: Path) -> None:
+    engine = RocksEngine(tmp_path, "store", StorageConfig())
+    engine.write([(b"k", b"v")])
+    shutil.rmtree(tmp_path / "store")
+    with pytest.raises(StoreDamaged):
+        engine.flush()
+    with suppress(StoreDamaged):
+        engine.close()
 
 
 def test_direct_engine_reads_past_the_page_cache(tmp_path: Path) -> None:
