@@ -144,8 +144,8 @@ def check_uncalled(peer_url: str, listens_s: float) -> None:
                     connection.settimeout(HELLO_S_MAX)
                     if connection.recv(1) == TLS_HANDSHAKE:  # a check of the port sends nothing
                         raise ConfigError(
-                            f"{host} calls this machine as a member of its cluster; mount the node's directory, or "
-                            "`actd join` that cluster. For a new one, stop the old members first"
+                            f"{host} calls this machine as a present or former member of its cluster; mount the "
+                            "node's directory, or `actd join` that cluster. A new one needs another --port"
                         )
 
 
