@@ -50,11 +50,7 @@ WRITES = 200
 TAKE_OVER = """
 import sys
 from pathlib import Path
-from commands.snapshot import whole_log
-from raft.configuration import Configuration
 from config.flags.translation import plan
-from commands.snapshot import whole_log
-from raft.configuration import Configuration
 from config.flags.sources import read_settings
 from commands.takeover.new_directory import take_over
 config = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
