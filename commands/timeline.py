@@ -73,7 +73,7 @@ def keep(
     if rival is not None:
         typer.echo("They are joining it; `actdctl doctor` follows them.")
     elif table_of(states).version < V0_4:
-        typer.echo("This member votes again. Cluster version 0.3 cannot tell the others, so repeat this on each.")
+        typer.echo("This member keeps its history. Repeat this on each member that `actdctl doctor` still names.")
     else:
         typer.echo("This timeline serves again.")
 
@@ -87,7 +87,7 @@ def rival_for(known: Circumstances, timeline: str) -> RivalView | None:
     rival = next((each for each in known.rivals if each.timeline == timeline), None)
     if rival is None and timeline != timeline_text(known.lineage[-1].id):
         raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
-    if rival is None and not known.is_withdrawn:
+    if rival is None and not (known.is_withdrawn or known.is_contested):
         raise NodeError("this is the timeline of this member; run the command on a member of the other cluster")
     if rival is not None and rival.foreign_cluster:
         raise NodeError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
@@ -102,7 +102,7 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     silent = sorted(absent - {rival.member} if rival is not None else absent)
     rest = f"\nNo answer from {', '.join(silent)}: repeat this there if they return." if silent else ""
     if rival is None:
-        return f"\n{names} will serve this timeline again, beside the other one.{rest}"
+        return f"\n{names} will serve this timeline, beside the other one.{rest}"
     missing = [state for state in states.values() if set(state.peer_urls).isdisjoint(rival.places)]
     if missing:
         rest += f"\nThat cluster has no place for some. They wait until you add them at {rival.member}, one by one:"

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from protocol.damage import RepairStory
 from protocol.entries import validated_by_position
-from protocol.timeline import NO_TIMELINE, TimelineId
+from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, TimelineId
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import NEWEST, Version
 
@@ -65,6 +65,11 @@ class Memory(NamedTuple):
     @property
     def awaits_choice(self) -> bool:
         return bool(self.withdrawn_for or self.superseded_by)
+
+    @property
+    def is_contested(self) -> bool:
+        """Whether it was told at cluster version 0.3 that another member has gone on without it."""
+        return BEFORE_UPGRADE.id in self.met
 
 
 class NodeIdentity(NamedTuple):

@@ -75,7 +75,7 @@ _OWN_STATES: Final = {
     "contested": (
         "was removed by another member that has gone on without it",
         "That is so after `actd recover`. Cluster version 0.3 has no timelines, so nothing shows which side is right.",
-        "Stop the wrong side, move its directories away, and start it. If the right one has no leader, on each member:",
+        "Stop the wrong side, move its directories away, and start it. If this member is of the right one, then on it:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
     "replaced": (

@@ -68,6 +68,7 @@ class Recovery:
             is_elsewhere=timelines.is_elsewhere(core),
             is_replaced=timelines.is_replaced,
             is_withdrawn=timelines.memory.awaits_choice,
+            is_contested=timelines.memory.is_contested,
             has_plan=self._addresses.has_plan(core),
             listening=tuple([member for member in members if self._actor.is_connected(member)]),
             repairs=self._repairs.causes(),

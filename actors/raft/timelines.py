@@ -341,16 +341,13 @@ class Timelines:
         # A member that restarts must hear of a recovery before it votes.
         is_urgent = is_eager or core.elections.abstains or self._may_be_left
         pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
-        is_old = self._reported(core)[0] == BEFORE_UPGRADE.id
-        self._timer.set(Millis(now + pause_ms), deferrable=not (is_urgent or is_old))
+        self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent)
         if self._deaf_until is not None and now >= self._deaf_until:
             self._deaf_until = None
             self._update_gate(core)
         since = now - RIVAL_ELECTION_TIMEOUTS * config.election_timeout_ms
         self.rivals = {timeline: rival for timeline, rival in self.rivals.items() if rival.heard_at > since}
         self._noticed_at = {member: at for member, at in self._noticed_at.items() if at > since}
-        if is_old and core.leader not in (NO_MEMBER, core.member):
-            core.elections.ask_whether_removed()  # a notice is only an answer, and each must `note_met` itself
         for rival in self.rivals.values():
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
@@ -617,30 +614,18 @@ class Timelines:
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
-        self._judge_notices(core, now, has_quorum=has_quorum)
+        self._judge_removal(core, now, has_quorum=has_quorum)
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
         if self._has_had_leader:
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
         self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
 
-    def _judge_notices(self, core: Raft, now: Millis, *, has_quorum: bool) -> None:
-        if self._noticed_at and _has_leader(core):
-            self.note_met(BEFORE_UPGRADE.id)
-        verdict = decide(
-            Evidence(
-                # A member that has had no leader since its start need not wait for one: the notice is of its cluster.
-                has_quorum=has_quorum and self._has_had_leader,
-                is_removed=self._removed_at is not None,
-                is_vouched=True,
-                is_superseded=bool(self._noticed_at) and not self._has_had_leader,
-                has_gone_on=BEFORE_UPGRADE.id in (*self.memory.met, *self.memory.kept),
-            )
-        )
-        if verdict is Verdict.ABSTAIN:
-            self._supersede(BEFORE_UPGRADE.id)
+    def _judge_removal(self, core: Raft, now: Millis, *, has_quorum: bool) -> None:
         if self._removed_at is None:
             return
+        # A member that has had no leader since its start need not wait for one: the notice is of its cluster.
+        verdict = decide(Evidence(has_quorum=has_quorum and self._has_had_leader, is_removed=True, is_vouched=True))
         is_late = now - self._removed_at > QUORUM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         self._served_while_removed |= is_late and _has_leader(core)
         if verdict is Verdict.LEAVE:
@@ -661,8 +646,6 @@ class Timelines:
         reason = f"timeline {other} was forced or restored, and has served without this member"
         rival = self.rivals.get(self.memory.superseded_by)
         joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
-        if self.memory.superseded_by == BEFORE_UPGRADE.id:
-            reason, joining = "a recovery has gone on without this member", "to join it, move this directory away"
         remedy = f"{joining}; `actd timeline keep {own}` serves this one"
         self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
 
@@ -670,7 +653,7 @@ class Timelines:
         """Note that `sender`, which knows the id of this directory, says that it is replaced.
 
         Without timelines that shows no choice of this cluster, unless this member is in the confirmed plan of a
-        recovery, or the voters that say so leave it no quorum.
+        recovery, or the voters that say so leave it no quorum. Otherwise it is a finding until a person has chosen.
         """
         if self._reported(core)[0] != BEFORE_UPGRADE.id or core.member in self._addresses.planned:
             self.on_replaced(core, now)
@@ -679,10 +662,9 @@ class Timelines:
             reason = f"member {sender:x} has gone on without this one, and cluster version 0.3 cannot compare the two"
             remedy = "stop the members of one side, move their data directories away, and start them again"
             self._actor.emit(Log("error", "other_history", {"reason": reason, "remedy": remedy}))
+        self.note_met(BEFORE_UPGRADE.id)
         self._noticed_at[sender if sender in core.configuration.members else NO_MEMBER] = now
-        if is_quorum(core.configuration, core.configuration.members.keys() - self._noticed_at.keys()):
-            self._judge(core, now)
-        else:
+        if not is_quorum(core.configuration, core.configuration.members.keys() - self._noticed_at.keys()):
             self.on_replaced(core, now)
 
     def on_replaced(self, core: Raft, now: Millis) -> None:
@@ -742,7 +724,8 @@ class Timelines:
         else:
             kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, memory.superseded_by])
             kept.pop(NO_TIMELINE, None)
-            memory = memory._replace(superseded_by=NO_TIMELINE)
+            met = tuple([each for each in memory.met if each != BEFORE_UPGRADE.id])
+            memory = memory._replace(superseded_by=NO_TIMELINE, met=met)
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -773,7 +756,7 @@ class Timelines:
         timeline = membership.committed_configuration(core).lineage[-1]
         state = "copy" if self._actor.is_mute else "withdrawn" if self.memory.withdrawn_for else "active"
         state = "replaced" if self._served_while_removed else "superseded" if self.memory.superseded_by else state
-        state = "contested" if self._noticed_at or self.memory.superseded_by == BEFORE_UPGRADE.id else state
+        state = "contested" if self.memory.is_contested else state
         status.timeline = OwnTimeline(
             timeline=timeline_text(self.own), origin=Origin(timeline.origin).name.lower(), state=state
         )

@@ -53,13 +53,14 @@ class Circumstances(LocalMessage):
     `is_copy`: its directory was copied. `is_elsewhere`: it is not at its member's address. `is_replaced`: another log
     has replaced its directory. `is_withdrawn`: it serves nothing until a timeline is chosen. `has_plan`: it uses the
     addresses of a confirmed plan. `listening` are the members at whose addresses a node runs, and `repairs` has the
-    cause for each that waits for a repair.
+    cause for each that waits for a repair. `is_contested` is as in `protocol.node.Memory`.
     """
 
     is_copy: bool = False
     is_elsewhere: bool = False
     is_replaced: bool = False
     is_withdrawn: bool = False
+    is_contested: bool = False
     has_plan: bool = False
     listening: tuple[MemberId, ...] = ()
     repairs: tuple[tuple[MemberId, str], ...] = ()

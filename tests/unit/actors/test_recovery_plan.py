@@ -12,7 +12,7 @@ from protocol.messages import peer
 from protocol.messages.raft_applier import ScrubStore, StoreScrubbed
 from protocol.messages.recovery import ChooseTimeline
 from protocol.timeline import TimelineId
-from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, Index, MemberId, Term
 from protocol.versions import V0_3, V0_4, Version
 from raft.recovery import Move, RecoveryRefused, Restart, make_plan
 
@@ -189,35 +189,11 @@ def test_member_of_version_0_3_leaves_only_if_the_notices_leave_it_no_quorum(
     assert bool(driver.halts()) == leaves
 
 
-@pytest.mark.parametrize("has_served", [False, True])
-def test_member_of_version_0_3_campaigns_beside_a_recovery_only_if_it_has_served_beside_it(*, has_served: bool) -> None:
+def test_one_notice_at_version_0_3_takes_no_vote_and_is_a_finding_until_a_choice() -> None:
     driver = member_of_version_0_3()
-    if has_served:
-        driver.turn(peer.Heartbeat(term=Term(1), commit=Index(1), round=0), sender=N2)
-        notify(driver, (N3,), 1)
-    memory, driver = driver.actor.timelines.memory, member_of_version_0_3()  # a restart
-    driver.actor.timelines.memory = memory
-    notify(driver, (N3,), 20)
-    assert (bool(driver.to_peers(peer.RequestVote)), driver.halts()) == (has_served, [])
-
-
-def test_member_of_version_0_3_votes_beside_a_recovery_only_after_a_choice() -> None:
-    driver = member_of_version_0_3()
-    notify(driver, (N3,), 2)
-    notify(driver, (), 20)
-    request = peer.RequestVote(term=Term(2), last=raft_of(driver).log.last, pre_vote=True, transfer=False)
-    driver.turn(request, sender=N2)
-    assert not any(reply.granted for _, reply in driver.to_peers(peer.RequestVoteReply)), "silence is no choice"
-    driver.turn(ChooseTimeline(timeline=driver.actor.timelines.own, here=True))
     notify(driver, (N3,), 20)
     assert driver.to_peers(peer.RequestVote)
-
-
-def test_follower_of_version_0_3_asks_whether_a_recovery_has_removed_it() -> None:
-    driver = member_of_version_0_3()
-    until = driver.now + 6 * raft_of(driver).config.election_timeout_ms
-    while driver.now < until:
-        driver.turn(peer.Heartbeat(term=Term(1), commit=Index(1), round=0), sender=N2)
-        driver.wait(Millis(driver.now + 100))
-        driver.persist()
-    assert [to for to, _ in driver.to_peers(peer.ConfirmMembership)].count(N3) > 3
+    notify(driver, (), 20)
+    assert driver.actor.timelines.memory.is_contested, "silence is no choice"
+    driver.turn(ChooseTimeline(timeline=driver.actor.timelines.own, here=True))
+    assert not driver.actor.timelines.memory.is_contested
