@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Sequence
 from itertools import chain, count
+from pathlib import Path
 from typing import Annotated, Final
 
 import typer
@@ -94,6 +95,13 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
     node.create(_named(own, reply.members), reply.members, reply.authorities, reply.shared_flags)
 
 
+def check_shared_files(node: NodeDirectory, keeper: Address) -> None:
+    """Raise `ConfigError` if a list of revoked certificates or of allowed keys is only on the other machine."""
+    for flag, path in node.shared_flags().items():
+        if flag.endswith(("-crl-file", "-keys-dir")) and not Path(path).exists():
+            raise ConfigError(f"{flag}: the members use {path}; copy it from {keeper.host}, and run this command again")
+
+
 def _named(own: Member, members: Sequence[Member]) -> Member:
     """A member that has moved keeps its first address as its name."""
     listed = [each.name for each in members if each.name and own.peer_urls[0] in each.peer_urls]
@@ -123,6 +131,7 @@ def main(
     # Every rotation ends the tokens, so one that fits shows that the node has missed none.
     if not (node.has_data and known) or node.authorities().token(parsed.end_s).text != parsed.text:
         join(node, own, keeper, parsed, known)
+    check_shared_files(node, keeper)
     typer.echo(f"This machine is the member {node.member().name}. To use actdctl or etcdctl as root:\n")
     typer.echo(f"    {console.login_line(node, node.root)}\n")
     console.run_node(node, systemd=systemd)

@@ -13,6 +13,7 @@ the certificates that need them; one process at a time writes.
 import fcntl
 import json
 import os
+import re
 import shlex
 import shutil
 import time
@@ -36,6 +37,7 @@ from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FI
 from actors.tls.x509 import alternative_names, issue, time_with_life_left
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
 from config.flags.sources import read_settings
+from config.flags.table import FLAGS
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
 from protocol.errors import ConfigError, DiskFailed, NodeError
@@ -52,15 +54,12 @@ KEY_PEM_BYTES_MAX: Final = 300
 RENEWAL_LIFE_LEFT: Final = 1 / 3
 METRICS_ABOVE_CLIENT_PORT: Final = 2
 HISTORY_FLAG: Final = "auto-compaction-retention"
-SHARED_FLAGS: Final = (
-    HISTORY_FLAG,
-    "auto-compaction-mode",
-    "quota-backend-bytes",
-    "backup-url",
-    "backup-keep",
-    "backup-interval",
-    "backup-recipients",
+OWN_FLAGS: Final = re.compile(
+    "name|(data|wal)-dir|log-(format|outputs)|.*-urls|initial-cluster.*|discovery.*|force-new-cluster|unsafe-no-fsync"
+    "|(peer-)?((client-)?(cert|key)-file|trusted-ca-file|client-cert-auth|auto-tls|skip-client-san-verification)"
+    "|curve-secret-key-file|backup-(identity-file|verify-every|restore-at-start)|auto-disarm-nospace"
 )
+"""A node that joins takes over all others, so that it lets in nobody whom the members refuse."""
 CONFIG: Final = """\
 # One node of actd; `actd start` runs it. The keys are etcd's flags: `actd --help-flags`.
 name: {name}
@@ -88,6 +87,10 @@ peer-transport-security:
   client-cert-auth: true
   skip-client-san-verification: true  # only members have such a certificate, from whichever address they connect
 """
+
+
+def _is_shared(flag: str) -> bool:
+    return flag in FLAGS and not OWN_FLAGS.fullmatch(flag)
 
 
 def _read(path: Path, bytes_max: int = 1 << 20) -> bytes:
@@ -346,8 +349,7 @@ class NodeDirectory:
 
     def shared_flags(self) -> dict[str, str]:
         """Return the settings that a node which joins takes over."""
-        given = self.settings().given
-        return {flag: given[flag] for flag in SHARED_FLAGS if given.get(flag)}
+        return {flag: value for flag, value in self.settings().given.items() if value and _is_shared(flag)}
 
     def create(
         self, own: Member, members: Sequence[Member], authorities: Authorities, shared: dict[str, str] | None = None
@@ -367,7 +369,7 @@ class NodeDirectory:
         }  # fmt: skip
         if not self.config.exists():
             quoted = {key: json.dumps(str(value), ensure_ascii=False) for key, value in values.items()}
-            more = [f"{flag}: {json.dumps(value)}\n" for flag, value in (shared or {}).items() if flag in SHARED_FLAGS]
+            more = [f"{flag}: {json.dumps(value)}\n" for flag, value in (shared or {}).items() if _is_shared(flag)]
             replace_file(self.config, "".join([CONFIG.format_map(quoted), *more]).encode(), 0o644)
         self.merge(authorities)
         self.remember(members)

@@ -370,3 +370,20 @@ def test_rotation_renews_no_user_that_has_just_been_deleted(nodes: list[NodeDire
     with mock.patch.object(keeper.Keeper, "_users", return_value=["root"]):
         rotation_at(nodes[1], nodes).begin()
     assert not alice.certificate.exists()
+
+
+def test_node_that_joins_refuses_whom_the_members_refuse_and_keeps_its_own_place(tmp_path: Path) -> None:
+    authorities, crl = Authorities.make(HOUR_S), tmp_path / "revoked.pem"
+    old, new = NodeDirectory(tmp_path / "old"), NodeDirectory(tmp_path / "new")
+    members = [new_member(host, 2379) for host in ("127.0.0.1", "127.0.0.2")]
+    old.create(members[0], members, authorities)
+    shared = {"client-crl-file": str(crl), "tls-min-version": "TLS1.3", "enable-pprof": "true"}
+    own = "wal-dir: /log\nforce-new-cluster: true\nlisten-zmq-urls: tcp://127.0.0.1:1\n"
+    old.config.write_text(
+        old.config.read_text() + own + "".join(f"{flag}: {value}\n" for flag, value in shared.items())
+    )
+    assert old.shared_flags() == shared
+    new.create(members[1], members, authorities, old.shared_flags())
+    assert new.shared_flags() == shared
+    with pytest.raises(ConfigError, match=r"revoked\.pem; copy it from 127\.0\.0\.1"):
+        join.check_shared_files(new, join.keeper_of("127.0.0.1"))
