@@ -2,12 +2,12 @@
 
 The file is like one of `etcdctl snapshot save`, so `actd restore` and `etcdutl snapshot restore` accept it. It has
 every entry of the member's log, because the last ones can have been acknowledged without this member's knowledge. The
-data directory is not changed. The folder of FILE needs space for the snapshot and, on another file system, the store.
+data directory is not changed. The folder of FILE needs space for the snapshot.
 """
 
 import os
 import shutil
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated
 
@@ -96,11 +96,13 @@ def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = Fa
 
 def _link_or_copy(source: str, target: str) -> None:
     """Copy a file of the store. RocksDB never changes a table file, so a link is enough for one."""
-    if source.endswith(".sst"):
-        with suppress(OSError):  # another file system
-            os.link(source, target)
-            return
-    shutil.copyfile(source, target)
+    if not source.endswith(".sst"):
+        shutil.copyfile(source, target)
+        return
+    try:
+        os.link(source, target)
+    except OSError:  # another file system; a copy would fail at a bad sector
+        Path(target).symlink_to(Path(source).absolute())
 
 
 @app.command()

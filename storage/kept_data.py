@@ -10,13 +10,12 @@ only when a newer copy of all its parts is durable.
 import json
 import re
 from collections.abc import Sequence
-from contextlib import closing
 from typing import Final, NamedTuple
 
 from pydantic import TypeAdapter
 
 from protocol.damage import RepairStory
-from storage.engine.disk import Disk
+from storage.engine.disk import Disk, read_file, write_file
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 
@@ -45,12 +44,8 @@ def note_story(disk: Disk, story: RepairStory) -> None:
 
 def read_stories(disk: Disk) -> list[RepairStory]:
     """Return the repairs of a node, oldest first; none if their file is damaged too."""
-    if not disk.exists(STORIES_FILE):
-        return []
-    with closing(disk.open(STORIES_FILE)) as file:
-        data = file.read_at(0, file.size())
     try:
-        return TypeAdapter(list[RepairStory]).validate_json(data)
+        return TypeAdapter(list[RepairStory]).validate_json(read_file(disk, STORIES_FILE) or b"[]")
     except ValueError:
         return []
 
@@ -68,12 +63,8 @@ def unshared_folders(disk: Disk) -> list[str]:
 
 def read_mark(disk: Disk, folder: str) -> Unshared | None:
     """Return the mark of a folder; None if it has none, or a damaged one."""
-    if not _is_marked(disk, folder):
-        return None
-    with closing(disk.open(f"{folder}/{MARK_FILE}")) as file:
-        data = file.read_at(0, file.size())
     try:
-        return TypeAdapter(Unshared).validate_json(data)
+        return TypeAdapter(Unshared).validate_json(read_file(disk, f"{folder}/{MARK_FILE}") or b"")
     except ValueError:
         return None
 
@@ -131,10 +122,4 @@ def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None, *
 
 def replace_json(disk: Disk, folder: str, name: str, content: object) -> None:
     """Write a file durably, so that a crash leaves the old content or the new one. `folder` can be "."."""
-    path = name if folder == "." else f"{folder}/{name}"
-    with closing(disk.open(f"{path}.new", create=True)) as file:
-        file.truncate(0)
-        file.write_at(0, json.dumps(content, indent=2).encode())
-        file.sync()
-    disk.rename(f"{path}.new", path)
-    disk.sync_dir(folder)
+    write_file(disk, name if folder == "." else f"{folder}/{name}", json.dumps(content, indent=2).encode())

@@ -105,12 +105,17 @@ class Disk(Protocol):
 
 
 def read_file(disk: Disk, path: str) -> bytes | None:
-    """Return the content of a small file, or None if there is none."""
+    """Return the content of a small file, or None if there is none.
+
+    For a bad sector it is the text of the error, so that a note stops a member no more than if its bytes were wrong.
+    """
     if not disk.exists(path):
         return None
     file = disk.open(path)
     try:
         return file.read_at(0, file.size())
+    except DiskFailed as error:
+        return str(error).encode()
     finally:
         file.close()
 

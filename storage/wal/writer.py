@@ -20,10 +20,10 @@ from typing import Final, NamedTuple
 from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption, DiskFailed, StartRefused
 from protocol.types import NO_MEMBER, Index
-from storage.engine.disk import Disk, DiskFile
+from storage.engine.disk import Disk, DiskFile, read_file
 from storage.engine.engine import ProgressCallback, no_report
 from storage.snapshot_dirs import STORE_DIR
-from storage.wal.end import END_FILE, pack_end
+from storage.wal.end import END_BYTES, END_FILE, pack_end, unpack_end
 from storage.wal.format import HEAD_BYTES, SEAL, Frame, SegmentHead, pack_frame, pack_head, segment_name
 from storage.wal.reader import EMPTY_MARK, EMPTY_STATE, WAL_DIR, LogReader, SegmentScan
 
@@ -246,17 +246,19 @@ class Wal:
             self._raise_first_problem(reader)
         reader.finish()
         self._raise_first_problem(reader)
-        if self._disk.exists(END_FILE):
-            self._check_end(reader.segments[-1])
+        if (note := read_file(self._disk, END_FILE)) is not None:
+            self._check_end(reader.segments[-1], note)
+            if not any(unpack_end(note[:END_BYTES], self._owner.store)):  # a write to a bad sector would read it first
+                self._disk.remove(END_FILE)
         self.hard_state = reader.replay.hard_state
         self.mark = reader.replay.mark
         self.last_index = reader.replay.last_index
         self.recovered = reader.replay.behind_mark()
         self._repair(reader)
 
-    def _check_end(self, newest: SegmentScan) -> None:
+    def _check_end(self, newest: SegmentScan, note: bytes) -> None:
         """Raise `Corruption` if the log has lost its end, or may have. An operator who accepts it removes the note."""
-        if problem := newest.lost_end(self._content(END_FILE), self._owner.store):
+        if problem := newest.lost_end(note, self._owner.store):
             raise Corruption(problem)
 
     def _content(self, path: str) -> bytes:

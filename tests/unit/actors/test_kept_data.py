@@ -1,5 +1,6 @@
 """Old data with writes that the cluster lacks: its mark survives each crash, and no repair deletes it."""
 
+import errno
 import os
 import random
 import shutil
@@ -24,7 +25,7 @@ from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.engine.disk import Disk, PosixDisk
-from storage.kept_data import MARK_FILE, read_mark, unshared_folders
+from storage.kept_data import MARK_FILE, read_mark, read_stories, unshared_folders
 from storage.volumes import RESERVE_FILE
 from storage.wal.writer import Wal, WalOwner
 from testing.simulator.runs.failures import PowerCut
@@ -64,6 +65,14 @@ def test_power_cut_at_each_step_leaves_log_and_store_in_one_marked_folder(seed: 
         assert read_mark(disk, story.kept) == (7, 5, 0, "why")
         if is_finished:
             break
+
+
+def test_note_on_a_bad_sector_is_like_one_with_wrong_bytes(tmp_path: Path) -> None:
+    (tmp_path / "damaged.1").mkdir()
+    for name in ("repairs.json", "damaged.1/unshared.json"):
+        (tmp_path / name).write_text("[]")
+    with mock.patch("os.pread", side_effect=OSError(errno.EIO, "Input/output error")):
+        assert (read_stories(PosixDisk(tmp_path)), read_mark(PosixDisk(tmp_path), "damaged.1")) == ([], None)
 
 
 def test_later_repairs_keep_marked_folders_and_do_not_inherit_their_mark() -> None:
