@@ -1,7 +1,7 @@
 """Compares a copy with the store that it has replaced, which can be the only witness against the copy's source.
 
 That is so with two voters, and after a recovery. Two stores do not show who is right, so a difference only marks the
-old one, and `actdctl doctor` tells a person.
+old one, and `actdctl doctor` tells a person. So does a failure to read it, if no other witness has seen the copy.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -33,6 +33,7 @@ from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
 
 COMPARED_FILE: Final = "COMPARED"
+ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
 KEY_BYTES_SHOWN: Final = 200
 
 
@@ -55,10 +56,20 @@ class Predecessor:
 
     def store_opened(self, store: MvccStore) -> None:
         """Plan the comparison with `store`, unless it was made before."""
+        if folder := self._folder():
+            self._slices = self._compare(folder, store.engine)
+
+    def note_only_witness(self) -> None:
+        """Remember that the copy has agreed only with its source. Call it before the copy counts as verified."""
+        if folder := self._folder():
+            with suppress(DiskFailed):
+                write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
+
+    def _folder(self) -> str:
+        """Return the folder of the last repair if its store is not compared yet; otherwise ""."""
         folder = max(kept_folders(self._disk).items(), default=(0, ""))[1]
         old = f"{folder}/{STORE_DIR}"
-        if folder and self._disk.exists(old) and not self._disk.exists(f"{old}/{COMPARED_FILE}"):
-            self._slices = self._compare(folder, store.engine)
+        return folder if folder and self._disk.exists(old) and not self._disk.exists(f"{old}/{COMPARED_FILE}") else ""
 
     def has_work(self, store: MvccStore) -> bool:
         """The check by the other members comes first, because the member's vote waits for it."""
@@ -87,9 +98,11 @@ class Predecessor:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
                     raise
                 failure = str(error)
+        reason = what and f"the copy in its place has {what}, and may differ in more"
+        if failure and self._disk.exists(f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}"):
+            reason = f"the copy in its place may differ: no third store has confirmed it, and this one fails: {failure}"
         with suppress(DiskFailed):  # the next start tries again
-            if what:
-                reason = f"the copy in its place has {what}, and may differ in more"
+            if reason:
                 mark = Unshared(0, mark.store if mark else 0, self._unix_ms() // 1000, reason)
                 replace_json(self._disk, folder, MARK_FILE, mark._asdict())
             write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")

@@ -337,6 +337,8 @@ class StoreCompared(LocalMessage):
     result: ComparisonResult
     missing: tuple[MemberId, ...] = ()
     """The voters without a hash in an unopposed check."""
+    witnesses: int = 0
+    """Those with this member's hash, including its own."""
 
 
 # --- defragmentation -------------------------------------------------------------------------------

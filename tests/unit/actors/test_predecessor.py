@@ -105,6 +105,19 @@ def test_bad_sector_of_the_old_store_is_read_once_at_most(tmp_path: Path, *, is_
     assert failed.call_count == (not is_known)
 
 
+@pytest.mark.parametrize("is_only_witness", [False, True])
+def test_store_that_cannot_be_compared_is_marked_if_no_other_has_confirmed_the_copy(
+    tmp_path: Path, *, is_only_witness: bool
+) -> None:
+    store_with(tmp_path, f"{KEPT}/store", []).engine.close()
+    (tmp_path / KEPT / "store" / "CURRENT").write_text("damaged")
+    if is_only_witness:
+        Predecessor(PosixDisk(tmp_path), Mock(), lambda: 0, InternalErrors(ActorMetrics())).note_only_witness()
+    copy = store_with(tmp_path, "store", [])
+    with closing(copy.engine):
+        assert bool(compare(tmp_path, copy)) == is_only_witness
+
+
 def test_start_repeats_an_interrupted_comparison_but_not_a_dismissed_one(tmp_path: Path) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
     copy = store_with(tmp_path, "store", [put("last", "900")])

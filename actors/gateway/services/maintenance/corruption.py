@@ -114,7 +114,7 @@ class HashComparison:
             StoreFault.INCONSISTENT if own.crc == INCONSISTENT_STORE else StoreFault.DIFFERS,
             may_repair,
             has_source=any(each.member in voters for each in against),
-            agreeing=sum(_witnesses(side) for side in sides if own in side),
+            agreeing=self.agreeing(member),
             against=_witnesses(against),
             witnesses=self._all_witnesses(voters),
             has_all_hashes=all(voter in self.found for voter in voters),
@@ -122,8 +122,12 @@ class HashComparison:
 
     def verifies(self, member: MemberId, voters: Sequence[MemberId]) -> bool:
         """Return whether `member` agrees with another witness, or with all voters and nobody objects."""
-        side = next((side for side in self.sides() if self.found.get(member) in side), [])
-        return _witnesses(side) > 1 or (self.is_unopposed(member) and all(voter in self.found for voter in voters))
+        has_all = all(voter in self.found for voter in voters)
+        return self.agreeing(member) > 1 or (self.is_unopposed(member) and has_all)
+
+    def agreeing(self, member: MemberId) -> int:
+        """Return how many witnesses have the hash of `member`."""
+        return sum(_witnesses(side) for side in self.sides() if self.found.get(member) in side)
 
     def is_undecided(self, voters: Sequence[MemberId]) -> bool:
         """Return whether hashes differ, and no side has enough witnesses to replace the others."""
@@ -369,7 +373,10 @@ class HashChecks:
             self._on_outvoted()
 
     def _tell_applier(self, comparison: HashComparison, result: ComparisonResult) -> None:
-        self._core.scheduler.send("applier", StoreCompared(number=comparison.number, result=result))
+        witnesses = comparison.agreeing(self._core.identity.member)
+        self._core.scheduler.send(
+            "applier", StoreCompared(number=comparison.number, result=result, witnesses=witnesses)
+        )
 
     def _show_dispute(self, sides: list[list[MemberHash]]) -> None:
         self._disputing = {each.member for side in sides for each in side}
