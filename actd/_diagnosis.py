@@ -44,8 +44,11 @@ def diagnose(endpoint: str, tls: TlsFiles, *, has_curve: bool) -> str | None:
     """Return why a client gets no answer from `endpoint`, or None if nothing is found. It blocks for some seconds."""
     address = endpoint.partition("://")[2]
     try:
-        if endpoint.startswith("https") and _speaks_tls(address):  # the member would log the greeting as a fault
-            return _diagnose_http(endpoint, address, tls)
+        if endpoint.startswith("https"):  # a member logs each of the other probes as a fault
+            if _status(endpoint, tls).endswith(b" 200"):
+                return None
+            if _speaks_tls(address):
+                return _diagnose_http(endpoint, address, tls)
         greeting = _answer(tls, f"tcp://{address}", _GREETING, _MECHANISM.stop)
         if greeting.startswith(b"\xff"):
             if not is_zmq(endpoint):
@@ -73,6 +76,10 @@ def _answer(tls: TlsFiles, url: str, request: bytes, bytes_max: int) -> bytes:
         return b""
 
 
+def _status(endpoint: str, tls: TlsFiles) -> bytes:
+    return _answer(tls, endpoint, http_get(endpoint, "/version"), len(b"HTTP/1.0 200"))
+
+
 def _speaks_tls(address: str) -> bool:
     """A server that speaks TLS shows a certificate, which a client without any CA refuses."""
     host, _, port = address.rpartition(":")
@@ -94,7 +101,7 @@ def _diagnose_curve(is_required: bool, *, has_curve: bool) -> str | None:
 
 def _diagnose_http(endpoint: str, address: str, tls: TlsFiles) -> str | None:
     has_tls = endpoint.startswith("https")
-    status = _answer(tls, endpoint, http_get(endpoint, "/version"), len(b"HTTP/1.0 200"))
+    status = _status(endpoint, tls)
     if status.endswith(b" 200"):
         return None
     if _speaks_tls(address) != has_tls:

@@ -454,7 +454,8 @@ class RaftActor(ActorEffects):
 
     def may_be_replaced(self, member: MemberId) -> bool:
         """Whether a repair has replaced `member`; True until the log is read."""
-        return self.core is None or member in self.core.configuration.returning
+        is_own = self.identity.repair is not None and self.identity.repair.replaced == member
+        return is_own or self.core is None or member in self.core.configuration.returning
 
     # --- other actors of this node -----------------------------------------------------------------
 

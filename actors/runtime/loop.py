@@ -39,6 +39,7 @@ from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.tuning import MemoryTrimmer, tune_garbage_collection
 from actors.supervisor.link import Progress, SupervisorGone, SupervisorLink
 from protocol import codec
+from protocol.damage import Damage
 from protocol.errors import Corruption, DiskFailed, InvariantViolation, PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer
@@ -164,8 +165,9 @@ class BaseActorLoop:
 
     def _report_halt(self, halt: Halt) -> None:
         """Log the halt, report it to the supervisor and close the links. A failed actor sends nothing more."""
-        recent_events = self._recent_event_lines() if halt.failed else []
-        level = "error" if halt.failed else "info"
+        is_fault = halt.failed and halt.damage is not Damage.REMOVED
+        recent_events = self._recent_event_lines() if is_fault else []
+        level = "error" if is_fault else "info"
         getattr(self._log, level)("actor_halted", reason=halt.reason, fatal=halt.fatal, recent_events=recent_events)
         if self._supervisor_link is not None:
             self._supervisor_link.send(

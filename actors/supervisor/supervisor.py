@@ -287,7 +287,8 @@ class Supervisor:
         if self._restores and directory.store == NO_STORE and initial:  # its next start asks them all again
             repair.gives_way_to_backup = initial
         repair.check_allowed(PosixDisk(directory.path), config, int(time.time()))
-        self._log.error("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
+        log = self._log.warning if damaged.damage is Damage.REMOVED else self._log.error  # an operator has planned that
+        log("repair_needed", cause=damaged.damage.value, reason=str(damaged), data_dir=str(directory.path))
         check_movable(directory.path)
         tls = self._peer_tls()
 
@@ -595,7 +596,8 @@ class Supervisor:
             self._log.info("feeder_ended", reason=reason)
             return
         message = child.supervisor_link.progress.last_message
-        self._log.error("actor_died", role=child.role, pid=child.pid, reason=reason, last_message=message)
+        if child.halted is None or child.halted.damage is not Damage.REMOVED:
+            self._log.error("actor_died", role=child.role, pid=child.pid, reason=reason, last_message=message)
         has_more_room = self._release_reserve()
         if child.halted is not None and _is_fatal(child.halted, has_more_room=has_more_room):
             self._on_fatal(child.halted)

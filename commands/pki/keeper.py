@@ -273,7 +273,7 @@ class Keeper:
 
     def _admit(self, request: port.Join, caller: Caller) -> port.Reply:
         self._authorities_for(request.token, caller)
-        self._audit.warning("join_token_used", caller=caller.host, peer_url=request.peer_url)
+        self._audit.info("join_token_used", caller=caller.host, peer_url=request.peer_url)
         if request.peer_url and not self._node.has_leader:
             return port.Reply(refusal="this member has no leader; see `actdctl doctor` there", is_temporary=True)
         with self._node.client(CALL_S_MAX) as client:
@@ -295,7 +295,7 @@ class Keeper:
         self._node.remember(members)
         authorities = self._authorities_for(request.token, caller)  # a rotation can have ended the token meanwhile
         self._node.note_recipient(caller.host)
-        self._audit.warning("authorities_sent", caller=caller.host, **authorities.generations)
+        self._audit.info("authorities_sent", caller=caller.host, **authorities.generations)
         return port.Reply(authorities=authorities, members=list(members), shared_flags=self._node.shared_flags())
 
     def _renew_user(self, request: port.Renew, caller: Caller) -> port.Reply:

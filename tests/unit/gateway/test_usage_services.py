@@ -356,6 +356,17 @@ def test_slow_log_of_many_victims_is_bounded_and_has_the_heaviest_request_withou
     assert node.core.metrics.counters["actd_slow_requests_total"] == 503
 
 
+@pytest.mark.parametrize("level", ["warning", "info"])
+def test_request_that_has_waited_for_a_leader_is_no_warning(level: str) -> None:
+    node = Node()
+    node.submit("Put", put())
+    if level == "info":
+        node.core.leader_since = Millis(node.now + 300)
+    node.turn(400)
+    node.turn(1000)
+    assert [(log.event, log.level) for log in node.logs] == [("slow_request", level)]
+
+
 def test_slow_log_has_write_that_its_client_gave_up_but_no_wait_for_a_lock() -> None:
     node = Node()
     write = node.submit("Put", put())

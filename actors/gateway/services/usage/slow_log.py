@@ -7,7 +7,7 @@ heaviest one of each host, user and method stands for the others of them.
 from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, Literal
 
 from actors.gateway.core.meter import Activity
 from actors.gateway.core.router import Core
@@ -34,6 +34,7 @@ class _Group:
     heaviest: Activity
     weight: int
     unix_ns: int
+    level: Literal["info", "warning"]
     similar: int = 0
 
 
@@ -71,7 +72,10 @@ class SlowLog:
         if group is not None:
             group.similar += 1
         if group is None or weight > group.weight:
-            groups[name] = _Group(activity, weight, core.unix_ns(), 0 if group is None else group.similar)
+            # The log tells of a start or an outage once, and not for each request that has waited for its end.
+            is_led = core.has_leader() and core.leader_since <= core.scheduler.now - activity.total_ms
+            level: Literal["info", "warning"] = "warning" if is_led else "info"
+            groups[name] = _Group(activity, weight, core.unix_ns(), level, 0 if group is None else group.similar)
             if len(groups) > LINES_PER_INTERVAL_MAX:
                 del groups[min(groups, key=lambda name: groups[name].weight)]
 
@@ -100,7 +104,7 @@ class SlowLog:
             )
             self._recent.appendleft((request, activity.user, keys))
             fields = request.model_dump(exclude={"time", "member"})
-            self._core.scheduler.effects.append(Log("warning", "slow_request", fields))
+            self._core.scheduler.effects.append(Log(group.level, "slow_request", fields))
 
     def _open(self, stream: Stream, _now: Millis) -> StreamHandler:
         def answer(viewer: Viewer) -> None:
