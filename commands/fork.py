@@ -2,7 +2,7 @@
 
 FLAGS are those with which the fork is to run, such as `--config-file FILE`, with its own URLs. It then has a new
 timeline, never contacts the original members, and leaves their backup alone. The copy of a node of `actd init` also
-gets authorities of its own. The command does not start the node, and does not belong in its unit.
+gets CAs of its own. The command does not start the node, and does not belong in its unit.
 """
 
 import shlex

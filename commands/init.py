@@ -1,6 +1,6 @@
 """Founds a secured cluster on this machine, and prints the command with which others join: `actd init --host HOST`.
 
-Writes two authorities, the node's configuration, and credentials for the user root. Then runs the node in this
+Writes two CAs, the node's configuration, and credentials for the user root. Then runs the node in this
 terminal, or with `--systemd` as a service. Run it again after an interruption: it keeps what exists. With `--restore`
 the cluster begins with the data and the users of a backup or a snapshot. It is refused if members call this machine
 within some seconds, or if the backup has a cluster. Members that are down cannot call, so do not run it at each boot.

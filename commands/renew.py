@@ -1,7 +1,7 @@
 """Renews a copy of a user's credentials on another machine: `actd renew DIRECTORY`. Run it once a day.
 
 The user proves who it is with its current certificate, and gets one for a new key, which stays on this machine. The
-trusted authorities, the endpoints and the paths in the file `env` are updated as well.
+trusted CAs, the endpoints and the paths in the file `env` are updated as well.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Replaces the authorities of a running cluster without a failed request: `actd rotate [members]`.
+"""Replaces the CAs of a running cluster without a failed request: `actd rotate [members]`.
 
 Run it on any member while all members are up. It lists the members, and sends the new keys only to the addresses that
 you confirm, or name with `--to`. The users in their directories get new certificates at once. Users on other machines
@@ -207,7 +207,7 @@ class Rotation:
             typer.echo(f"{address_of(member)} has the new keys.")
 
     def finish(self, ends_s: dict[Side, float]) -> None:
-        """Tell all recipients the Unix time at which they stop trusting the older authorities of each side."""
+        """Tell all recipients the Unix time at which they stop trusting the older CAs of each side."""
         trusted = self._authorities.bundle("members")
         for side, end_s in ends_s.items():
             self._authorities.signer(side).predecessors_end_s = end_s
@@ -288,7 +288,7 @@ def check_all_have_keys(node: NodeDirectory, recipients: Sequence[Member]) -> No
 
 
 def make_anew(node: NodeDirectory, own: Member) -> None:
-    """Replace the damaged authorities of an only member. Raise `ConfigError` unless that ends root's certificate."""
+    """Replace the damaged CAs of an only member. Raise `ConfigError` unless that ends root's certificate."""
     if obstacle := node.obstacle_to_rotation(node.settings()):
         raise ConfigError(f"{address_of(own)}: {obstacle}")
     old = load_pem_x509_certificate(node.root.certificate.read_bytes())

@@ -118,7 +118,8 @@ def _connection(
     elif endpoints := os.environ.get(ENDPOINTS_VARIABLE, ""):
         scheme = "https" if cacert or cert else "tcp"  # as for `Client`
     elif "ACTD_DIR" in os.environ or _has_node(root.parents[1]):  # another store can be on loopback
-        cause = "a flag or an empty variable rules out" if is_given else "this user cannot read"
+        cause = "this user cannot read" if _has_node(root.parents[1]) else "no node has written"
+        cause = "a flag or an empty variable rules out" if is_given else cause
         raise typer.BadParameter(f"{cause} the credentials in {root}, so give --endpoints")
     else:
         endpoints, scheme = DEFAULT_ENDPOINT, "https" if cacert or cert else "http"

@@ -41,7 +41,10 @@ async def examine(
                 readings.append(await examining.read(with_clients=times > 1))
                 error = readings[-1].error
                 has_learner = any(each.member.is_learner for each in readings[-1].answering)  # it lists no members
-                if (isinstance(error, RequestRefused) and not has_learner) or (error and not readings[-1].members):
+                if isinstance(error, RequestRefused) and not has_learner:
+                    raise error
+                if error and not readings[-1].members:
+                    note("no member answers; start those that do not run (`actd start`), and check the endpoints")
                     raise error
                 show(done)
         if error:

@@ -5,6 +5,7 @@ Invariant: the lock is released only after the command has ended.
 """
 
 import contextlib
+import math
 import os
 import signal
 import subprocess
@@ -23,6 +24,7 @@ from actd.ctl.output import note
 from actd.recipes import Lock
 
 FORWARDED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+TTL_S_MAX: Final = 86400
 POLL_S: Final = 0.05
 KILL_AFTER_S: Final = 2.0
 """The time between SIGTERM and SIGKILL after the lock is lost. It is short, because the next holder may be running."""
@@ -33,12 +35,14 @@ def lock(
     connection: Connection,
     name: Annotated[str, typer.Argument(help="the lock; `etcdctl lock` uses the same one")],
     command: Annotated[list[str], typer.Argument(help="the program and its arguments, after --")],
-    ttl: Annotated[int, typer.Option(min=1, max=86400, help="seconds until the lock of a dead holder is free")] = 10,
+    ttl: Annotated[float, duration_option(help="until the lock of a dead holder is free")] = 10,
     wait: Annotated[float | None, duration_option(help="give up after this time; default: never")] = None,
 ) -> None:
     """Run a command while holding a lock, and exit with its status. If the lock is lost, the command is ended."""
+    if not 0 < ttl <= TTL_S_MAX:
+        raise typer.BadParameter("--ttl must be longer than 0, and at most a day")
     with connection.client() as client:
-        held = Lock(client, os.fsencode(name), ttl_s=ttl)
+        held = Lock(client, os.fsencode(name), ttl_s=math.ceil(ttl))
         client.get(os.fsencode(name) + b"/")  # so that a timeout below means a busy lock, not a wrong endpoint
         _on_signals((signal.SIGHUP, signal.SIGTERM), lambda number: sys.exit(128 + number))  # leave the queue
         try:
@@ -56,7 +60,7 @@ def lock(
                 is_kept = not held.lost and held.release()
             except ActdError as error:
                 is_kept = True
-                note(f"the lock ends within {ttl} s, because it could not be released: {error}")
+                note(f"the lock ends within {ttl:g} s, because it could not be released: {error}")
     if not is_kept:
         raise Failure(f"the lock {name} was lost while the command ran", Exit.LOCK_LOST)
     raise typer.Exit(status if status >= 0 else 128 - status)

@@ -273,6 +273,8 @@ def _absent(reading: Reading) -> Iterator[Finding]:
                 f"Look at its log, and start it with {advice.start_text(reading.newest, each.member.name or 'NAME')}."
             )
             steps: tuple[str, ...] = ()
+            if has_majority and advice.setup_of(reading.newest) == "init":
+                remedy += " If its disk is lost, run the line of `actd token` there."
             if has_majority:
                 remedy += " Only if its machine is gone for good, replace it:"
                 steps = (f"actdctl member remove {each.id}", *advice.add_steps(reading.newest))
@@ -331,7 +333,7 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
         folder = shlex.quote(each)
         evidence = f"A repair has moved its old data to {each}. Those writes can be acknowledged ones."
         evidence += " If a hash check has outvoted that store, it is probably wrong: then only compare, and dismiss it."
-        evidence += " If `actd unshared list` says that the copy differs, either of the two can be wrong."
+        evidence += " If `actd unshared list` says that the copy may differ, either of the two can be wrong."
         remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
         steps = (
             f"actd unshared export {folder} unshared.jsonl",
@@ -577,7 +579,10 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         if short := [each for each in reading.answering if any(disk.usable_bytes < 0 for disk in each.state.disks)]:
             remedy = f"Make room on the disk of {_names(short)}, which a deletion or a compaction could fill. Then:"
             steps = steps[-1:]
-        if len(reading.answering) < len(reading.members):
+        if all(each.state.has_auto_disarm for each in reading.answering):
+            evidence += " It ends by itself when there is room."
+            remedy, steps = remedy.removesuffix(" Then:"), steps[:-1] if full or short else steps[:-2]
+        elif len(reading.answering) < len(reading.members):
             remedy = f"If the alarm is that of a member that is down, only disarm it, and restart no other. {remedy}"
         yield Finding("no_space", "bad", "No space: writes are refused", evidence, remedy, steps)
     disputes = [each.state.dispute for each in reading.answering]

@@ -246,6 +246,7 @@ class MemberStatus(EtcdStatus):
     has_auth: Annotated[bool | None, Gauge("actd_auth_enabled")] = None
     has_auto_compaction: Annotated[bool | None, Gauge("actd_auto_compaction_enabled")] = None
     retention: Annotated[str | None, Gauge("actd_auto_compaction_info", "retention")] = None
+    has_auto_disarm: Annotated[bool | None, Gauge("actd_auto_disarm_nospace_enabled")] = None
     unlisted_url: Annotated[str | None, Gauge("actd_peer_url_unlisted_info", "url")] = None
     exposed_ports: Annotated[tuple[ExposedPort, ...], Gauge("actd_exposed_port_info")] = ()
     certificates: tuple[Certificate, ...] = ()

@@ -398,3 +398,11 @@ def test_member_that_answers_with_another_cluster_id_is_another_cluster() -> Non
     reading = Reading(NOW, (member(1), member(2), replace(member(3), error="this is cluster a, not b")))
     found = diagnose(Reading(NOW - 5, reading.members), reading, lambda _name: None)
     assert [each.kind for each in found] == ["two_clusters"]
+
+
+@pytest.mark.parametrize(("is_automatic", "last_step"), [(0, "actdctl alarm disarm"), (1, "actdctl compact")])
+def test_full_store_gets_no_advice_that_the_members_follow_themselves(is_automatic: int, last_step: str) -> None:
+    lines = 'etcd_debugging_server_alarms{server_id="1",alarm_type="NOSPACE"} 1'
+    reading = Reading(NOW, (member(1, f"{lines};actd_auto_disarm_nospace_enabled {is_automatic}"),))
+    (finding,) = diagnose(reading, reading, lambda _name: None)
+    assert finding.commands[-1].startswith(last_step)

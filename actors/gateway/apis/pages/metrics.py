@@ -317,6 +317,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_setup_info": "How the node is configured: `kind` is init, flags or cluster_file.",
             "actd_auth_enabled": "Whether authentication is enabled: 1 is yes.",
             "actd_auto_compaction_enabled": "Whether this member compacts the history when it leads: 1 is yes.",
+            "actd_auto_disarm_nospace_enabled": "Whether this member ends its alarm NOSPACE by itself: 1 is yes.",
             "actd_backup_info": "This member's `url`, `keep`, `interval`, `recipients` and `restore_at_start`.",
             "actd_backup_interval_seconds": "The time between two uploads of the log, if it is not 1.",
             "actd_backup_lag_seconds": "For how long an applied entry has been missing in the backup. Alert above 10.",

@@ -68,6 +68,7 @@ def read_setup(
         status.setup = "init" if renews_itself(node.client_transport_security.cert_file) else "flags"
     status.backup_settings = BackupSettings.model_validate(config.backup.labels) if config.backup else None
     status.has_auto_compaction = config.compaction.auto_mode != "off"
+    status.has_auto_disarm = config.storage.auto_disarm_nospace
     kept_s, revisions = config.compaction.auto_retention_ms // 1000, config.compaction.auto_retention_revisions
     kept = {"periodic": f"{kept_s} s", "revision": f"{revisions} revisions"}
     status.retention = kept.get(config.compaction.auto_mode, "all")
