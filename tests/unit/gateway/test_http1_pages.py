@@ -140,6 +140,11 @@ def test_member_without_a_store_is_alive_but_not_ready(gateway: EchoGateway, cod
     assert [get(gateway, path)[0] for path in paths] == [alive, alive, 503, 503]
 
 
+def test_member_whose_store_is_busy_is_alive(gateway: EchoGateway) -> None:
+    gateway.core.answer_after_ms = 3_600_000
+    assert [get(gateway, path)[0] for path in ("/livez", "/health?serializable=true")] == [200, 200]
+
+
 def test_metrics_page_is_prometheus_text(gateway: EchoGateway) -> None:
     get(gateway, "/health")
     get(gateway, "/readyz")

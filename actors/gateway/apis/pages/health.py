@@ -3,8 +3,10 @@
 Health checks are calls to the core like those of clients, with the same time limits.
 """
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -22,6 +24,8 @@ from storage.spool import whole
 _ALARM: Final = re.compile(r"alarm:\s*(\S+)")
 _NO_STORE: Final = WIRE_ERRORS[ErrorCode.UNHEALTHY].text
 """Such a member is alive: it votes, and a restart would begin the copy of its next store again."""
+LIVENESS_S: Final = 0.5
+"""A store that takes longer is busy, and a restart would begin its work again. The supervisor ends one that hangs."""
 _NAMED_ALARMS: Final = ("NOSPACE", "CORRUPT")
 """The alarms that `/health` reports by name, as in etcd; it reports others as UNKNOWN."""
 
@@ -51,7 +55,7 @@ class HealthChecks:
         self._checked: dict[tuple[str, str], bool] = {}
         self._check_counts: dict[tuple[str, str, bool], int] = {}
         self.checks: Final[dict[str, dict[str, Check]]] = {
-            "livez": {"serializable_read": partial(self.read, serializable=True, passes=ErrorCode.UNHEALTHY)},
+            "livez": {"serializable_read": self._check_alive},
             "readyz": {
                 "data_corruption": self._check_data_corruption,
                 "linearizable_read": partial(self.read, serializable=False, passes=ErrorCode.FOLLOWING),
@@ -88,6 +92,10 @@ class HealthChecks:
 
     # --- checks -----------------------------------------------------------------------------------
 
+    async def _check_alive(self) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.read(serializable=True, passes=ErrorCode.UNHEALTHY), LIVENESS_S)
+
     async def _check_data_corruption(self) -> None:
         if "CORRUPT" in await self._alarms():
             raise CheckFailed("alarm activated: CORRUPT")
@@ -113,7 +121,10 @@ class HealthChecks:
         return results
 
     async def health(self, *, serializable: bool, excluded: Iterable[str]) -> Health:
-        health = await self._check_health(serializable=serializable, excluded=frozenset(excluded))
+        health = Health(healthy=True)
+        check = self._check_health(serializable=serializable, excluded=frozenset(excluded))
+        with suppress(TimeoutError):  # a serializable check is a liveness probe
+            health = await asyncio.wait_for(check, LIVENESS_S if serializable else None)
         self._health[health.healthy] += 1
         return health
 
