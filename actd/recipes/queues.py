@@ -16,7 +16,7 @@ from actd._driver import Asyncio, Blocking, shared
 from actd.aio import AsyncClient
 from actd.calls import Key, LeaseLike, as_int, as_ttl, prefix_end
 from actd.client import Client
-from actd.errors import ActdError, Unavailable
+from actd.errors import ActdError, CallTimedOut, Unavailable
 from actd.leases import BaseLease
 from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, read, repeatable_txn
 from actd.recipes.locks import DEFAULT_TTL_S, LockQueue
@@ -168,6 +168,11 @@ class Claim(NamedTuple):
     """The fencing token: each later claim has a larger one."""
 
 
+def _not_empty(error: Unavailable) -> Unavailable:
+    """Return the error for a write without an answer. `CallTimedOut` would look like an empty queue."""
+    return Unavailable(str(error), code=error.code, outcome_unknown=True)
+
+
 class _Queue(Recipe[AnyClient]):
     """The key of an element is `name/priority/unique`, with the priority in four hexadecimal digits.
 
@@ -208,7 +213,7 @@ class _Queue(Recipe[AnyClient]):
 
         Raises:
             CallTimedOut: the queue stayed empty for `timeout_s`.
-            ActdError: with `outcome_unknown`, an element may have been taken and lost.
+            Unavailable: with `outcome_unknown`, an element may have been taken and lost.
         """
         waiter = Waiter(self._driver, timeout_s)
         while not isinstance(taken := await self._take(), Taken):
@@ -246,8 +251,8 @@ class _Queue(Recipe[AnyClient]):
             except (Unavailable, asyncio.CancelledError, KeyboardInterrupt) as error:
                 with suppress(ActdError):
                     await repeatable_txn(self._driver, txn.value(key) == own, then=(Delete(key),))
-                if isinstance(error, Unavailable):  # a timeout must not look like an empty queue
-                    raise Unavailable(str(error), code=error.code, outcome_unknown=True) from error
+                if isinstance(error, Unavailable):
+                    raise _not_empty(error) from error
                 raise
             if done:
                 return Claim(*self._taken(pair), pair.key, done.revision)
@@ -278,9 +283,12 @@ class _Queue(Recipe[AnyClient]):
         while not isinstance(pair := await self._first_free(), int):
             parts = TxnParts()
             parts.add(self._is_free(pair), (Delete(pair.key),), ())
-            # Sent only once: a second copy could not tell that the first one took the element.
-            if await self._driver.call(parts.call()):
-                return self._taken(pair)
+            try:
+                # Sent only once: a second copy could not tell that the first one took the element.
+                if await self._driver.call(parts.call()):
+                    return self._taken(pair)
+            except CallTimedOut as error:
+                raise _not_empty(error) from error
         return pair
 
     async def _first_free(self) -> KeyValue | int:

@@ -315,6 +315,24 @@ def test_queue_gives_each_element_to_one_consumer_in_order(node: Servers, client
     assert queue.try_dequeue() is None
 
 
+def test_element_whose_deletion_times_out_does_not_look_like_an_empty_queue(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, send = Queue(client, "late reply"), client._driver.call
+    queue.enqueue("lost")
+
+    async def time_out(call: Call) -> object:
+        result = await send(call)
+        if not call.repeatable:
+            raise CallTimedOut("no reply", outcome_unknown=True)
+        return result
+
+    monkeypatch.setattr(client._driver, "call", time_out)
+    with pytest.raises(ActdError, match="no reply") as raised:
+        queue.dequeue()
+    assert (isinstance(raised.value, CallTimedOut), raised.value.outcome_unknown) == (False, True)
+
+
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_element_is_added_once_if_its_reply_is_lost(
     client: Client, monkeypatch: pytest.MonkeyPatch, is_taken: bool
