@@ -12,6 +12,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "Half of {{ $labels.job }} or more does not answer."}
+      - alert: ActdMemberSilent
+        expr: etcd_network_active_peers == 0 and on (job, instance) etcd_server_is_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} leads, and a member acknowledges nothing."}
       - alert: ActdMemberRestarts
         expr: changes(process_start_time_seconds{job=~".*(actd|etcd).*"}[15m]) > 2
         labels: {severity: warning}
