@@ -26,7 +26,7 @@ from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
 from actors.applier.opener import StoreOpener, check_timeline
 from actors.applier.predecessor import Predecessor
 from actors.applier.reads import ReadQueue, answered
-from actors.applier.reports import AppliedReports, auth_update
+from actors.applier.reports import AppliedReports, auth_update, last_deletion
 from actors.applier.scrub import Scrub
 from actors.applier.throttle import Throttle
 from actors.applier.v2_waits import V2Waits
@@ -895,7 +895,7 @@ class ApplierActor:
         self.metrics.status.scrub_interval_s = self._config.storage.scrub_interval_ms / 1000
         if self.store is not None:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
-            self.metrics.status.deletion = self._reports.last_deletion(self.store)
+            self.metrics.status.deletion = last_deletion(self.store)
 
     def _classify(self, error: Exception) -> Exception:
         return error if self.store is None else self.store.engine.classify_error(error)

@@ -43,8 +43,6 @@ class AppliedReports:
         self._reuses_space = config.storage.auto_disarm_nospace
         self._has_backup = config.backup is not None
         self._age_step_ms = config.compaction.auto_retention_ms // AGES_PER_RETENTION
-        self._deletion = (0, 0)
-        """The revision and the keys of the last large one."""
         # A quarter of raft's limits: raft refuses requests when it sees too many unapplied entries.
         self._entries_max = min(REPORT_ENTRIES, max(1, raft.max_unapplied_entries // 4))
         self._bytes_max = min(REPORT_BYTES, raft.max_unapplied_bytes // 4)
@@ -80,26 +78,12 @@ class AppliedReports:
             self.unreported_bytes = 0
             effects.append(Send("raft", EntriesApplied.make(applied=applied)))
             if store.large_deletions:
-                effects.append(self._log_deletions(store.large_deletions))
+                effects.append(_log_deletions(store))
             if self._has_backup:
                 point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
                 effects.append(Send("raft", PointApplied.make(point=point, highest_ms=store.highest_ms)))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
-
-    def _log_deletions(self, deletions: dict[int, int]) -> Log:
-        """Take them out. They share a line, so that no client floods the log."""
-        self._deletion, keys = max(deletions.items()), sum(deletions.values())
-        commands = "; ".join([f"actdctl undo --revision {revision}" for revision in deletions])
-        deletions.clear()
-        return Log("info", "large_deletion", {"keys": keys, "remedy": f"if that was a mistake: {commands}"})
-
-    def last_deletion(self, store: MvccStore) -> Deletion | None:
-        revision, keys = self._deletion
-        with suppress(StoreDamaged):
-            if keys and (stamp := stamp_of(store.engine, revision)):
-                return Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000)
-        return None
 
     def update_gateway(self, store: MvccStore, now: Millis, *, is_first: bool = False) -> Effect:
         """Return the store's progress for the gateway."""
@@ -137,6 +121,23 @@ class AppliedReports:
         """Return whether the gateway needs an update immediately: an alarm has changed, or the store has grown."""
         has_grown = store.size_in_use - self._size_reported >= GATEWAY_GROWTH_BYTES
         return has_grown or store.alarms.change_count != self._alarm_changes_reported
+
+
+def _log_deletions(store: MvccStore) -> Log:
+    """They share a line, so that no client floods the log."""
+    deletions = store.take_large_deletions()
+    commands = "; ".join([f"actdctl undo --revision {revision}" for revision in deletions])
+    fields: dict[str, object] = {"keys": sum(deletions.values()), "remedy": f"if that was a mistake: {commands}"}
+    return Log("info", "large_deletion", fields)
+
+
+def last_deletion(store: MvccStore) -> Deletion | None:
+    """Return the last large deletion, unless its time is compacted."""
+    revision, keys = store.last_large_deletion
+    with suppress(StoreDamaged):
+        if keys and (stamp := stamp_of(store.engine, revision)):
+            return Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000)
+    return None
 
 
 def auth_update(store: MvccStore, *, is_of_entry: bool = False) -> Effect:

@@ -24,6 +24,8 @@ from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.listings import Listings
 from storage.mvcc.postponed import Postponed
 from storage.mvcc.records import (
+    LARGE_DELETION,
+    LARGE_DELETION_KEY,
     LINEAGE_KEY,
     ORIGIN_FORMAT,
     ORIGIN_KEY,
@@ -81,6 +83,7 @@ class MvccStore(CommandHandlers):
         self._windows = AppliedBatches(engine)
         self._counts_revision = writer.keys.restore(engine)
         self.listings = Listings()
+        self.last_large_deletion = LARGE_DELETION.unpack(engine.get(LARGE_DELETION_KEY) or bytes(LARGE_DELETION.size))
         self.origin = MemberId(int.from_bytes((engine.get(ORIGIN_KEY) or b"")[1:], "big"))
         """The member that has built this store from the log, or has last verified it; unknown before version 0.4.
 
@@ -143,6 +146,13 @@ class MvccStore(CommandHandlers):
     def large_deletions(self) -> dict[int, int]:
         """As `KeyWriter.large_deletions`."""
         return self._writer.large_deletions
+
+    def take_large_deletions(self) -> dict[int, int]:
+        """Return and clear `large_deletions`, which has some. The last of them outlasts a restart."""
+        taken, self._writer.large_deletions = self._writer.large_deletions, {}
+        self.last_large_deletion = max(taken.items())
+        self._write_between_entries({LARGE_DELETION_KEY: LARGE_DELETION.pack(*self.last_large_deletion)})
+        return taken
 
     @property
     def put_bytes(self) -> int:

@@ -200,6 +200,9 @@ def test_large_deletion_is_logged_and_undone_as_advised(tmp_path: Path) -> None:
         assert client.delete_prefix("1/").deleted == 9, "which is not large"
         undo = f"actdctl undo --revision {revision}"
         wait_until(lambda: undo in cluster.log, 30, lambda: cluster.log)
+        cluster.stop()
+        cluster.start()
+        put_until_acknowledged(client, "after the restart", "v")
         assert undo in "".join(ctl("doctor", endpoints).lines)
         assert ctl(*undo.split()[1:], "--yes", endpoints).lines[-1] == "changed 10 keys"
 
