@@ -208,6 +208,20 @@ def test_only_a_whole_agreement_ends_a_doubt(crcs: tuple[int, ...], is_complete:
     assert [each.result for each in sent if isinstance(each, StoreCompared)] == results
 
 
+def test_copy_and_its_source_stay_one_witness_until_a_learner_has_answered() -> None:
+    gateway, learner = make_core(), MemberId(77)
+    progress(gateway, 1, copied_at=Index(1))
+    lead(gateway, 1, OTHER)
+    gateway.members = (*MEMBERS, view(learner, "learner")._replace(is_learner=True))
+    verified = []
+    for member in (ME, OTHER, learner):
+        logged = MemberHashLogged(hash=MemberHash(Index(4), member, 7, OTHER, is_complete=True))
+        effects = gateway.handle(logged, Source("applier"), Millis(0)) + gateway.end_turn(Millis(0))
+        sent = [each.message for each in effects if isinstance(each, Send)]
+        verified.append(any(isinstance(each, StoreCompared) and each.result == "verified" for each in sent))
+    assert verified == [False, False, True]
+
+
 def test_compaction_during_a_check_does_not_change_its_hash() -> None:
     driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
     for number in range(20):

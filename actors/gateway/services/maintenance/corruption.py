@@ -2,7 +2,7 @@
 
 Every member compares the hashes in the log, and `actors.store_verdict` says what it does about its own store. A copy
 has the faults of its source, so both are one witness until the copy is verified: it has agreed with another witness on
-the whole history, or with every voter, so that nobody knows better. A member whose own tables contradict each other
+the whole history, or with every member, so that nobody knows better. A member whose own tables contradict each other
 reports `INCONSISTENT_STORE`, and is no witness.
 
 The alarm CORRUPT, which stops all writes, is for what cannot be repaired: the member's repairs are off, or it is
@@ -120,9 +120,9 @@ class HashComparison:
             has_all_hashes=all(voter in self.found for voter in voters),
         )
 
-    def verifies(self, member: MemberId, voters: Sequence[MemberId]) -> bool:
-        """Return whether `member` agrees with another witness, or with all voters and nobody objects."""
-        has_all = all(voter in self.found for voter in voters)
+    def verifies(self, member: MemberId, asked: Sequence[MemberId]) -> bool:
+        """Return whether `member` agrees with another witness, or with all of `asked` and nobody objects."""
+        has_all = all(each in self.found for each in asked)
         return self.agreeing(member) > 1 or (self.is_unopposed(member) and has_all)
 
     def agreeing(self, member: MemberId) -> int:
@@ -315,7 +315,8 @@ class HashChecks:
             comparison.is_settled = True
             self._act(comparison, verdict, is_outvoted=evidence.has_source and verdict is not StoreVerdict.DISPUTE)
         elif logged.is_complete and comparison.verifies(own, voters):
-            if self._copied_at is not None:
+            stores = [view.member for view in core.members if view.name]  # a learner can know better too
+            if self._copied_at is not None and comparison.verifies(own, stores):
                 self._tell_applier(comparison, "verified")
             if not is_undecided:
                 self._tell_applier(comparison, "agreed")
