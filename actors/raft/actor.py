@@ -453,9 +453,9 @@ class RaftActor(ActorEffects):
         return self.core is not None and self.gate.admission.is_known_member(self.core, member, store)
 
     def may_be_replaced(self, member: MemberId) -> bool:
-        """Whether a repair has replaced `member`; True until the log is read."""
-        is_own = self.identity.repair is not None and self.identity.repair.replaced == member
-        return is_own or self.core is None or member in self.core.configuration.returning
+        """Whether a repair has replaced `member`; True until the log is read, or has caught up after a repair."""
+        is_repaired = self.identity.repair is not None and not self.timelines.memory.has_caught_up
+        return is_repaired or self.core is None or member in self.core.configuration.returning
 
     # --- other actors of this node -----------------------------------------------------------------
 
