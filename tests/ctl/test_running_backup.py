@@ -96,10 +96,16 @@ def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(ba
     backed.await_metric("actd_backup_vanished_timestamp_seconds")
     backed.put_and_await()
 
-    piece = max((path for path in backed.files() if "pieces" in path.parts), key=lambda path: path.stat().st_size)
-    piece.write_bytes(bytes(piece.stat().st_size))
-    wait_until(lambda: f"{piece.name}: does not match" in backed.node.log, 60, "the verification names the file")
-    wait_until(lambda: "backup_verified" in backed.node.log.rpartition(piece.name)[2], 60, "a new copy is verified")
+    def is_damage_found() -> bool:
+        """The outage can lead to a further copy, and only the newest is verified. So each one is damaged."""
+        if ": does not match" in backed.node.log:
+            return True
+        for piece in (path for path in backed.files() if "pieces" in path.parts):
+            piece.write_bytes(bytes(piece.stat().st_size))
+        return False
+
+    wait_until(is_damage_found, 60, lambda: backed.node.log)
+    wait_until(lambda: "backup_verified" in backed.node.log.rpartition(": does not match")[2], 60, "a new one is whole")
     assert backed.node.log.count("raft_started") == 1
 
 
