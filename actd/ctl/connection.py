@@ -9,7 +9,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import urlsplit
@@ -63,6 +63,14 @@ class Connection:
 
     def client(self) -> Client:
         return self._make(Client)
+
+    def lasting_client(self) -> Client:
+        """Return one that outlasts this machine's node. Without a leader that can list another cluster."""
+        is_led = False
+        if not self.discover:
+            with suppress(ActdError), self.client() as local:
+                is_led = bool(local.status().leader)
+        return replace(self, discover=self.discover or is_led).client()
 
     def async_client(self) -> AsyncClient:
         return self._make(AsyncClient)

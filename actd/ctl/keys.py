@@ -159,7 +159,7 @@ def watch(
 ) -> None:
     """Print the changes of a key or a prefix until Ctrl-C. None is missed if a member fails."""
     first, end = prefix_range(os.fsencode(key)) if prefix else (os.fsencode(key), b"")
-    with connection.client() as client, client.watch(first, end, start_revision=rev) as events:
+    with connection.lasting_client() as client, client.watch(first, end, start_revision=rev) as events:
         for event in events:
             if as_json:
                 print_json({"event": event.kind, **pair_json(event.pair)})

@@ -41,7 +41,7 @@ def lock(
     """Run a command while holding a lock, and exit with its status. If the lock is lost, the command is ended."""
     if not 0 < ttl <= TTL_S_MAX:
         raise typer.BadParameter("--ttl must be longer than 0, and at most a day")
-    with connection.client() as client:
+    with connection.lasting_client() as client:
         held = Lock(client, os.fsencode(name), ttl_s=math.ceil(ttl))
         client.get(os.fsencode(name) + b"/")  # so that a timeout below means a busy lock, not a wrong endpoint
         _on_signals((signal.SIGHUP, signal.SIGTERM), lambda number: sys.exit(128 + number))  # leave the queue

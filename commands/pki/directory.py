@@ -69,7 +69,7 @@ listen-client-urls: {listen_client}
 advertise-client-urls: {client}
 listen-peer-urls: {listen_peer}
 initial-advertise-peer-urls: {peer}
-# Metrics and health, for anybody who reaches this port. They have no keys and no users.
+# Metrics and health, for anybody who reaches this port. They have no keys, but can name a user.
 listen-metrics-urls: {listen_metrics}
 auto-disarm-nospace: true
 # The node keeps this list up to date, so that it finds the members after a loss of its data.

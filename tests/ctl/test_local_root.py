@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import typer
 
-from actd.ctl.connection import _connection
+from actd.ctl.connection import Connection, _connection
 
 ELSEWHERE = "https://192.0.2.1:2379"
 
@@ -49,3 +49,11 @@ def test_directory_without_credentials_does_not_mean_loopback(tmp_path: Path, mo
     monkeypatch.setenv("ACTD_DIR", str(tmp_path))
     with pytest.raises(typer.BadParameter, match="give --endpoints"):
         _connection()
+
+
+@pytest.mark.parametrize("leader", [0, 7])
+def test_watch_or_lock_leaves_the_local_node_only_for_members_that_it_names_with_a_leader(leader: int) -> None:
+    with mock.patch("actd.ctl.connection.Client") as client:
+        client().__enter__().status().leader = leader
+        Connection(ELSEWHERE, 1, discover=False).lasting_client()
+    assert client.call_args.kwargs["discover"] == bool(leader)
