@@ -172,13 +172,18 @@ class Rotation:
         self._generations = self._authorities.generations
         self._earlier = {side: self._probing_context(side) for side in sides}
 
-    def check(self) -> None:
-        """Raise `ConfigError` unless all recipients answer and have this machine's time. It sends no key."""
+    def check(self, *, has_grace: bool = True) -> None:
+        """Raise `ConfigError` unless all recipients answer and have this machine's time. It sends no key.
+
+        Unless the operator `has_grace` given, none may be in a rotation: that can have been one after a theft.
+        """
         for member in self._recipients:
             before_s = time.time()
             reply = self._ask(member, Hello(), self._authorities.bundle("members"))
             if reply.obstacle:
                 raise ConfigError(f"nothing was changed, because of {address_of(member)}: {printable(reply.obstacle)}")
+            if reply.is_rotating and not has_grace:
+                raise ConfigError(f"{address_of(member)} has an unfinished rotation; give --grace, after a theft 0s")
             if reply.time_s is None:
                 typer.echo(f"{address_of(member)} runs release 0.3, so its clock cannot be compared.")
                 continue
@@ -334,7 +339,7 @@ def main(
     recipients = choose_recipients(read_members(node), to)
     with alone(node, recipients):
         rotation = Rotation(node, recipients, sides)
-        rotation.check()
+        rotation.check(has_grace=bool(grace) or only == "members")
         check_heard(node, recipients)
         rotation.begin(read_users(node))
         # 0 is past on every clock.

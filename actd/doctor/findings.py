@@ -773,8 +773,9 @@ def _ports(member: MemberReading) -> Iterator[Finding]:
 def _rotation(reading: Reading) -> Iterator[Finding]:
     if unfinished := [each for each in reading.answering if each.state.is_rotating]:
         evidence = f"The replaced authority is still trusted at {_names(unfinished)}, and users cannot renew there."
-        remedy = "With all members up, run it again on one of them; after a theft, with --grace 0s:"
-        yield Finding("rotation", "bad", "A rotation has not finished", evidence, remedy, ("actd rotate",))
+        remedy = "With all members up, run it again on one of them. After a theft the grace is 0s:"
+        steps = ("actd rotate --grace DURATION",)
+        yield Finding("rotation", "bad", "A rotation has not finished", evidence, remedy, steps)
     if damaged := [each for each in reading.answering if each.state.has_damaged_cas]:
         evidence = "No certificate is renewed there, and no rotation or join works."
         remedy = "Copy pki/authorities.json from another member. An only member makes new ones:"

@@ -225,7 +225,9 @@ class Keeper:
                     own = self._node.authorities()
                     reply = port.Reply(certificates=own.certificates(), generations=own.generations, time_s=time.time())
                     obstacle = self._node.obstacle_to_rotation(self._settings) if caller.name else ""
-                    return reply.model_copy(update={"obstacle": obstacle})
+                    return reply.model_copy(
+                        update={"obstacle": obstacle, "is_rotating": own.is_rotating and bool(caller.name)}
+                    )
                 case port.Join():
                     return self._admit(request, caller)
                 case port.Merge() if caller.name and caller.side == "members":

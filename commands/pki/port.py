@@ -83,6 +83,8 @@ class Reply(BaseModel):
     """To `Hello` and `Merge`: of both signers. Release 0.3 sends neither this nor the time."""
     time_s: float | None = None
     """To `Hello`: the keeper's Unix time."""
+    is_rotating: bool = False
+    """To `Hello` of a member: whether a rotation has not finished there."""
     obstacle: str = ""
     """To `Hello`: why a rotation would have no effect there."""
 

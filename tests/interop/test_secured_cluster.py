@@ -491,7 +491,7 @@ def test_interrupted_rotation_is_a_finding_until_it_is_run_again_on_any_member(t
         first, _, last = machines.nodes
         rotate.Rotation(first, [first.member()], SIDES).begin()
         wait_until(lambda: "A rotation has not finished" in doctor(last), WAIT_S)
-        command(rotate.app, machines.recipients(), f"--dir={last.path}")
+        command(rotate.app, "--grace=24h", machines.recipients(), f"--dir={last.path}")
         wait_until(lambda: "Nothing is wrong" in doctor(last), WAIT_S, lambda: doctor(last))
 
 

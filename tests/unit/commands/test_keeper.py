@@ -81,6 +81,8 @@ def test_rotation_is_unfinished_between_its_steps_and_each_keeper_logs_each_reci
     urls = [node.member().peer_urls[0] for node in reversed(nodes)]
     assert [each["peer_url"] for each in logs if each["event"] == "rotation_recipient"] == urls * 2
     assert [(node.pki / ROTATING_FILE).exists() for node in nodes] == [True, True]
+    with pytest.raises(ConfigError, match="give --grace"):
+        rotation_at(nodes[0], nodes).check(has_grace=False)
     rotation.finish(AT_ONCE)
     assert [(node.pki / ROTATING_FILE).exists() for node in nodes] == [False, False]
     assert nodes[0].authorities() == nodes[1].authorities()
