@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgpack
 
 from actors.feeder.position import feed_after
-from actors.supervisor.control import address_of, is_owner
+from actors.supervisor.control import introduce
 from protocol.documents.feeder import FeederReport
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode, NodeError
 from protocol.feed import Feed, SourceState
@@ -38,16 +38,15 @@ class LocalClient:
         """Yield the responses of an RPC. That of a stream ends with an empty one."""
         try:
             with socket.socket(socket.AF_UNIX) as connection:
-                connection.connect(address_of(self.data_dir, "gateway"))
-                if is_owner(connection, self.data_dir):
-                    connection.sendall(msgpack.packb((method, request)))
-                    with connection.makefile("rb", buffering=0) as file:
-                        for code, response in msgpack.Unpacker(file, read_size=READ_BYTES, max_buffer_size=0):
-                            if code:
-                                raise _error_of(ErrorCode(code))
-                            yield response
-                            if code is not None:
-                                return
+                introduce(connection, self.data_dir, "gateway")
+                connection.sendall(msgpack.packb((method, request)))
+                with connection.makefile("rb", buffering=0) as file:
+                    for code, response in msgpack.Unpacker(file, read_size=READ_BYTES, max_buffer_size=0):
+                        if code:
+                            raise _error_of(ErrorCode(code))
+                        yield response
+                        if code is not None:
+                            return
         except (ConnectionError, FileNotFoundError):
             pass
         raise NodeUnreachable(f"{self.data_dir}: no node runs on this directory; start it, and leave it running")

@@ -1,17 +1,21 @@
 """The socket through which a command on the same machine reaches a running node, also one without a quorum.
 
-It is in Linux's abstract namespace: a file in the data directory would break programs that copy it, and systemd hides
-the node's temporary directory. Such a socket has no permissions, so each side checks the user of the other.
+It is in Linux's abstract namespace: a file in the data directory would break programs that copy it, and a container
+hides the node's temporary directory. Such a socket has no permissions, and every container on the host's network
+reaches it, often as root. So each side proves that it can read the data directory, by a hash of its
+`local_secret`.
 """
 
+import hmac
 import os
+import secrets
 import socket
 import struct
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from actors.supervisor.data_dir import LOCK_FILE, known_loss
+from actors.supervisor.data_dir import LOCK_FILE, known_loss, local_secret
 from actors.supervisor.link import Progress, SupervisorGone, SupervisorLink
 from actors.supervisor.ports import is_locked
 from protocol.errors import NodeError, PeerFault
@@ -25,6 +29,9 @@ REQUESTS: Final = (
     recovery.RecoverCluster,
     recovery.MoveMember,
 )
+NONCE_BYTES: Final = 16
+PROOF_BYTES: Final = 32
+PROOF_TIMEOUT_S: Final = 10.0
 _CREDENTIALS: Final = struct.Struct("iII")
 
 
@@ -33,9 +40,42 @@ def address_of(data_dir: Path, name: str = "control") -> str:
     return f"\0actd-{name}-{lock.st_dev}-{lock.st_ino}"
 
 
-def is_owner(connection: socket.socket, data_dir: Path) -> bool:
-    _, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
-    return user in (0, os.geteuid(), (data_dir / LOCK_FILE).stat().st_uid)
+def _proof(data_dir: Path, purpose: str, nonce: bytes) -> bytes:
+    """Without a secret it is one that nobody can repeat."""
+    return hmac.digest(local_secret(data_dir) or secrets.token_bytes(), purpose.encode() + nonce, "sha256")
+
+
+class Challenge:
+    """The node's part in the first three messages of a connection: its nonce, the caller's response, and its proof."""
+
+    def __init__(self, connection: socket.socket, data_dir: Path, name: str = "control") -> None:
+        """Raise `OSError` for a caller whose user cannot be right, so that it takes no other caller's turn."""
+        packed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        if _CREDENTIALS.unpack(packed)[1] not in (0, os.geteuid(), (data_dir / LOCK_FILE).stat().st_uid):
+            raise PermissionError("another user")
+        self.nonce = secrets.token_bytes(NONCE_BYTES)
+        self._data_dir, self._name = data_dir, name
+
+    def answer(self, response: bytes) -> bytes:
+        """Return the node's proof; raise `OSError` unless `response` has that of the caller."""
+        if not hmac.compare_digest(response[NONCE_BYTES:], _proof(self._data_dir, f"{self._name} caller", self.nonce)):
+            raise PermissionError("no proof")
+        return _proof(self._data_dir, f"{self._name} node", response[:NONCE_BYTES])
+
+
+def introduce(connection: socket.socket, data_dir: Path, name: str = "control") -> None:
+    """Connect to the node that runs on `data_dir`; raise `ConnectionError` if none does, or something else answers."""
+    nonce = secrets.token_bytes(NONCE_BYTES)
+    try:
+        connection.settimeout(PROOF_TIMEOUT_S)
+        connection.connect(address_of(data_dir, name))
+        connection.sendall(nonce + _proof(data_dir, f"{name} caller", connection.recv(NONCE_BYTES)))
+        proof = connection.recv(PROOF_BYTES)
+    except (TimeoutError, BlockingIOError, FileNotFoundError) as error:
+        raise ConnectionError from error
+    if not hmac.compare_digest(proof, _proof(data_dir, f"{name} node", nonce)):
+        raise ConnectionError
+    connection.settimeout(None)
 
 
 def connect(data_dir: Path) -> SupervisorLink:
@@ -45,17 +85,16 @@ def connect(data_dir: Path) -> SupervisorLink:
         NodeError: there is none.
     """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with suppress(ConnectionRefusedError, FileNotFoundError):
-        connection.connect(address_of(data_dir))
-        if is_owner(connection, data_dir):
-            return SupervisorLink(connection, Progress())
+    with suppress(ConnectionError):
+        introduce(connection, data_dir)
+        return SupervisorLink(connection, Progress())
     connection.close()
     if (loss := known_loss(data_dir)) is not None:
         raise NodeError(f"{data_dir}: is not the directory that its cluster has last used, or lacks data: {loss}")
     if is_locked(data_dir):
         raise NodeError(
-            f"{data_dir}: its node waits for a repair, or runs in another container; run this beside a member with "
-            "whole data. If there is none, see docs/operations.md: No member has whole data"
+            f"{data_dir}: its node waits for a repair, or runs in another container or release; run this beside a "
+            "member with whole data. If there is none, see docs/operations.md: No member has whole data"
         )
     raise NodeError(f"{data_dir}: no node runs on this directory; start it as usual, and leave it running")
 
@@ -67,6 +106,9 @@ class ControlSocket:
         self._data_dir = data_dir
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         self._command: SupervisorLink | None = None
+        self._caller: socket.socket | None = None
+        """The last one that has connected, until it has answered its `_challenge`."""
+        self._challenge: Challenge | None = None
 
     def descriptors(self) -> list[int]:
         """Return what to poll before `receive`, while the node has the lock of its directory."""
@@ -76,22 +118,44 @@ class ControlSocket:
                 self._listener.listen()
             except OSError:
                 return []  # another user can take the address, and that must not stop the node
-        return [each.fileno() for each in (self._listener, self._command) if each is not None]
+        return [each.fileno() for each in (self._listener, self._caller, self._command) if each is not None]
 
     def receive(self) -> list[Message]:
         """Accept a command if one connects, and return the requests that have arrived."""
+        self._admit()
         with suppress(OSError):
-            connection, _ = self._listener.accept()
-            if is_owner(connection, self._data_dir):
-                self._disconnect()
-                self._command = SupervisorLink(connection, Progress())
-            else:
-                connection.close()
+            self._greet(self._listener.accept()[0])
         try:
             return [each for each in self._command.receive() if isinstance(each, REQUESTS)] if self._command else []
         except (SupervisorGone, PeerFault):
             self._disconnect()
             return []
+
+    def _greet(self, connection: socket.socket) -> None:
+        with connection:
+            challenge = Challenge(connection, self._data_dir)
+            connection.setblocking(False)
+            connection.send(challenge.nonce)
+            self._forget_caller()
+            self._caller, self._challenge = connection.dup(), challenge
+
+    def _admit(self) -> None:
+        if self._caller is None or self._challenge is None:
+            return
+        try:
+            self._caller.send(self._challenge.answer(self._caller.recv(NONCE_BYTES + PROOF_BYTES)))
+        except BlockingIOError:
+            return
+        except OSError:
+            self._forget_caller()
+            return
+        self._disconnect()
+        self._command, self._caller = SupervisorLink(self._caller, Progress()), None
+
+    def _forget_caller(self) -> None:
+        if self._caller is not None:
+            self._caller.close()
+            self._caller = None
 
     def send(self, message: Message) -> None:
         if self._command is not None:
@@ -104,4 +168,5 @@ class ControlSocket:
 
     def close(self) -> None:
         self._disconnect()
+        self._forget_caller()
         self._listener.close()

@@ -281,8 +281,13 @@ def sockets_directory(data_dir: Path) -> Path:
     The lock file of a copied data directory names the sockets of the original node, and so does not count.
     """
     lock = data_dir / LOCK_FILE
-    owner, _, directory = lock.read_text(errors="replace").partition(" ")
+    owner, _, directory = lock.read_text(errors="replace").partition("\n")[0].partition(" ")
     return Path(directory) if directory and owner == _file_id(lock) else data_dir / RUN_DIR
+
+
+def local_secret(data_dir: Path) -> bytes:
+    """Return what a running node shares with those who can read its directory; empty if it has noted none."""
+    return (data_dir / LOCK_FILE).read_bytes().partition(b"\n")[2]
 
 
 @contextmanager
@@ -485,7 +490,7 @@ class DataDirectory:
                 with lock.open("a") as renewed:
                     fcntl.flock(renewed, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     os.dup2(renewed.fileno(), self._lock, inheritable=False)
-                lock.write_text(f"{_file_id(lock)} {self.sockets}" if self.sockets.is_absolute() else "")
+                self._write_lock()
                 return
         raise StartRefused(f"{self.path}: was mounted or replaced after this node had started; start it again")
 
@@ -862,11 +867,10 @@ class DataDirectory:
 
     def make_sockets_directory(self) -> None:
         """Create a directory in the system's directory for temporary files, or in ours if that is not possible."""
-        lock = self.path / LOCK_FILE
         try:
             self.sockets = Path(tempfile.mkdtemp(prefix="actd-")).absolute()
             if len(os.fsencode(self.sockets)) + len(LONGEST_SOCKET_NAME) <= SOCKET_PATH_BYTES_MAX:
-                lock.write_text(f"{_file_id(lock)} {self.sockets}")
+                self._write_lock()
                 return
             self.sockets.rmdir()
         except OSError:
@@ -874,6 +878,13 @@ class DataDirectory:
         # Relative to the working directory of the actors, because the path of the data directory can be long.
         (self.path / RUN_DIR).mkdir(exist_ok=True, mode=0o700)
         self.sockets = Path(RUN_DIR)
+        with suppress(OSError):  # on a full disk the node serves, but no command reaches it
+            self._write_lock()
+
+    def _write_lock(self) -> None:
+        lock = self.path / LOCK_FILE
+        place = f"{_file_id(lock)} {self.sockets}" if self.sockets.is_absolute() else ""
+        lock.write_text(f"{place}\n{secrets.token_hex()}")
 
     def _remove_sockets(self) -> None:
         for directory in {self.path / RUN_DIR, sockets_directory(self.path)}:

@@ -1,4 +1,4 @@
-"""The port for the feeder and the commands on this machine. They act as root, because they can read the data anyway.
+"""The port for the feeder and the commands on this machine. They prove that they can read the data, and act as root.
 
 So a migration stores no password, and does not depend on the users that it copies. `actors.feeder.client` is the other
 end. A connection has one call at a time.
@@ -19,7 +19,7 @@ from actors.gateway.services import source
 from actors.gateway.services.maintenance.corruption import CONFIRM
 from actors.gateway.services.maintenance.snapshot import SNAPSHOT
 from actors.gateway.services.table import METHODS
-from actors.supervisor.control import address_of, is_owner
+from actors.supervisor.control import Challenge, address_of
 from protocol.caller import ROOT
 from protocol.errors import ErrorCode
 from storage.spool import Body, whole
@@ -37,16 +37,25 @@ class _Connection(asyncio.Protocol):
         self._dispatcher, self._data_dir = dispatcher, data_dir
         self._requests = msgpack.Unpacker()
         self._call_id = 0
+        self._is_admitted = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._is_owner = False  # also if the check raises
-        self._is_owner = is_owner(transport.get_extra_info("socket"), self._data_dir)
-        if not self._is_owner:
+        try:
+            self._challenge = Challenge(transport.get_extra_info("socket"), self._data_dir, "gateway")
+            self._transport.write(self._challenge.nonce)
+        except OSError:
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        self._requests.feed(data if self._is_owner else b"")
+        if not self._is_admitted:
+            try:
+                self._transport.write(self._challenge.answer(data))
+                self._is_admitted = True
+            except OSError:
+                self._transport.abort()
+            return
+        self._requests.feed(data)
         for name, body in self._requests:
             if name == SNAPSHOT.name:
                 self._call_id = self._dispatcher.open_stream(SNAPSHOT, StreamHead(credentials=_ROOT), self._on_stream)
