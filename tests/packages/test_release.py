@@ -106,7 +106,7 @@ def test_deb_serves_in_its_sandbox_and_keeps_the_data_through_upgrade_and_purge(
     assert {"Seccomp:\t2", f"CapBnd:\t{0:016}"} <= set(debian.sh(f"cat /proc/{pid}/status").splitlines())
     assert "Read-only" in debian.sh(f"touch /proc/{pid}/root/etc/a", 1)
     is_compiled = "-linux_" in debian.sh("ls /release")
-    assert ("/raft/core.cpython" in debian.sh(f"cat /proc/{pid}/maps")) == is_compiled
+    assert ("/raft/configuration.cpython" in debian.sh(f"cat /proc/{pid}/maps")) == is_compiled
     debian.sh("systemd-analyze security --threshold=20 actd")
 
     debian.sh("dpkg --install /release/actd_*.deb")
@@ -180,7 +180,9 @@ def test_wheels_install_as_their_page_says(files: Path, tmp_path: Path, python: 
         node.await_ready()
         run(programs / "actdctl", f"--endpoints={node.zmq}", "put", "a", "1")
         assert run(programs / "actdctl", f"--endpoints={node.zmq}", "get", "a") == "1"
-        assert ("/raft/core.cpython" in Path(f"/proc/{node.pid}/maps").read_text()) == any(files.glob("*-linux_*"))
+        assert ("/raft/configuration.cpython" in Path(f"/proc/{node.pid}/maps").read_text()) == any(
+            files.glob("*-linux_*")
+        )
 
 
 @pytest.fixture(scope="module")
