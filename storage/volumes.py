@@ -71,6 +71,9 @@ class Volumes:
         ]
         return min(spares, default=UNLIMITED_BYTES)
 
+    def has_device(self, device: int) -> bool:
+        return device in map(_device, self._places)
+
     def store_free_bytes(self) -> int:
         with suppress(OSError):
             if (usage := shutil.disk_usage(self._places[-1])).total:

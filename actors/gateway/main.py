@@ -97,7 +97,7 @@ def run_gateway(context: ProcessContext) -> int:
     _local_port = listen_locally(gateway.dispatcher, context.disk().root)
     tune_garbage_collection()
     os.umask(context.umask)  # the operator's umask decides who can connect to the client port's socket files
-    with audit.recording(core):
+    with audit.recording(core, volumes):
         halt = gateway.run()
     zmq_context.term()
     sockets.close()

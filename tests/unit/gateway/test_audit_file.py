@@ -65,3 +65,12 @@ file.close()
 def test_file_in_missing_directory_is_refused_at_the_start(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"audit log .*/gone/audit: No such file"):
         check_audit_file(f"{tmp_path}/gone/audit")
+
+
+def test_lines_are_lost_before_the_store_has_no_room(tmp_path: Path) -> None:
+    path = tmp_path / "audit"
+    for _ in range(3):
+        file = AuditFile(str(path), "n1", lambda _device, size_bytes: size_bytes < 25)
+        file.write(b"ten bytes\n")
+        file.close()
+    assert (path.stat().st_size, file.lost_lines) == (20, 1)

@@ -22,6 +22,7 @@ from protocol.v2 import decode_v2_command
 from storage.spool import part_of
 from storage.v2.apply import unpack_v2_response
 from storage.v2.records import INDEXES_PER_REVISION
+from storage.volumes import Volumes
 
 FIELDS_MAX: Final = 2000
 """Fields of a request in one line: enough for the largest txn without nested ones, at the default `max_txn_ops`."""
@@ -44,12 +45,16 @@ _HEADER_BYTES_MAX: Final = 64
 
 
 @contextmanager
-def recording(core: Core) -> Iterator[None]:
+def recording(core: Core, volumes: Volumes) -> Iterator[None]:
     """Write the audit log within this context, if one is configured."""
     if not core.config.usage.audit_file:
         yield
         return
-    with closing(AuditFile(core.config.usage.audit_file, core.identity.name)) as file:
+
+    def has_room(device: int, size_bytes: int) -> bool:
+        return not volumes.has_device(device) or size_bytes < volumes.spare_bytes(core.quota.headroom_bytes)
+
+    with closing(AuditFile(core.config.usage.audit_file, core.identity.name, has_room)) as file:
         register(core, file.write)
         core.on_measure.append(lambda: core.metrics.counters.update(actd_audit_lines_lost_total=file.lost_lines))
         yield

@@ -8,6 +8,7 @@ import json
 import os
 import threading
 from collections import deque
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -37,7 +38,9 @@ def _open(path: str) -> int:
 class AuditFile:
     """Appends lines to a file. It is opened for each batch of them, so it can be renamed at any time."""
 
-    def __init__(self, path: str, member: str) -> None:
+    def __init__(self, path: str, member: str, has_room: Callable[[int, int], bool] = lambda *_: True) -> None:
+        """`has_room` tells from the number of a device whether the store can spare so many bytes there."""
+        self._has_room = has_room
         self._path = path
         self._member = member
         self._lines: deque[bytes] = deque()
@@ -83,6 +86,9 @@ class AuditFile:
         data, written = notice + lines, 0
         try:
             with open(self._path, "ab", buffering=0, opener=lambda path, _flags: _open(path)) as file:
+                status = os.fstat(file.fileno())
+                if not self._has_room(status.st_dev, status.st_size + len(data)):  # so it leaves the store half
+                    raise OSError("it would take the room of the store; rotate it, or keep it on another disk")
                 while written < len(data):
                     written += file.write(data[written:])
         except OSError as error:
