@@ -36,8 +36,9 @@ _CREDENTIALS: Final = struct.Struct("iII")
 
 
 def address_of(data_dir: Path, name: str = "control") -> str:
+    """Return an address that no other user can know before the node has it, and that a copy does not share."""
     lock = (data_dir / LOCK_FILE).stat()
-    return f"\0actd-{name}-{lock.st_dev}-{lock.st_ino}"
+    return f"\0actd-{name}-{_proof(data_dir, f'{name} at {lock.st_dev} {lock.st_ino}', b'')[:16].hex()}"
 
 
 def _proof(data_dir: Path, purpose: str, nonce: bytes) -> bytes:

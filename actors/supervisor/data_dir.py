@@ -417,6 +417,7 @@ class DataDirectory:
         self._member_path = MemberPath.NOTHING
         self._lock: int | None = None
         self._log_lock = ExitStack()
+        self._secret = secrets.token_hex()
         self.sockets = Path(RUN_DIR)
         """After `open`: the directory of the sockets between the node's processes, which run in the data directory."""
         self.umask = PRIVATE_UMASK
@@ -884,7 +885,7 @@ class DataDirectory:
     def _write_lock(self) -> None:
         lock = self.path / LOCK_FILE
         place = f"{_file_id(lock)} {self.sockets}" if self.sockets.is_absolute() else ""
-        lock.write_text(f"{place}\n{secrets.token_hex()}")
+        lock.write_text(f"{place}\n{self._secret}")
 
     def _remove_sockets(self) -> None:
         for directory in {self.path / RUN_DIR, sockets_directory(self.path)}:
