@@ -27,7 +27,7 @@ from protocol.messages.peer import JOINER, RepairReply, RepairRequest, RepairVer
 from protocol.node import member_id_of
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.urls import parse_peer_urls
-from protocol.versions import too_old_reason
+from protocol.versions import V0_4, too_old_reason
 from raft import membership
 from raft.configuration import Configuration, MemberRecord
 from raft.core import Raft
@@ -135,7 +135,8 @@ class Repairs:
                 core.changes.ask_without_answer(MemberChange(ChangeKind.UPDATE, member, peer_urls))
                 return "wait", "the change of its address"
         self._replaced = [each for each in self._replaced if core.now - each[0] < REPAIR_WINDOW_S * 1000]
-        waits_for = _obstacle(core, member) if has_ticket else "the leader's check of its address"
+        check = "the leader's check of its address" + ", or a person (see its log)" * (committed.version < V0_4)
+        waits_for = _obstacle(core, member) if has_ticket else check
         if waits_for:
             return "wait", waits_for
         disk = disk_verdict(committed, member, request, is_disposable=core.config.disposable_disks)

@@ -21,7 +21,7 @@ from actors.links.zmtp import pack_packet, unpack_packet
 from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCluster, open_peer_port
 from actors.tls.peers import PeerTls
 from protocol import codec
-from protocol.damage import Damage, Damaged, RepairStory, removed_member
+from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_member
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
@@ -61,6 +61,10 @@ HEARD_KINDS: Final = ("RepairReply", "RepairRequest", "ClusterDescription", "Tim
 BY_HAND: Final = "docs/repair.md says what to do by hand"
 NO_ANSWER: Final = "an answer of the other members"
 NOT_ADDED: Final = "a person: the chosen cluster has no place for this node. Add it there (`actdctl member add`)"
+UNCOUNTED_DISK: Final = (
+    "a person, because cluster version 0.3 does not count lost disks. If a volume is not mounted, mount it; if the "
+    "data is really gone, start this node once with --disposable-disks"
+)
 ONLY_OTHER_TIMELINE: Final = (
     f"{NO_ANSWER}. Only a cluster of another timeline asks for this address. If that is the right one, stop this node, "
     "move its data directory away, and start it again"
@@ -112,6 +116,8 @@ class Repair:
         self.gives_way_to_backup: list[tuple[str, ...]] | None = None
         """If this node can restore the cluster: the peer URLs of the members that have not asked without data yet."""
         self.patience_s = DEPARTURE_PATIENCE_S
+        self.is_disposable = True
+        """As `RaftConfig.disposable_disks`."""
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._leaves = leaves
@@ -246,6 +252,10 @@ class Repair:
                 "start the node with that name; otherwise give it another peer URL or --initial-cluster-token"
             )
         self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
+        is_counted = is_named(header.timeline) or self.is_disposable or self.damaged.damage not in LOST_DISK
+        if reply.ticket and reply.verdict == "wait" and not is_counted:  # a rollout would empty one after the other
+            self.waits_for = UNCOUNTED_DISK
+            return
         if reply.ticket and reply.ticket not in self._tickets:
             self._tickets.append(reply.ticket)
         self.waits_for = reply.reason or self.waits_for

@@ -282,7 +282,7 @@ class Supervisor:
             leaves=directory.memory.timeline if is_leaving else None, awaits_add=departure.awaits_add,
             voters=directory.voters, name=node.name,
         )  # fmt: skip
-        repair.on_removed = self.on_removed
+        repair.on_removed, repair.is_disposable = self.on_removed, config.disposable_disks
         repair.patience_s *= max(1, config.election_timeout_ms / 1000)  # the leader's waits are election timeouts
         if self._restores and directory.store == NO_STORE and initial:  # its next start asks them all again
             repair.gives_way_to_backup = initial

@@ -417,6 +417,19 @@ def test_node_without_data_takes_only_the_place_of_its_name(name: str, is_refuse
     assert (b"ticket" in repair._tickets) != is_refused
 
 
+@pytest.mark.parametrize(
+    ("timeline", "is_disposable", "goes_on"), [(0, False, False), (0, True, True), (5 << 32 | 1, False, True)]
+)
+def test_empty_directory_waits_for_a_person_at_version_0_3(
+    timeline: int, *, is_disposable: bool, goes_on: bool
+) -> None:
+    repair = Repair(Damaged(Damage.EMPTY, ""), (0, 0), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE))
+    repair.is_disposable = is_disposable
+    reply = peer.RepairReply(store=StoreId(3), verdict="wait", reason="", ticket=b"ticket", members=())
+    repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(timeline=timeline), reply)
+    assert bool(repair._tickets) == goes_on
+
+
 def test_reason_for_waiting_ends_with_the_answers() -> None:
     """It would hide the remedy for a node whose timeline is gone."""
     repair = Repair(Damaged(Damage.LOG, ""), (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE))
