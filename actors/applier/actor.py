@@ -546,9 +546,9 @@ class ApplierActor:
             if message.result == "doubted":
                 self._damage.remember(UNAGREED_FILE, message.result)
             return []
+        if message.witnesses < 2 and not message.missing:
+            self._predecessor.note_only_witness()
         if message.result == "verified":
-            if message.witnesses < 2:
-                self._predecessor.note_only_witness()
             store.verified()
         log = Log("info", f"copy_{message.result}", {"check": message.number, "missing": len(message.missing)})
         compared = CopyCompared(missing=message.missing)

@@ -48,11 +48,12 @@ class Predecessor:
         self._open_for_reading = open_for_reading
         self._unix_ms = unix_ms
         self._slices: Generator[list[Effect], None, None] | None = None
+        self._is_only_witness = False
 
     def cancel(self) -> None:
         if self._slices is not None:
             self._slices.close()
-        self._slices = None
+        self._slices, self._is_only_witness = None, False
 
     def store_opened(self, store: MvccStore) -> None:
         """Plan the comparison with `store`, unless it was made before."""
@@ -60,8 +61,9 @@ class Predecessor:
             self._slices = self._compare(folder, store.engine)
 
     def note_only_witness(self) -> None:
-        """Remember that the copy has agreed only with its source. Call it before the copy counts as verified."""
-        if folder := self._folder():
+        """Remember that no voter but its source can confirm the copy. Call it before the copy counts as verified."""
+        self._is_only_witness = True
+        if (folder := self._folder()) and not self._disk.exists(f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}"):
             with suppress(DiskFailed):
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
 
@@ -73,7 +75,7 @@ class Predecessor:
 
     def has_work(self, store: MvccStore) -> bool:
         """The check by the other members comes first, because the member's vote waits for it."""
-        return self._slices is not None and store.applied > 0 and not store.is_copy
+        return self._slices is not None and store.applied > 0 and (self._is_only_witness or not store.is_copy)
 
     def advance(self, _store: MvccStore) -> list[Effect]:
         assert self._slices is not None, "it has work"
