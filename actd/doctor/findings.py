@@ -52,6 +52,7 @@ _TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or 
 _CAUSES: Final = frozenset({"two_timelines", "diverged"})
 _SPLIT_KINDS: Final = frozenset({"down", "not_returned", "behind", "cut_off", "broken_link", "no_leader"})
 """What a member of another timeline looks like."""
+_NO_LEADER: Final = "Check the members' logs, that their disks answer, and that they reach each other's peer URLs."
 _IF_SPLIT: Final = "If the two histories are the cause, only the choice between them helps. If not: "
 _OWN_STATES: Final = {
     "withdrawn": (
@@ -140,6 +141,8 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         found += _called(member, now.time)
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
+    if before is not now and not (before.working or now.working) and all(each.severity != "bad" for each in found):
+        found.append(Finding("no_leader", "bad", "No voter works", tolerance_text(now), _NO_LEADER))
     if (deletion := _last_deletion(now)) and deletion.revision > now.newest.compacted:
         found = [_sparing(each, deletion) for each in found]
     if any(finding.kind in _CAUSES for finding in found):
@@ -453,7 +456,7 @@ def _leadership(reading: Reading) -> Iterator[Finding]:
                     "cut_off", "bad", f"{each.name} acknowledges nothing", evidence, "Check its disk and its log."
                 )
     elif sum(each.answers for each in reading.voters) > len(reading.voters) // 2:
-        yield Finding("no_leader", "bad", "No leader", f"{_names(lacking)} run, but elect none.", remedy)
+        yield Finding("no_leader", "bad", "No leader", f"{_names(lacking)} run, but elect none.", _NO_LEADER)
 
 
 def _behind(member: MemberReading, before: Reading, now: Reading) -> Iterator[Finding]:

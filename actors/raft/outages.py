@@ -14,6 +14,8 @@ from raft.quorum import VoteResult, vote_result
 SILENT_ROUNDS: Final = 5
 STARTING_ROUNDS: Final = 60
 """For a member that this process has never heard: machines do not start at once."""
+LEADERLESS_ROUNDS: Final = 20
+"""Members whose disks hang answer pings."""
 REMEDY: Final = "start those members, or repair the network; `actdctl doctor` says what to do if they are lost"
 
 
@@ -29,6 +31,7 @@ class Outages:
     def __init__(self) -> None:
         self.quorum_lost_at: Millis | None = None
         self._silences: dict[MemberId, _Silence] = {}
+        self._leaderless: _Silence | None = None
 
     def after_round(
         self, heard_at: Mapping[MemberId, Millis], table: Configuration, leader: MemberId, now: Millis
@@ -51,11 +54,18 @@ class Outages:
                 down[member] = name
             self._silences[member] = silence
         result = vote_result(table.voters, table.outgoing, dict.fromkeys(down, False))
+        leaderless = self._leaderless = self._leaderless or _Silence(now, STARTING_ROUNDS)
+        leaderless.rounds_left -= 1
         if leader != NO_MEMBER:
+            self._leaderless = _Silence(now, LEADERLESS_ROUNDS)
             if self.quorum_lost_at is not None:
                 lines.append(Log("info", "quorum_back", {"after_s": (now - self.quorum_lost_at) // 1000}))
             self.quorum_lost_at = None
         elif down and self.quorum_lost_at is None and result is VoteResult.LOST:
             self.quorum_lost_at = max([heard_at[member] for member in down])
             lines.append(Log("error", "quorum_lost", {"down": ", ".join(sorted(down.values())), "remedy": REMEDY}))
+        elif self.quorum_lost_at is None and leaderless.rounds_left < 0:
+            self.quorum_lost_at = leaderless.since
+            fields: dict[str, object] = {"reason": "most voters answer, and elect no leader"}
+            lines.append(Log("error", "quorum_lost", fields | {"remedy": "check their disks, and `actdctl doctor`"}))
         return lines

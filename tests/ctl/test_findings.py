@@ -406,3 +406,10 @@ def test_full_store_gets_no_advice_that_the_members_follow_themselves(is_automat
     reading = Reading(NOW, (member(1, f"{lines};actd_auto_disarm_nospace_enabled {is_automatic}"),))
     (finding,) = diagnose(reading, reading, lambda _name: None)
     assert finding.commands[-1].startswith(last_step)
+
+
+def test_cluster_in_which_no_voter_works_is_never_well() -> None:
+    """Each reading can have another cause, as when the disk of an only member hangs."""
+    before = Reading(NOW - 3, (member(1, None),))
+    now = Reading(NOW, (member(1, "etcd_server_has_leader 0;etcd_server_is_leader 0"),))
+    assert [each.kind for each in diagnose(before, now, lambda _name: None)] == ["no_leader"]
