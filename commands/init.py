@@ -25,7 +25,7 @@ from commands.backup import END, Chosen, Identities, Source, To
 from commands.command import Command
 from commands.node import resolve
 from commands.pki import console
-from commands.pki.authorities import Authorities
+from commands.pki.authorities import TOKEN_TTL_S, Authorities
 from commands.pki.directory import CLIENT_PORT, HISTORY_FLAG, NodeDirectory, listen_address
 from commands.pki.keeper import listen
 from commands.restore import FIRST_POSITION, NewNode, restore_from_file, restore_moment, write_directory
@@ -195,7 +195,7 @@ def finish(node: NodeDirectory) -> None:
     if metrics := given.get("listen-metrics-urls"):
         typer.echo(f"Metrics and health, without a certificate: {metrics}/metrics and /readyz")
     typer.echo(f"The settings are in {node.config}.\n")
-    join = console.join_command(node, console.TOKEN_TTL_S)
+    join = console.join_command(node, TOKEN_TTL_S)
     typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
     typer.echo(f"To use actdctl or etcdctl as root:\n\n    {console.login_line(node, node.root)}\n")
 

@@ -1,4 +1,4 @@
-"""Adds this machine to a cluster that `actd init` has founded: `actd join HOST TOKEN`.
+"""Adds this machine to a cluster that `actd init` has founded: `actd join HOST - <<< TOKEN`.
 
 HOST is any member. The command writes the same files as `actd init`, and then runs the node in this terminal, or with
 `--systemd` as a service. The node votes when it has caught up. Run the command again after an interruption.
@@ -116,7 +116,7 @@ def _named(own: Member, members: Sequence[Member]) -> Member:
 @app.command()
 def main(
     member: Annotated[str, typer.Argument(metavar="HOST", help="a member, with its client port if that is not 2379")],
-    token: Annotated[str, typer.Argument(help="from `actd init` or `actd token`; - reads it from standard input")],
+    token: Annotated[str, typer.Argument(help="- reads it from standard input; here, every user can see it")],
     host: Annotated[str, typer.Option(help="this machine's address or name; by default the one towards HOST")] = "",
     node_dir: console.Directory = None,
     port: console.Port = CLIENT_PORT,
@@ -124,6 +124,10 @@ def main(
 ) -> None:
     """Join a cluster, and run the new node."""
     parsed, keeper = Token.parse(sys.stdin.readline() if token == "-" else token), keeper_of(member)  # noqa: S105
+    if token != "-":  # noqa: S105
+        typer.echo(
+            "Every user of this machine can see the token among the arguments; `- <<< TOKEN` hides it.", err=True
+        )
     node = console.open_directory(node_dir)
     is_configured = node.config.exists() and not host
     own = node.member() if is_configured else console.own_member(node, host or address_towards(keeper), port)

@@ -9,16 +9,17 @@ import typer
 
 from commands.command import Command
 from commands.pki import console
+from commands.pki.authorities import TOKEN_TTL_S
 
 app = Command("token", __doc__)
 
 
 @app.command()
 def main(
-    ttl: Annotated[str, typer.Option(help="how long the token is valid")] = f"{console.TOKEN_TTL_S}s",
+    ttl: Annotated[str, typer.Option(help="how long the token is valid")] = f"{TOKEN_TTL_S}s",
     node_dir: console.Directory = None,
 ) -> None:
-    """Print `actd join HOST TOKEN`."""
+    """Print `actd join HOST - <<< TOKEN`."""
     typer.echo(console.join_command(console.open_directory(node_dir), console.seconds("--ttl", ttl, 1)))
 
 

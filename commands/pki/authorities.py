@@ -27,6 +27,7 @@ from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
 from protocol.errors import ConfigError
 
 AUTHORITY_BYTES_MAX: Final = 4096
+TOKEN_TTL_S: Final = 3600
 AUTHORITIES_MAX: Final = 100
 """On each side, the newest. So all fit in one message, whatever a thief has added."""
 DIGEST_DIGITS: Final = 32
@@ -184,6 +185,10 @@ class Authorities(BaseModel):
     @property
     def generations(self) -> dict[Side, int]:
         return {side: self.signer(side).generation for side in SIDES}
+
+    def past_graces(self, now_s: float) -> list[Authority]:
+        """Return those whose predecessors only the time of day keeps out."""
+        return [each for side in self.sides.values() for each in side if 0 < each.predecessors_end <= now_s]
 
     @property
     def is_rotating(self) -> bool:

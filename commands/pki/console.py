@@ -33,7 +33,6 @@ from protocol.errors import ConfigError
 from protocol.urls import parse_url
 
 PORT_MAX: Final = 65_535 - ABOVE_CLIENT_PORT
-TOKEN_TTL_S: Final = 3600
 DURATION_DAYS_MAX: Final = 3650
 
 Directory = Annotated[
@@ -117,10 +116,10 @@ def login_line(node: NodeDirectory, credentials: Credentials) -> str:
 
 
 def join_command(node: NodeDirectory, ttl_s: int) -> str:
-    """Return the command line with a new token."""
+    """Return the command line with a new token. That is its input, because all users can read arguments."""
     own = parse_url(node.member().client_urls[0])
     token = node.authorities().token(int(time.time()) + ttl_s)
-    return f"actd join {own.host if own.port == CLIENT_PORT else shlex.quote(own.host_port)} {token.text}"
+    return f"actd join {own.host if own.port == CLIENT_PORT else shlex.quote(own.host_port)} - <<< {token.text}"
 
 
 def run_node(node: NodeDirectory, *, systemd: bool) -> None:

@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import ssl
+import statistics
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -33,7 +34,7 @@ from actors.tls.peers import plain_host
 from actors.tls.trust import cas_of
 from actors.tls.x509 import issue_for_request
 from commands.pki import port
-from commands.pki.authorities import SIDES, Authorities, Caller, Side
+from commands.pki.authorities import SIDES, TOKEN_TTL_S, Authorities, Caller, Side, Token
 from commands.pki.directory import ASKING_S, NodeDirectory, listen_address
 from config.flags.values import Settings
 from protocol.errors import ConfigError, DiskFailed, NodeError, StartRefused
@@ -151,9 +152,18 @@ class Keeper:
                 return
             if self._node.is_copy is not False and client.members():  # so it is no copy that waits for its fork
                 self._node.note_place()
+            self._end_graces()
             for file in self._node.unnoted.glob("*"):
                 note_names(client, file.name)
                 file.unlink()
+
+    def _end_graces(self) -> None:
+        """Once the members agree that a grace is over, no clock that is set back may begin it again."""
+        authorities = self._node.authorities()
+        if authorities.past_graces(time.time()) and (ahead_s := self._clocks_ahead_s()):
+            for each in authorities.past_graces(time.time() + min(0.0, statistics.median_low(ahead_s))):
+                each.predecessors_end_s = 0
+            self._node.merge(authorities)
 
     def _retire(self, list_users: Callable[[], Collection[str]]) -> None:
         for user in self._node.retire_users(list_users):
@@ -268,10 +278,19 @@ class Keeper:
         authorities = self._node.authorities()
         try:
             authorities.check_token(token)
+            _check_end(Token.parse(token).end_s - time.time(), self._clocks_ahead_s())
         except ConfigError as error:
             self._audit.warning("join_token_refused", caller=caller.host, reason=str(error).partition(";")[0])
             raise
         return authorities
+
+    def _clocks_ahead_s(self) -> list[float]:
+        """Return by how much the clock of each member is ahead of this one; nothing if the node does not tell."""
+        if self._node.has_leader:
+            with suppress(actd.ActdError), self._node.client(ASKING_S) as client:
+                links = client.member_status().links
+                return [0.0, *[each.clock_ahead_s for each in links if each.clock_ahead_s is not None]]
+        return []
 
     def _admit(self, request: port.Join, caller: Caller) -> port.Reply:
         self._authorities_for(request.token, caller)
@@ -315,6 +334,14 @@ class Keeper:
         self._log.info("certificate_issued", user=user, caller=caller.host, until=f"{certificate.not_valid_after_utc}")
         files = [authorities.bundle("clients"), authorities.chain("clients", certificate)]
         return port.Reply(certificates=files, members=list(members))
+
+
+def _check_end(left_s: float, ahead_s: list[float]) -> None:
+    """Raise `ConfigError` for a token that may be valid only because this clock is behind."""
+    if ahead_s and left_s < statistics.median_high(ahead_s):
+        raise ConfigError("the token has expired by the clocks of the other members; set the clock of this one")
+    if not ahead_s and left_s > TOKEN_TTL_S:
+        raise ConfigError("this member cannot compare its clock; use a token of at most an hour, made here")
 
 
 def _check_reachable(peer: Address) -> None:

@@ -89,7 +89,7 @@ class Machines:
 
 @contextmanager
 def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
-    """Two machines join at the same time, with the line that `init` prints."""
+    """Two machines join at the same time, with the token that `init` prints."""
     machines, backup = Machines(directory), f"--backup-url={(directory / 'bucket').as_uri()}"
     (directory / "bucket").mkdir()
     with cluster_slot():
@@ -99,7 +99,7 @@ def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
             line = next(shlex.split(line) for line in first.log.splitlines() if line.startswith("    actd join"))
             machines.token = line[-1]
             for number in (1, 2):
-                machines.run(number, *line[1:], *machines.address(number))
+                machines.run(number, *line[1:3], machines.token, *machines.address(number))
             machines.wait_until_ready()
             wait_until(lambda: all(len(node.root.endpoints()) == 3 for node in machines.nodes), WAIT_S)
             yield machines

@@ -33,7 +33,17 @@ def run(*command: str | Path) -> str:
 
 
 def shell(machine: str, script: str) -> subprocess.CompletedProcess[str]:
-    command = ["podman", "exec", "--workdir=/root", f"machine{machine}", "timeout", str(TIMEOUT_S), "sh", "-ec", script]
+    command = [
+        "podman",
+        "exec",
+        "--workdir=/root",
+        f"machine{machine}",
+        "timeout",
+        str(TIMEOUT_S),
+        "bash",
+        "-ec",
+        script,
+    ]
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 

@@ -6,7 +6,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -389,3 +389,29 @@ def test_node_that_joins_refuses_whom_the_members_refuse_and_keeps_its_own_place
     assert new.shared_flags() == shared
     with pytest.raises(ConfigError, match=r"revoked\.pem; copy it from 127\.0\.0\.1"):
         join.check_shared_files(new, join.keeper_of("127.0.0.1"))
+
+
+@pytest.mark.parametrize("other_ahead_s", [0, -HOUR_S])
+def test_grace_that_is_over_by_every_clock_stays_over(nodes: list[NodeDirectory], other_ahead_s: int) -> None:
+    node, rotation = nodes[0], rotation_at(nodes[0], nodes)
+    rotation.begin()
+    rotation.finish({"members": 0, "clients": time.time() - 60})
+    serving = keeper.Keeper(node.path, node.settings())
+    with mock.patch.object(serving, "_clocks_ahead_s", return_value=[0, other_ahead_s]):
+        serving._end_graces()
+    assert (node.authorities().signer("clients").predecessors_end_s == 0) == (not other_ahead_s)
+
+
+@pytest.mark.parametrize(
+    ("left_s", "ahead_s", "is_valid"),
+    [
+        (60, [0, 0, 900], True),
+        (60, [0, 900, 900], False),
+        (9 * HOUR_S, [0], True),
+        (9 * HOUR_S, [], False),
+        (60, [], True),
+    ],
+)
+def test_clock_that_is_behind_revives_no_token(left_s: int, ahead_s: list[float], *, is_valid: bool) -> None:
+    with nullcontext() if is_valid else pytest.raises(ConfigError):
+        keeper._check_end(left_s, ahead_s)
