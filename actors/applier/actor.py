@@ -477,6 +477,8 @@ class ApplierActor:
             return [*effects, Halt(f"the installed snapshot is damaged: {error}", failed=True)]
         if store.version >= V0_4:  # see `actors.snapshot_transfer.OLD_SENDER_READING_MS`
             self._scrub.store_received()
+        else:
+            store.note_source(message.sender)
         self._use(store)
         installed = SnapshotInstalled(
             index=store.applied,

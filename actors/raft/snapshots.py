@@ -166,7 +166,9 @@ class SnapshotScheduler:
             self._install(staged)
 
     def _install(self, staged: raft_applier.SnapshotStaged) -> None:
-        install = raft_applier.InstallSnapshot(stage=staged.stage, index=staged.index, term=staged.term)
+        install = raft_applier.InstallSnapshot(
+            stage=staged.stage, index=staged.index, term=staged.term, sender=staged.sender
+        )
         self._actor.emit(Send("applier", install))
 
     # --- sent snapshots ----------------------------------------------------------------------------

@@ -240,6 +240,7 @@ class InstallSnapshot(LocalMessage):
     stage: str
     index: Index
     term: Term
+    sender: MemberId = NO_MEMBER
 
 
 class SnapshotInstalled(LocalMessage):

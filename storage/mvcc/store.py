@@ -111,11 +111,16 @@ class MvccStore(CommandHandlers):
 
     def verified(self) -> None:
         """Record that this copy is a witness of its own from now on."""
-        self._write_between_entries(self._own_origin())
+        self._write_between_entries(self._with_origin(self._member))
 
-    def _own_origin(self) -> dict[bytes, bytes | None]:
-        self.origin = self._member
-        return {ORIGIN_KEY: bytes((ORIGIN_FORMAT,)) + self._member.to_bytes(8, "big")}
+    def note_source(self, member: MemberId) -> None:
+        """Record from whom a copy without an origin has come, or it would be a witness when the version rises."""
+        if self.origin == NO_MEMBER:
+            self._write_between_entries(self._with_origin(member))
+
+    def _with_origin(self, member: MemberId) -> dict[bytes, bytes | None]:
+        self.origin = member
+        return {ORIGIN_KEY: bytes((ORIGIN_FORMAT,)) + member.to_bytes(8, "big")}
 
     @property
     def unix_ms(self) -> int:
@@ -245,7 +250,7 @@ class MvccStore(CommandHandlers):
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
             self.timeline, self.has_branched = _last_timeline(lineage)
         if self.version >= V0_4 and self.origin == NO_MEMBER:
-            self._writer.unwritten.changes.update(self._own_origin())
+            self._writer.unwritten.changes.update(self._with_origin(self._member))
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:
         """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a

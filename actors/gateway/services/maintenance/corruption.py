@@ -307,7 +307,8 @@ class HashChecks:
         own, voters = core.identity.member, self._voters()
         self._note_difference(comparison, voters, is_complete=logged.is_complete)
         evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
-        verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence)
+        knows_copies = core.version >= V0_4
+        verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence._replace(knows_copies=knows_copies))
         is_undecided = comparison.is_undecided(voters)
         if evidence is not None and is_undecided:
             self._tell_applier(comparison, "doubted")
