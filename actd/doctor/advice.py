@@ -2,7 +2,9 @@
 
 import shlex
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
+from actd.results import Member
 from protocol.documents.status import MemberStatus
 
 
@@ -56,6 +58,13 @@ def start_text(state: MemberStatus, name: str) -> str:
         "init": "`actd start --systemd` or `actd start`",
         "cluster_file": f"`actd launch CLUSTER_FILE --node {shlex.quote(name)}`",
     }.get(setup_of(state), "its usual flags")
+
+
+def same_place(member: Member) -> str:
+    """Return the options with which `actd join` takes a member's address, to follow a sentence."""
+    url = urlsplit(next(iter(member.client_urls), ""))
+    port = "" if url.port in (None, 2379) else f" --port {url.port}"
+    return f", with `--host {shlex.quote(url.hostname)}{port}`" if url.hostname else ""
 
 
 def add_steps(state: MemberStatus) -> tuple[str, ...]:

@@ -277,7 +277,7 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             )
             steps: tuple[str, ...] = ()
             if has_majority and advice.setup_of(reading.newest) == "init":
-                remedy += " If its disk is lost, run the line of `actd token` there."
+                remedy += f" If its disk is lost, run the line of `actd token` there{advice.same_place(each.member)}."
             if has_majority:
                 remedy += " Only if its machine is gone for good, replace it:"
                 steps = (f"actdctl member remove {each.id}", *advice.add_steps(reading.newest))
