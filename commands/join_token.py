@@ -9,7 +9,8 @@ import typer
 
 from commands.command import Command
 from commands.pki import console
-from commands.pki.authorities import TOKEN_TTL_S
+from commands.pki.authorities import TOKEN_TTL_S, TOKEN_TTL_S_MAX
+from protocol.errors import ConfigError
 
 app = Command("token", __doc__)
 
@@ -20,7 +21,9 @@ def main(
     node_dir: console.Directory = None,
 ) -> None:
     """Print `actd join HOST - <<< TOKEN`."""
-    typer.echo(console.join_command(console.open_directory(node_dir), console.seconds("--ttl", ttl, 1)))
+    if (ttl_s := console.seconds("--ttl", ttl, 1)) > TOKEN_TTL_S_MAX:
+        raise ConfigError(f"--ttl {ttl}: a token is valid for a week at most")
+    typer.echo(console.join_command(console.open_directory(node_dir), ttl_s))
 
 
 if __name__ == "__main__":

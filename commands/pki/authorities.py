@@ -28,6 +28,7 @@ from protocol.errors import ConfigError
 
 AUTHORITY_BYTES_MAX: Final = 4096
 TOKEN_TTL_S: Final = 3600
+TOKEN_TTL_S_MAX: Final = 7 * 86400
 AUTHORITIES_MAX: Final = 100
 """On each side, the newest. So all fit in one message, whatever a thief has added."""
 DIGEST_DIGITS: Final = 32
@@ -242,3 +243,5 @@ class Authorities(BaseModel):
             raise ConfigError("the token is wrong, or older than a rotation; `actd token` on a member makes a new one")
         if token.end_s < time.time():
             raise ConfigError("the token has expired; `actd token` on a member makes a new one")
+        if token.end_s > time.time() + TOKEN_TTL_S_MAX + TOKEN_TTL_S:
+            raise ConfigError("the token ends too far in the future; set the clocks, and run `actd token` again")

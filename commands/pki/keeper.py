@@ -331,7 +331,8 @@ class Keeper:
                 return port.Reply(refusal=f"the user {user} was deleted")
             members = client.members()
         certificate = issue_for_request(signer.pair, request.signing_request, user, authorities.lifetime_s / DAY_S)
-        self._log.info("certificate_issued", user=user, caller=caller.host, until=f"{certificate.not_valid_after_utc}")
+        fields = {"serial": f"{certificate.serial_number:x}", "until": f"{certificate.not_valid_after_utc}"}
+        self._audit.info("certificate_issued", user=user, caller=caller.host, **fields)
         files = [authorities.bundle("clients"), authorities.chain("clients", certificate)]
         return port.Reply(certificates=files, members=list(members))
 
