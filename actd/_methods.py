@@ -7,8 +7,7 @@ from typing import Final
 from actd import protobuf
 from actd.results import printable
 from protocol import rpcs
-from protocol.documents import history
-from protocol.documents.history import CHANGES, REVISION_AT
+from protocol.documents.history import CHANGES, REVISION_AT, ChangesRequest
 from protocol.documents.rpc import decode
 
 KEYS_SHOWN: Final = 5
@@ -105,8 +104,8 @@ def _keys_in(kind: str, body: bytes) -> Iterator[bytes]:
         kind, body = todo.pop()
         if kind == "key":
             yield body
-        elif kind == history.CHANGES.name:
-            yield decode(history.ChangesRequest, body).key
+        elif kind == CHANGES.name:
+            yield decode(ChangesRequest, body).key
         elif kind in _PARTS:
             spec = {number: protobuf.Field(name, "bytes", repeated=True) for number, name in _PARTS[kind].items()}
             todo += reversed([(name, part) for name, parts in protobuf.decode(spec, body).items() for part in parts])
