@@ -104,7 +104,7 @@ class HealthChecks:
         if (await self.status()).isLearner:
             raise CheckFailed("this member is a learner")
         if self._is_joining():
-            raise CheckFailed("this member does not vote yet, or has started on an older directory")
+            raise CheckFailed("this member does not vote yet, has an unverified copy, or has an older directory")
 
     async def run_checks(self, page: str, names: Iterable[str]) -> dict[str, str]:
         """Run checks of a page; return for each name why it failed, or an empty string."""
