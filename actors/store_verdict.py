@@ -40,8 +40,6 @@ class StoreEvidence(NamedTuple):
     """All of them. A voter that has not sent its hash counts as one."""
     has_all_hashes: bool = False
     """Every voter has sent its hash."""
-    knows_copies: bool = True
-    """Hashes name the origin of their store. At cluster version 0.3 any witness can be a copy of another."""
 
 
 class StoreVerdict(Enum):
@@ -65,8 +63,6 @@ def judge_store(evidence: StoreEvidence) -> StoreVerdict:
         is_needed = evidence.has_source and not evidence.is_starting
         return StoreVerdict.KEEP if evidence.fault is StoreFault.UNREADABLE or is_needed else StoreVerdict.STOP
     is_inconsistent = evidence.fault is StoreFault.INCONSISTENT
-    if not (is_inconsistent or evidence.knows_copies):
-        return StoreVerdict.DISPUTE if evidence.has_all_hashes else StoreVerdict.KEEP
     if is_inconsistent or outweigh(evidence.against, evidence.agreeing, evidence.witnesses):
         if can_replace:
             return StoreVerdict.REPLACE

@@ -37,7 +37,7 @@ from protocol.messages.raft_applier import (
 )
 from protocol.messages.raft_backup import BACKUP, BackupCheckpointBuilt
 from protocol.protobuf.rpc_pb2 import AlarmType
-from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
+from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import DEFRAGMENT, Engine
@@ -277,8 +277,7 @@ class HashChecks:
         try:
             next(self._slices)
         except StopIteration as stop:
-            origin = store.origin if store.version >= V0_4 else NO_MEMBER
-            found = MemberHash(self._check.number, self._member, stop.value, origin, self._check.is_complete)
+            found = MemberHash(self._check.number, self._member, stop.value, store.origin, self._check.is_complete)
             computed = HashComputed(
                 hash=found, is_unagreed=self._damage.is_unagreed, spans_ahead=self._walk.spans_ahead
             )

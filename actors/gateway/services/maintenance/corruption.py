@@ -235,6 +235,8 @@ class HashChecks:
         self._size.ended(now)
         self._size.spans_ahead = message.spans_ahead
         self._repeat_for_copy(is_complete=message.hash.is_complete)
+        if message.hash.origin and core.version < V0_4:
+            return  # a copy, which in the log of that version would pass for a witness
         if message.hash.is_complete:
             self._complete_hash = encode_member_hash(message.hash)
             self._propose_complete_hash()
@@ -307,8 +309,7 @@ class HashChecks:
         own, voters = core.identity.member, self._voters()
         self._note_difference(comparison, voters, is_complete=logged.is_complete)
         evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
-        knows_copies = core.version >= V0_4
-        verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence._replace(knows_copies=knows_copies))
+        verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence)
         is_undecided = comparison.is_undecided(voters)
         if evidence is not None and is_undecided:
             self._tell_applier(comparison, "doubted")
