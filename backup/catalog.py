@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import NodeError
-from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers, is_forked_from
+from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers, has_fork
 from protocol.types import Count, Index, Term
 from storage.mvcc.stamps import JUMP_MS
 
@@ -117,7 +117,7 @@ class About(BaseModel):
     def follows(self, other: "About") -> bool:
         """Return whether its timeline is that of `other`, or descends from that. A fork is another cluster."""
         is_descendant = any(each.id == last.id for each in self.lineage for last in other.lineage[-1:])
-        return is_descendant and not is_forked_from(self.lineage, other.lineage)
+        return is_descendant and not has_fork(self.lineage, other.lineage)
 
 
 class Listing(NamedTuple):

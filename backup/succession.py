@@ -19,7 +19,7 @@ from backup.catalog import NOWHERE, ArchiveError, Catalog, History, Target
 from backup.names import FORMAT_DIR, FOUNDING, Generation
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind
-from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, have_parted_by_fork, may_be_same
+from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, has_fork, may_be_same
 from protocol.types import Index
 
 BEAT_MS: Final = 5000
@@ -248,7 +248,7 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     others = [
         each
         for each in catalog.beside(directory.lineage)
-        if not (each.about and have_parted_by_fork(each.about.lineage, directory.lineage))
+        if not (each.about and has_fork(each.about.lineage, directory.lineage))
     ]
     for history in reversed(others):
         if history not in own and not history.unread_about:

@@ -127,6 +127,11 @@ def is_forked_from(lineage: Lineage, other: Lineage) -> bool:
     return origins[-1:] == [Origin.FORK]
 
 
+def has_fork(lineage: Lineage, other: Lineage = ()) -> bool:
+    """Return whether a fork lies between `other` and a history. Then it stays out of that one's backup for good."""
+    return any(each.origin == Origin.FORK and each not in other for each in lineage)
+
+
 def have_parted_by_fork(one: Lineage, other: Lineage) -> bool:
     """Return whether one history has left the other by a fork. To a stranger, a fork is an ordinary cluster."""
     return not set(one).isdisjoint(other) and (is_forked_from(one, other) or is_forked_from(other, one))
