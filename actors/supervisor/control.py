@@ -56,10 +56,13 @@ class Challenge:
             raise PermissionError("another user")
         self.nonce = secrets.token_bytes(NONCE_BYTES)
         self._data_dir, self._name = data_dir, name
+        self._caller = bytes(connection.getpeername() or b"")
+        """No other socket has its address meanwhile, so nobody can pass the nonce on to one that has the secret."""
 
     def answer(self, response: bytes) -> bytes:
         """Return the node's proof; raise `OSError` unless `response` has that of the caller."""
-        if not hmac.compare_digest(response[NONCE_BYTES:], _proof(self._data_dir, f"{self._name} caller", self.nonce)):
+        expected = _proof(self._data_dir, f"{self._name} caller", self.nonce + self._caller)
+        if not hmac.compare_digest(response[NONCE_BYTES:], expected):
             raise PermissionError("no proof")
         return _proof(self._data_dir, f"{self._name} node", response[:NONCE_BYTES])
 
@@ -69,8 +72,10 @@ def introduce(connection: socket.socket, data_dir: Path, name: str = "control") 
     nonce = secrets.token_bytes(NONCE_BYTES)
     try:
         connection.settimeout(PROOF_TIMEOUT_S)
+        connection.bind("")
         connection.connect(address_of(data_dir, name))
-        connection.sendall(nonce + _proof(data_dir, f"{name} caller", connection.recv(NONCE_BYTES)))
+        challenge = connection.recv(NONCE_BYTES).ljust(NONCE_BYTES) + connection.getsockname()
+        connection.sendall(nonce + _proof(data_dir, f"{name} caller", challenge))
         proof = connection.recv(PROOF_BYTES)
     except (TimeoutError, BlockingIOError, FileNotFoundError) as error:
         raise ConnectionError from error

@@ -27,20 +27,25 @@ from storage.spool import Body, whole
 LOCAL_METHODS: Final = {
     each.name: each for each in (*METHODS.values(), source.FEED, source.SOURCE, source.REPORT, CONFIRM)
 }
+STRANGERS_MAX: Final = 64
+"""Connections without a proof. The oldest one makes room for the next."""
 _ROOT: Final = Credentials(common_name=ROOT)
 
 
 class _Connection(asyncio.Protocol):
     """Takes `[name, request]`. Sends `[None, message]` for each message of a stream, and then `[code, response]`."""
 
-    def __init__(self, dispatcher: Dispatcher, data_dir: Path) -> None:
-        self._dispatcher, self._data_dir = dispatcher, data_dir
-        self._requests = msgpack.Unpacker()
+    def __init__(self, dispatcher: Dispatcher, data_dir: Path, strangers: list[asyncio.Transport]) -> None:
+        self._dispatcher, self._data_dir, self._strangers = dispatcher, data_dir, strangers
+        self._requests: msgpack.Unpacker | None = None
+        """None until the caller's proof."""
         self._call_id = 0
-        self._is_admitted = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        self._strangers.append(self._transport)
+        if len(self._strangers) > STRANGERS_MAX:
+            self._strangers.pop(0).abort()
         try:
             self._challenge = Challenge(transport.get_extra_info("socket"), self._data_dir, "gateway")
             self._transport.write(self._challenge.nonce)
@@ -48,10 +53,11 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        if not self._is_admitted:
+        if self._requests is None:
             try:
                 self._transport.write(self._challenge.answer(data))
-                self._is_admitted = True
+                self._requests = msgpack.Unpacker()
+                self._strangers.remove(self._transport)
             except OSError:
                 self._transport.abort()
             return
@@ -83,9 +89,9 @@ class _Connection(asyncio.Protocol):
 
 def listen_locally(dispatcher: Dispatcher, data_dir: Path) -> asyncio.Server | None:
     """Serve the port while the result is kept. Another user can take its address, and that must not stop the node."""
-    listener = socket.socket(socket.AF_UNIX)
+    listener, strangers = socket.socket(socket.AF_UNIX), list[asyncio.Transport]()
     with suppress(OSError):
         listener.bind(address_of(data_dir, "gateway"))
-        server = dispatcher.loop.create_unix_server(lambda: _Connection(dispatcher, data_dir), sock=listener)
+        server = dispatcher.loop.create_unix_server(lambda: _Connection(dispatcher, data_dir, strangers), sock=listener)
         return dispatcher.loop.run_until_complete(server)
     return None
