@@ -176,7 +176,8 @@ def _not_empty(error: Unavailable) -> Unavailable:
 class _Queue(Recipe[AnyClient]):
     """The key of an element is `name/priority/unique`, with the priority in four hexadecimal digits.
 
-    That of its claim is `name/~/priority/unique`, and has the consumer's lease.
+    That of its claim is `name/~/priority/unique`, and has the consumer's lease. Its value ends with the element's
+    revision, because an undo or an import writes both again, and nobody could release that claim.
     """
 
     _has_priorities = True
@@ -238,12 +239,12 @@ class _Queue(Recipe[AnyClient]):
         if not calls.lease_id(lease):
             raise ValueError("a claim needs a lease, such as that of `with client.lease(10) as lease`")
         waiter = Waiter(self._driver, timeout_s, lease if isinstance(lease, BaseLease) else None)
-        own = uuid.uuid4().hex.encode()  # by this, a failed call finds its claim
         while True:
             if isinstance(pair := await self._first_free(), int):
                 await waiter.event(self._prefix, prefix_end(self._prefix), pair + 1)
                 continue
             key, parts = self._claim_of(pair.key), TxnParts()
+            own = b"%s %d" % (uuid.uuid4().hex.encode(), pair.mod_revision)  # by this, a failed call finds its claim
             parts.add(self._is_free(pair), (Put(key, own, lease=lease),), ())
             try:
                 # Sent only once: a late copy would claim the element again after its release.
@@ -294,9 +295,14 @@ class _Queue(Recipe[AnyClient]):
     async def _first_free(self) -> KeyValue | int:
         """Return the first element without a claim, or else a revision after which one can appear."""
         while True:
-            claims = await read(self._driver, calls.get_prefix(self._claims, keys_only=True))
-            claimed, limit = {each.key for each in claims}, len(claims) + 1
+            claims = await read(self._driver, calls.get_prefix(self._claims))
+            claimed, limit = {each.key: each for each in claims}, len(claims) + 1
             found = await read(self._driver, calls.range_(self._prefix, self._claims, limit=limit, keys_only=True))
+            for each in found:
+                claim = claimed.get(self._claim_of(each.key))
+                if claim is not None and claim.value.partition(b" ")[2] != b"%d" % each.mod_revision:
+                    is_same = mod_revision(claim.key) == claim.mod_revision
+                    await repeatable_txn(self._driver, is_same, then=(Delete(claimed.pop(claim.key).key),))
             ranks = [each.key[: len(self._prefix) + 5] for each in found if self._claim_of(each.key) not in claimed]
             if not ranks:
                 return claims.revision

@@ -315,6 +315,18 @@ def test_queue_gives_each_element_to_one_consumer_in_order(node: Servers, client
     assert queue.try_dequeue() is None
 
 
+def test_claim_that_an_undo_has_restored_hides_no_element(client: Client) -> None:
+    queue = Queue(client, "undone")
+    queue.enqueue("order")
+    with client.lease(60) as lease:
+        queue.claim(lease)
+        pairs = client.get_prefix("undone/").pairs
+        client.delete_prefix("undone/")
+        for pair in pairs:
+            client.put(pair.key, pair.value, lease=pair.lease)
+        assert queue.claim(lease, timeout_s=5).value == b"order"
+
+
 def test_element_whose_deletion_times_out_does_not_look_like_an_empty_queue(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
