@@ -187,8 +187,8 @@ class Authorities(BaseModel):
     def generations(self) -> dict[Side, int]:
         return {side: self.signer(side).generation for side in SIDES}
 
-    def past_graces(self, now_s: float) -> list[Authority]:
-        """Return those whose predecessors only the time of day keeps out."""
+    def graces_until(self, now_s: float) -> list[Authority]:
+        """Return those whose predecessors end by that Unix time, and only by the clock."""
         return [each for side in self.sides.values() for each in side if 0 < each.predecessors_end <= now_s]
 
     @property

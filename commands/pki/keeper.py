@@ -12,6 +12,7 @@ import signal
 import socket
 import ssl
 import statistics
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -83,6 +84,7 @@ class Keeper:
         every_level = structlog.make_filtering_bound_logger(logging.DEBUG)
         self._audit = structlog.wrap_logger(None, wrapper_class=every_level, actor="keeper")
         """For who gets keys, or tries to. No log level hides that."""
+        self._started_s = time.monotonic()
         self._user_failures: dict[str, str] = {}
         self._callers: list[str] = []
         """The host of each open connection."""
@@ -158,12 +160,12 @@ class Keeper:
                 file.unlink()
 
     def _end_graces(self) -> None:
-        """Once the members agree that a grace is over, no clock that is set back may begin it again."""
+        """Once the members' clocks say that a grace is over, this one has no say. Alone it makes nothing final."""
         authorities = self._node.authorities()
-        if authorities.past_graces(time.time()) and (ahead_s := self._clocks_ahead_s()):
-            for each in authorities.past_graces(time.time() + min(0.0, statistics.median_low(ahead_s))):
+        if authorities.graces_until(sys.float_info.max) and len(ahead_s := self._clocks_ahead_s()) > 1:
+            for each in authorities.graces_until(time.time() + statistics.median_low(ahead_s)):
                 each.predecessors_end_s = 0
-            self._node.merge(authorities)
+                self._node.merge(authorities)
 
     def _retire(self, list_users: Callable[[], Collection[str]]) -> None:
         for user in self._node.retire_users(list_users):
@@ -278,7 +280,6 @@ class Keeper:
         authorities = self._node.authorities()
         try:
             authorities.check_token(token)
-            _check_end(Token.parse(token).end_s - time.time(), self._clocks_ahead_s())
         except ConfigError as error:
             self._audit.warning("join_token_refused", caller=caller.host, reason=str(error).partition(";")[0])
             raise
@@ -297,6 +298,10 @@ class Keeper:
         self._audit.info("join_token_used", caller=caller.host, peer_url=request.peer_url)
         if request.peer_url and not self._node.has_leader:
             return port.Reply(refusal="this member has no leader; see `actdctl doctor` there", is_temporary=True)
+        left_s, uptime_s = Token.parse(request.token).end_s - time.time(), time.monotonic() - self._started_s
+        if doubt := _doubt_of_end(left_s, self._clocks_ahead_s(), uptime_s):
+            self._audit.warning("join_token_refused", caller=caller.host, reason=doubt.partition(";")[0])
+            return port.Reply(refusal=doubt, is_temporary=True)
         with self._node.client(CALL_S_MAX) as client:
             try:
                 members = client.members(linearizable=request.peer_url is not None)
@@ -320,6 +325,7 @@ class Keeper:
         return port.Reply(authorities=authorities, members=list(members), shared_flags=self._node.shared_flags())
 
     def _renew_user(self, request: port.Renew, caller: Caller) -> port.Reply:
+        self._end_graces()
         authorities, user = self._node.authorities(), caller.name
         authorities.check_caller(caller)
         signer = authorities.signer("clients")
@@ -337,12 +343,13 @@ class Keeper:
         return port.Reply(certificates=files, members=list(members))
 
 
-def _check_end(left_s: float, ahead_s: list[float]) -> None:
-    """Raise `ConfigError` for a token that may be valid only because this clock is behind."""
+def _doubt_of_end(left_s: float, ahead_s: list[float], uptime_s: float) -> str:
+    """Return why a token may be valid only because this clock is behind; "" if nothing suggests that."""
     if ahead_s and left_s < statistics.median_high(ahead_s):
-        raise ConfigError("the token has expired by the clocks of the other members; set the clock of this one")
-    if not ahead_s and left_s > TOKEN_TTL_S:
-        raise ConfigError("this member cannot compare its clock; use a token of at most an hour, made here")
+        return "the token has expired by the clocks of the other members; set the clock of this one"
+    if not ahead_s and not 0 <= TOKEN_TTL_S - left_s <= uptime_s + 1:
+        return "this member cannot compare its clock; run `actd token` there now, without --ttl"
+    return ""
 
 
 def _check_reachable(peer: Address) -> None:

@@ -6,7 +6,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -391,15 +391,20 @@ def test_node_that_joins_refuses_whom_the_members_refuse_and_keeps_its_own_place
         join.check_shared_files(new, join.keeper_of("127.0.0.1"))
 
 
-@pytest.mark.parametrize("other_ahead_s", [0, -HOUR_S])
-def test_grace_that_is_over_by_every_clock_stays_over(nodes: list[NodeDirectory], other_ahead_s: int) -> None:
+@pytest.mark.parametrize(
+    ("left_s", "ahead_s", "is_over"),
+    [(-60, [0, 0], True), (-60, [0, -HOUR_S], False), (-60, [0], False), (60, [0, HOUR_S, HOUR_S], True)],
+)
+def test_grace_is_over_for_good_by_the_clocks_of_most_members(
+    nodes: list[NodeDirectory], left_s: int, ahead_s: list[float], *, is_over: bool
+) -> None:
     node, rotation = nodes[0], rotation_at(nodes[0], nodes)
     rotation.begin()
-    rotation.finish({"members": 0, "clients": time.time() - 60})
+    rotation.finish({"members": 0, "clients": time.time() + left_s})
     serving = keeper.Keeper(node.path, node.settings())
-    with mock.patch.object(serving, "_clocks_ahead_s", return_value=[0, other_ahead_s]):
+    with mock.patch.object(serving, "_clocks_ahead_s", return_value=ahead_s):
         serving._end_graces()
-    assert (node.authorities().signer("clients").predecessors_end_s == 0) == (not other_ahead_s)
+    assert (node.authorities().signer("clients").predecessors_end_s == 0) == is_over
 
 
 @pytest.mark.parametrize(
@@ -409,9 +414,9 @@ def test_grace_that_is_over_by_every_clock_stays_over(nodes: list[NodeDirectory]
         (60, [0, 900, 900], False),
         (9 * HOUR_S, [0], True),
         (9 * HOUR_S, [], False),
-        (60, [], True),
+        (60, [], False),
+        (HOUR_S - 5, [], True),
     ],
 )
 def test_clock_that_is_behind_revives_no_token(left_s: int, ahead_s: list[float], *, is_valid: bool) -> None:
-    with nullcontext() if is_valid else pytest.raises(ConfigError):
-        keeper._check_end(left_s, ahead_s)
+    assert (not keeper._doubt_of_end(left_s, ahead_s, uptime_s=10)) == is_valid
