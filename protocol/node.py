@@ -60,7 +60,7 @@ class Memory(NamedTuple):
     superseded_by: TimelineId = NO_TIMELINE
     """The forced or restored timeline beside which this member does not vote, until it has a leader."""
     former_urls: tuple[str, ...] = ()
-    """The peer URLs of the members that a force or recovery at this member's own address has removed."""
+    """The peer URLs of the members that a force at this member's own address has removed."""
 
     @property
     def awaits_choice(self) -> bool:

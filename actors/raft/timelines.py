@@ -2,8 +2,7 @@
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
 either may not know the other's ids. A member calls only the addresses in its member table, or in the one before a
-force or recovery, and answers a call on its connection. A healthy cluster sends none. `actors.raft.verdict` decides
-what follows.
+force, and answers a call on its connection. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
 
 Anybody can send a report, so what it claims counts only with a proof: a hash of a secret together with the sender's
 timeline and URLs. One secret is the id of this data directory, which only members and their copies know. The other is a
@@ -99,7 +98,7 @@ class Rival:
         self.is_removed = False
         self.is_foreign = False
         self.is_former = False
-        """It names an address that a member had before a force or recovery. That is only shown."""
+        """It names an address that a member had before a force. That is only shown."""
         self.is_judged = False
         """Otherwise it is only shown: it has an address of this cluster, but can be a drill or a stranger."""
         self.is_rolled_back = False
@@ -257,9 +256,6 @@ class Timelines:
 
     def branch(self, core: Raft, configuration: Configuration, highest_ms: int) -> Configuration:
         """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
-        if not self.is_elsewhere(core):  # an operator can remove them, and they this member
-            former = [url for each in configuration.awaited().values() for url in each.peer_urls]
-            self._remember(self.memory._replace(former_urls=connect_urls(tuple(former))))
         bits, unix_ms = self._random_bits(64), self._unix_ms(core)
         times = Times(core.log.time_at(core.log.last.index), highest_ms, core.log.time_at(core.commit))
         return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, times)
@@ -381,14 +377,12 @@ class Timelines:
             self._actor.emit(SendToUrl(url, codec.encode(report)))
 
     def _former_urls(self, core: Raft, now: Millis) -> tuple[str, ...]:
-        """Return where members can have gone on without this one, if neither side has the other in its table."""
+        """Return where another member can have been forced too. Then neither would have the other in its table."""
         if not self.memory.former_urls:
             return ()
-        addresses, members = self._addresses.addresses(core), core.configuration.members
-        listed = {url: member in members for member, urls in addresses.items() for url in urls}
-        kept = tuple([url for url in self.memory.former_urls if not listed.get(url)])
-        self._remember(self.memory._replace(former_urls=kept))
-        former = tuple([url for url in kept if url not in listed])  # an awaited member is called anyway
+        listed = [url for urls in self._addresses.addresses(core).values() for url in urls]
+        former = tuple([url for url in self.memory.former_urls if url not in listed])
+        self._remember(self.memory._replace(former_urls=former))
         is_recent = abs(self._unix_ms(core) - core.configuration.lineage[-1].unix_ms) < FORMER_MS
         is_due = (now - self._started_at) % FORMER_PAUSE_MS < RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         return former if core.version >= V0_4 and (is_recent or is_due or self.rivals) else ()
