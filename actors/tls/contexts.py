@@ -235,9 +235,11 @@ def check_names(config: TlsConfig, certificate: Certificate) -> None:
     """Check a valid certificate against `allowed_cns` and `allowed_hostnames`.
 
     Raises:
-        CertificateRefused: its names are not allowed.
+        CertificateRefused: its names are not allowed; or it has expired, which OpenSSL overlooks in a resumed session.
     """
     name = common_name_of(certificate)
+    if "notAfter" in certificate and ssl.cert_time_to_seconds(certificate["notAfter"]) < time.time():
+        raise CertificateRefused(f"the certificate of {name!r} has expired", "bad_certificate")
     if config.allowed_cns and name not in config.allowed_cns:
         raise CertificateRefused(f"common name {name!r} is not allowed")
     if config.allowed_hostnames and not any(covers_host(certificate, host) for host in config.allowed_hostnames):
