@@ -269,7 +269,8 @@ def _absent(reading: Reading) -> Iterator[Finding]:
             yield _held(each, reading)
         elif repair := waiting.get(each.id):
             evidence = f"Cause: {repair.cause}. It waits for {repair.waits_for}."
-            yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, "It goes on by itself.")
+            remedy = "Its log says what to do." if "a person" in repair.waits_for else "It goes on by itself."
+            yield Finding("repair", "warn", f"{each.name} waits for its repair", evidence, remedy)
         elif each in down:
             evidence = f"{_sentence(each.error)} {tolerance_text(reading)}"
             remedy = (

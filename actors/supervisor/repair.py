@@ -63,7 +63,7 @@ NO_ANSWER: Final = "an answer of the other members"
 NOT_ADDED: Final = "a person: the chosen cluster has no place for this node. Add it there (`actdctl member add`)"
 UNCOUNTED_DISK: Final = (
     "a person, because cluster version 0.3 does not count lost disks. If a volume is not mounted, mount it; if the "
-    "data is really gone, start this node once with --disposable-disks"
+    "data is really gone, run this node with --disposable-disks until it is repaired, and then restart it without"
 )
 ONLY_OTHER_TIMELINE: Final = (
     f"{NO_ANSWER}. Only a cluster of another timeline asks for this address. If that is the right one, stop this node, "
@@ -253,7 +253,8 @@ class Repair:
             )
         self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
         is_counted = is_named(header.timeline) or self.is_disposable or self.damaged.damage not in LOST_DISK
-        if reply.ticket and reply.verdict == "wait" and not is_counted:  # a rollout would empty one after the other
+        is_voter = any(view.member == header.receiver and not view.is_learner for view in reply.members)
+        if reply.ticket and reply.verdict == "wait" and is_voter and not is_counted:  # a rollout would empty them all
             self.waits_for = UNCOUNTED_DISK
             return
         if reply.ticket and reply.ticket not in self._tickets:

@@ -21,7 +21,7 @@ from protocol.entries import LOG_START, Entry, EntryKind, LogMark, LogPosition, 
 from protocol.errors import ErrorCode, LogsDiverged, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, peer
-from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.node import Memory
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
 from protocol.timeline import (
@@ -425,8 +425,9 @@ def test_empty_directory_waits_for_a_person_at_version_0_3(
 ) -> None:
     repair = Repair(Damaged(Damage.EMPTY, ""), (0, 0), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE))
     repair.is_disposable = is_disposable
-    reply = peer.RepairReply(store=StoreId(3), verdict="wait", reason="", ticket=b"ticket", members=())
-    repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(timeline=timeline), reply)
+    members = (MemberView(N1, "n1", (), (), is_learner=False),)
+    reply = peer.RepairReply(store=StoreId(3), verdict="wait", reason="", ticket=b"ticket", members=members)
+    repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(timeline=timeline, receiver=N1), reply)
     assert bool(repair._tickets) == goes_on
 
 
