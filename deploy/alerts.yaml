@@ -120,6 +120,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} does not renew its certificates."}
+      - alert: ActdAuditLinesLost
+        expr: increase(actd_audit_lines_lost_total[15m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} loses lines of its audit log."}
       - alert: ActdRequestsRefused
         expr: sum without (client) (rate(actd_requests_refused_total[5m])) > 0
         for: 10m

@@ -54,6 +54,7 @@ CASES = [
     ("MemberAwaited", "actd_repair_awaited_info=0", "actd_repair_awaited_info=1"),
     ("RotationUnfinished", "actd_tls_rotation_unfinished=0", "actd_tls_rotation_unfinished=1"),
     ("RenewalOverdue", "actd_tls_certificate_renewal_overdue=0", "actd_tls_certificate_renewal_overdue=1"),
+    ("AuditLinesLost", "actd_audit_lines_lost_total=9", "actd_audit_lines_lost_total=9+1"),
     ("RequestsRefused", "actd_requests_refused_total=9", "actd_requests_refused_total=9+1"),
     ("SourceNotFollowed", "actd_feeder_lag_seconds=2", "actd_feeder_problems=1"),
     ("NoFeeder", "actd_following=1 actd_feeder_lag_seconds=0", "actd_following=1"),

@@ -88,7 +88,7 @@ class AuditFile:
             with open(self._path, "ab", buffering=0, opener=lambda path, _flags: _open(path)) as file:
                 status = os.fstat(file.fileno())
                 if not self._has_room(status.st_dev, status.st_size + len(data)):  # so it leaves the store half
-                    raise OSError("it would take the room of the store; rotate it, or keep it on another disk")
+                    raise OSError("it would take the room of the store; keep it on another disk")
                 while written < len(data):
                     written += file.write(data[written:])
         except OSError as error:
