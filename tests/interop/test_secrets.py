@@ -6,6 +6,7 @@ import json
 import re
 import secrets
 import ssl
+import time
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
@@ -77,7 +78,7 @@ def use_passwords(root: Root, used: Secrets) -> str:
 
 def use_join_token(node: NodeDirectory, used: Secrets) -> None:
     """Fetch the authorities as a new machine does. Their keys, and those of the certificates, are secrets too."""
-    token, keeper = node.authorities().token(2**32), join.keeper_of(node.member().name)
+    token, keeper = node.authorities().token(int(time.time()) + 3600), join.keeper_of(node.member().name)
     trusted = b"".join(node.authorities().certificates())
     assert join.ask_patiently(keeper, trusted, port.Join(token=token.text, peer_url=None)).authorities
     used["join token"] = token.secret.encode()

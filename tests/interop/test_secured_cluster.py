@@ -87,6 +87,12 @@ class Machines:
         return Credentials(Path(shutil.copytree(self.nodes[0].credentials(name).path, target)))
 
 
+def join_line(node: NodeDirectory) -> list[str]:
+    """Return the arguments of `actd` with which a machine joins, with the token among them."""
+    words = shlex.split(command(join_token.app, f"--dir={node.path}"))
+    return [*words[1:3], words[-1]]
+
+
 @contextmanager
 def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
     """Two machines join at the same time, with the token that `init` prints."""
@@ -307,7 +313,7 @@ def test_interrupted_join_adds_one_member_that_does_not_vote(
     machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(join.console, "run_node", lambda _node, systemd: None)  # noqa: ARG005
-    line = shlex.split(command(join_token.app, f"--dir={machines.nodes[2].path}"))[2:]
+    line = join_line(machines.nodes[2])[1:]
     for _ in range(2):
         command(join.app, *line, *machines.address(3), f"--dir={tmp_path}")
     (unstarted,) = [member for member in machines.members() if not member.name]
@@ -410,7 +416,7 @@ def test_removed_member_cannot_renew_and_returns_only_with_a_token(machines: Mac
         path for path in node.path.rglob("*") if path.is_file() and any(map(path.read_bytes().__contains__, keys))
     ]
     assert "was removed from its cluster" in command(start.app, directory, status=2)
-    line = shlex.split(command(join_token.app, f"--dir={machines.nodes[1].path}"))[1:]
+    line = join_line(machines.nodes[1])
     assert "move it away" in command(join.app, *line[1:], directory, status=2)
     shutil.rmtree(node.data)
     machines.run(2, *line)
@@ -422,7 +428,7 @@ def test_machine_that_has_lost_its_whole_directory_joins_in_its_old_place(machin
     before = {member.id for member in machines.members()}
     machines.processes[1].kill_tree()
     shutil.rmtree(machines.nodes[1].path)
-    line = shlex.split(command(join_token.app, f"--dir={machines.nodes[0].path}"))[1:]
+    line = join_line(machines.nodes[0])
     machines.run(1, *line, *machines.address(1))
     machines.wait_until_ready()
     after = {member.id for member in machines.members()}
@@ -435,7 +441,7 @@ def test_member_that_has_missed_a_rotation_returns_with_a_new_token(machines: Ma
     command(rotate.app, "members", machines.recipients(), directory)
     machines.processes[1].kill_tree()
     shutil.copytree(tmp_path / "pki", node.pki, dirs_exist_ok=True)
-    machines.run(1, *shlex.split(command(join_token.app, directory))[1:])
+    machines.run(1, *join_line(machines.nodes[0]))
     machines.wait_until_ready()
     assert node.authorities() == machines.nodes[0].authorities()
     assert {member.id for member in machines.members()} == {member.id for member in before}

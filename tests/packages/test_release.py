@@ -129,7 +129,7 @@ def test_deb_joins_in_another_directory_and_names_what_its_sandbox_forbids(debia
     debian.sh("chown -R nobody: /home/first; systemd-run -u first -p Type=notify actd start --dir /home/first")
     users = debian.sh("grep Uid /proc/$(systemctl show --value -p MainPID first)/status")
     assert set(users.split()[1:]) == {"65534"}, "the node cannot become root again"
-    joined = debian.sh("$(actd token --dir /home/first) --host 127.0.0.3 --dir '/srv/a b' --systemd")
+    joined = debian.sh("echo \"$(actd token --dir /home/first) --host 127.0.0.3 --dir '/srv/a b' --systemd\" | bash")
     assert "chown -R actd: /mnt" in joined
     debian.await_unit()
     debian.sh("actdctl put a 1")

@@ -18,7 +18,7 @@ actdctl() { ACTD_DIR=$DIR ip netns exec host$host actdctl "$@"; }
 
 start() { : > host$1.log; (on $1; shift; actd "$@" >> $DIR.log 2>&1 &); }
 ready() { for n; do until grep -q 'ready to serve' host$n.log; do sleep 0.2; done; done; }
-join() { for n; do start $n $(actd token | grep -o 'join .*'); ready $n; done; }
+join() { for n; do start $n $(actd token | sed 's/^actd //; s/- <<< //'); ready $n; done; }
 crash() { for n; do while ip netns pids host$n | xargs kill -9 2> /dev/null; do :; done; done; }
 move() {
   ip -n host$1 address flush dev eth0
