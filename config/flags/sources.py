@@ -229,10 +229,6 @@ def read_settings(
     settings = _from_file(path, read_text) if path else _from_command_line(command_line, environment)
     variables = {key: value for key, value in environment.items() if value and key.startswith(("ETCD_", "ACTD_"))}
     _check_backup_flags(settings, path, variables | {f"--{name}": value for name, value in command_line.items()})
-    if "ETCD_ROOT_PASSWORD" in variables:  # of Bitnami's image
-        raise ConfigError(
-            "ETCD_ROOT_PASSWORD: would be ignored; unset it, and run `actdctl auth enable` before clients connect"
-        )
     others = command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}
     if path and others - {"config-file"}:
         settings.warn("the configuration file is used instead of all other flags and variables", path=path)
