@@ -17,6 +17,8 @@ from protocol.messages.raft_applier import (
 from protocol.messages.raft_backup import PointApplied
 from protocol.types import Index, Millis, Revision
 from protocol.versions import V0_4
+from storage.engine.errors import classifying
+from storage.mvcc.records import LARGE_DELETION, LARGE_DELETION_KEY
 from storage.mvcc.stamps import revisions_before, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.v2.records import next_expiry
@@ -133,8 +135,8 @@ def _log_deletions(store: MvccStore) -> Log:
 
 def last_deletion(store: MvccStore) -> Deletion | None:
     """Return the last large deletion, unless its time is compacted."""
-    revision, keys = store.last_large_deletion
-    with suppress(StoreDamaged):
+    with suppress(StoreDamaged), classifying(store.engine):
+        revision, keys = LARGE_DELETION.unpack(store.engine.get(LARGE_DELETION_KEY) or bytes(LARGE_DELETION.size))
         if keys and (stamp := stamp_of(store.engine, revision)):
             return Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000)
     return None

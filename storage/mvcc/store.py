@@ -83,7 +83,6 @@ class MvccStore(CommandHandlers):
         self._windows = AppliedBatches(engine)
         self._counts_revision = writer.keys.restore(engine)
         self.listings = Listings()
-        self.last_large_deletion = LARGE_DELETION.unpack(engine.get(LARGE_DELETION_KEY) or bytes(LARGE_DELETION.size))
         self.origin = MemberId(int.from_bytes((engine.get(ORIGIN_KEY) or b"")[1:], "big"))
         """The member that has built this store from the log, or has last verified it; unknown before version 0.4.
 
@@ -155,8 +154,7 @@ class MvccStore(CommandHandlers):
     def take_large_deletions(self) -> dict[int, int]:
         """Return and clear `large_deletions`, which has some. The last of them outlasts a restart."""
         taken, self._writer.large_deletions = self._writer.large_deletions, {}
-        self.last_large_deletion = max(taken.items())
-        self._write_between_entries({LARGE_DELETION_KEY: LARGE_DELETION.pack(*self.last_large_deletion)})
+        self._write_between_entries({LARGE_DELETION_KEY: LARGE_DELETION.pack(*max(taken.items()))})
         return taken
 
     @property
