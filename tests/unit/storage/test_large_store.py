@@ -5,7 +5,6 @@ import os
 import random
 import re
 import resource
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -85,7 +84,7 @@ def test_read_that_fails_for_a_bad_sector_in_its_folio_is_damage(monkeypatch: py
 def test_store_that_is_deleted_while_it_is_open_is_damaged(tmp_path: Path) -> None:
     engine = RocksEngine(tmp_path, "store", StorageConfig())
     engine.write([(b"k", b"v")])
-    shutil.rmtree(tmp_path / "store")
+    (tmp_path / "store").rename(tmp_path / "gone")  # at once: RocksDB deletes files in the background
     with pytest.raises(StoreDamaged):
         engine.flush()
     with suppress(StoreDamaged):
