@@ -17,6 +17,7 @@ from protocol.protobuf.etcd_log_pb2 import (
     WalMetadata,
     WalRecord,
 )
+from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.bbolt import BoltWriter, bytes_needed
 
 METADATA, ENTRY, STATE, CRC, SNAPSHOT = range(1, 6)
@@ -75,11 +76,13 @@ def request(index: int, made: LoggedRequest, term: int = 1) -> LogEntry:
     return LogEntry(type=0, term=term, index=index, data=made.SerializeToString())
 
 
-def write_database(path: Path, *alarms: rpc.AlarmMember) -> None:
-    """Write a database to which no entry has been applied."""
+def write_database(path: Path, *alarms: rpc.AlarmMember, cold: bytes = b"") -> None:
+    """Write a database to which no entry has been applied. It can have a value for the key `cold` at revision 2."""
     path.parent.mkdir(parents=True, exist_ok=True)
     pairs = [(alarm.SerializeToString(), b"") for alarm in alarms]
-    writer = BoltWriter([(b"alarm", pairs), (b"key", []), (b"meta", [])], bytes_needed(pairs))
+    pair = KeyValue(key=b"cold", value=cold, create_revision=2, mod_revision=2, version=1)
+    keys = [((2).to_bytes(8, "big") + b"_" + bytes(8), pair.SerializeToString())] if cold else []
+    writer = BoltWriter([(b"alarm", pairs), (b"key", keys), (b"meta", [])], bytes_needed(pairs + keys))
     path.write_bytes(b"".join(writer.pieces()))
 
 

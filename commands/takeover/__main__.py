@@ -1,21 +1,24 @@
 """Makes data directories of actd for a stopped etcd cluster of several members.
 
 `actd takeover TARGET DIRECTORY...`. Each DIRECTORY is the data directory of one member of etcd, or a copy of it; more
-than half of the voting members are needed. The newest log among them has every acknowledged write. TARGET gets one
-directory for each member, also for those whose directory is not given. A cluster of one member does not need this
-command: start actd with etcd's data directory.
+than half of the voting members are needed. The newest log among them has every acknowledged write, and most of their
+databases must agree. TARGET gets one directory for each member, also for those whose directory is not given. A cluster
+of one member does not need this command: start actd with etcd's data directory.
 """
 
 import os
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
 
 from commands.command import Command
 from commands.takeover.etcd_directory import EtcdDirectory, EtcdMember, find_etcd_data, locked, read_member
-from commands.takeover.new_directory import write_log_end, write_node, write_other_node
+from commands.takeover.new_directory import write_log_end, write_other_node
+from commands.takeover.witnesses import build_confirmed
 from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.errors import StartRefused
@@ -93,13 +96,16 @@ def main(
         source = newest(members)
         given = {each.log.member: each for each in members}
         partial = target.with_name(f"{target.name}.partial")
-        partial.mkdir(mode=0o700, parents=True, exist_ok=True)
+        shutil.rmtree(partial, ignore_errors=True)  # of a run that was killed
+        partial.mkdir(mode=0o700, parents=True)
         first = partial / name_of(source, source.log.member)
-        last = write_node(first, config, source, with_v2=enable_v2)
+        with TemporaryDirectory(dir=partial) as scratch:
+            built = build_confirmed(Path(scratch), config, source, members, typer.echo, with_v2=enable_v2)
+            built.path.rename(first)
         for member in source.members.members:
             own = partial / name_of(source, member)
             if own != first:
-                write_other_node(own, config, source, member, first, last)
+                write_other_node(own, config, built.source, member, first, built.last)
             if member in given:
                 write_log_end(own, given[member])
         os.sync()  # copied files are not synced

@@ -43,6 +43,7 @@ from storage.engine.disk import PosixDisk, mapped
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import AppliedRules
 from storage.etcd.takeover import V2Takeover, build_store
+from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 
@@ -194,7 +195,13 @@ def write_log_end(target: Path, source: EtcdMember) -> None:
 
 
 def write_node(
-    target: Path, config: ClusterConfig, source: EtcdMember, name: str = "", *, with_v2: bool = False
+    target: Path,
+    config: ClusterConfig,
+    source: EtcdMember,
+    name: str = "",
+    *,
+    with_v2: bool = False,
+    inspect: Callable[[MvccStore], None] = lambda _: None,
 ) -> LogPosition:
     """Create the data directory of the member whose directory is `source`. An existing `target` is removed.
 
@@ -204,6 +211,7 @@ def write_node(
         source: the content of etcd's directory.
         name: the node's name; default: the one that etcd knows.
         with_v2: as in `TakeoverOptions`.
+        inspect: gets the store before the keys of API v2 are added.
 
     Returns:
         The position of the new store.
@@ -221,6 +229,7 @@ def write_node(
 
     def fill(engine: RocksEngine) -> None:
         store = build_store(engine, source.database, log, rules)
+        inspect(store)
         if v2_keys is not None:
             v2_keys.apply(store)
 

@@ -149,6 +149,21 @@ def test_command_makes_directories_of_all_members_from_newest_log(tmp_path: Path
     assert PosixDisk(tmp_path / "new" / "n3").exists("wal")
 
 
+@pytest.mark.parametrize("wrong", range(3))
+def test_one_wrong_database_is_outvoted_or_refused_but_never_copied(tmp_path: Path, wrong: int) -> None:
+    """The first member has the newest log."""
+    given = [write_member(tmp_path / f"m{at}", at + 1, [1, 2, 3], WRITES[: 5 - at]) for at in range(3)]
+    for at, each in enumerate(given):
+        write_database(each / "member" / "snap" / "db", cold=b"900" if at == wrong else b"100")
+    result = CliRunner().invoke(app, [str(tmp_path / "new"), str(given[wrong]), str(given[wrong - 1])])
+    assert (result.exit_code, "no majority shows which is right" in " ".join(result.output.split())) == (2, True)
+    result = CliRunner().invoke(app, [str(tmp_path / "new"), *map(str, given)])
+    assert result.exit_code == 0, result.output
+    found = {path.name: values(path) for path in (tmp_path / "new").iterdir()}
+    wanted = {b"cold": b"100", b"key0": b"6", b"key1": b"7", b"key2": b"8"}
+    assert found == {"n1": wanted, "n2": wanted, "n3": wanted}
+
+
 def with_wal_dir(wal_dir: Path) -> ClusterConfig:
     """Return the configuration of a node with etcd's flag `--wal-dir`."""
     return plan(read_settings((f"--wal-dir={wal_dir}",), {}, str), lambda _: frozenset(), has_data=True).config
