@@ -31,7 +31,7 @@ from protocol.messages import lifecycle, peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
-from storage.engine.disk import MEDIUM_ERRORS, Disk, DiskFile
+from storage.engine.disk import Disk, DiskFile, is_of_medium
 from storage.engine.engine import Engine
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import (
@@ -250,7 +250,7 @@ class SnapshotSender:
 
     def _on_read_error(self, error: DiskFailed, now: Millis) -> list[Effect]:
         """A missing file is no damage, because raft may have dropped the snapshot."""
-        if isinstance(error.__cause__, OSError) and error.__cause__.errno in MEDIUM_ERRORS:
+        if is_of_medium(error):
             return self._search_damage(str(error), now)
         return self._end(delivered=False, reason=str(error))
 

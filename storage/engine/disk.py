@@ -13,6 +13,7 @@ import os
 import shutil
 from _thread import start_new_thread
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 from time import perf_counter
 from typing import Any, Final, Protocol
@@ -107,17 +108,25 @@ class Disk(Protocol):
 def read_file(disk: Disk, path: str) -> bytes | None:
     """Return the content of a small file, or None if there is none.
 
-    For a bad sector it is the text of the error, so that a note stops a member no more than if its bytes were wrong.
+    For a bad sector, which fails twice, it is the text of the error, so that a note stops a member no more than if its
+    bytes were wrong. Any other failure raises `DiskFailed`.
     """
     if not disk.exists(path):
         return None
-    file = disk.open(path)
-    try:
-        return file.read_at(0, file.size())
-    except DiskFailed as error:
-        return str(error).encode()
-    finally:
-        file.close()
+    with closing(disk.open(path)) as file:
+        with suppress(DiskFailed):
+            return file.read_at(0, file.size())
+        try:
+            return file.read_at(0, file.size())
+        except DiskFailed as error:
+            if not is_of_medium(error):
+                raise
+            return str(error).encode()
+
+
+def is_of_medium(error: DiskFailed) -> bool:
+    """Return whether a read has failed as that of a bad sector does."""
+    return isinstance(error.__cause__, OSError) and error.__cause__.errno in MEDIUM_ERRORS
 
 
 def write_file(disk: Disk, path: str, data: bytes) -> None:

@@ -18,13 +18,13 @@ from actors.supervisor.repair import Repair
 from commands import unshared
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState
-from protocol.errors import StartRefused
+from protocol.errors import DiskFailed, StartRefused
 from protocol.node import InitialCluster
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration
-from storage.engine.disk import Disk, PosixDisk
+from storage.engine.disk import Disk, PosixDisk, read_file
 from storage.kept_data import MARK_FILE, read_mark, read_stories, unshared_folders
 from storage.volumes import RESERVE_FILE
 from storage.wal.writer import Wal, WalOwner
@@ -73,6 +73,15 @@ def test_note_on_a_bad_sector_is_like_one_with_wrong_bytes(tmp_path: Path) -> No
         (tmp_path / name).write_text("[]")
     with mock.patch("os.pread", side_effect=OSError(errno.EIO, "Input/output error")):
         assert (read_stories(PosixDisk(tmp_path)), read_mark(PosixDisk(tmp_path), "damaged.1")) == ([], None)
+
+
+def test_passing_error_or_outage_is_no_bad_sector(tmp_path: Path) -> None:
+    """Otherwise `wal.end` would be deleted, and with it the proof that the log has lost its end."""
+    (tmp_path / "note").write_text("whole")
+    with mock.patch("os.pread", side_effect=[OSError(errno.EIO, "Input/output error"), b"whole"]):
+        assert read_file(PosixDisk(tmp_path), "note") == b"whole"
+    with mock.patch("os.pread", side_effect=OSError(errno.ESTALE, "Stale file handle")), pytest.raises(DiskFailed):
+        read_file(PosixDisk(tmp_path), "note")
 
 
 def test_later_repairs_keep_marked_folders_and_do_not_inherit_their_mark() -> None:
