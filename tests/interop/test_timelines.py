@@ -107,6 +107,11 @@ def test_copy_is_silent_is_not_recovered_and_forks_without_touching_members_or_b
         assert [member.value() for member in (first, *others)] == ["data"] * 3
         assert not any(word in member.log for member in others for word in ("other_timeline", "repair_needed"))
         assert len(list((tmp_path / "bucket" / "v1").glob("*/*"))) == 1, "one generation"
+        for member in (copy, first, *others):
+            member.kill()
+        shutil.rmtree(tmp_path / "bucket" / "v1")
+        start(copy)
+        copy.await_line("this cluster is a fork")
     finally:
         copy.close()
 
