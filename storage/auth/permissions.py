@@ -412,3 +412,8 @@ _READS: Final[dict[int, RequestCheck]] = {
     ReadKind.PERMIT_V2_WAIT: PermissionChecks.v2_wait,
     ReadKind.PERMIT_V2_COMMAND: PermissionChecks.v2_command,
 }
+
+
+def needs_root(kind: int) -> bool:
+    """Return whether only users with the role root can make a `CommandKind`."""
+    return kind not in _COMMANDS

@@ -17,6 +17,7 @@ from protocol.caller import NO_IDENTITY, Identity
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import AuthChanged
 from protocol.types import Index, Millis
+from storage.auth.permissions import needs_root
 
 _NODE_IDENTITY: Final = Identity("", -1)
 """A user without any permission."""
@@ -89,6 +90,17 @@ class Authorization:
         """Rely on the copy from now on, because the store has caught up."""
         self.is_current = True
         self.must_authorize = self.enabled
+
+    def refusal(self, identity: Identity, kind: int) -> ErrorCode | None:
+        """Return what the store would answer to a command of nobody, or of a deleted user who has a certificate.
+
+        Such commands would fill the log of every node, and the backup.
+        """
+        if not identity.revision:
+            return ErrorCode.USER_EMPTY
+        if not identity.user or identity.user in self.tokens.password_ids:
+            return None
+        return ErrorCode.USER_NOT_FOUND if needs_root(kind) else ErrorCode.PERMISSION_DENIED
 
     def identify(self, credentials: Credentials, now: Millis) -> str:
         """Return the user if that is known by now, and let the first call or stream of a stranger count for it."""

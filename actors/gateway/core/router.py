@@ -335,10 +335,9 @@ class Core:
             raise ClientError(ErrorCode.FOLLOWING)
         if is_over_quota and self.quota.is_raised:
             raise ClientError(ErrorCode.NO_SPACE)
-        if route.needs_user and self.access.enabled and not call.identity.revision:
-            # Requests without credentials would fill the log of every node.
+        if route.needs_user and self.access.enabled and (refusal := self.access.refusal(call.identity, route.kind)):
             if call.credentials.has_caught_up:
-                raise ClientError(ErrorCode.USER_EMPTY)
+                raise ClientError(refusal)
             self._route_after_barrier(call)
             return
         if route.extent is not None and self.quota.headroom_bytes:  # an empty store needs no headroom

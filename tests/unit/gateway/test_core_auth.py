@@ -56,7 +56,12 @@ def changed(
     """Report the state of the auth store."""
     hashed = tuple((user, token and hash_token(token)) for user, token in changes)
     message = AuthChanged(
-        applied=Index(at), enabled=enabled, revision=revision, root_users=("root",), token_changes=hashed
+        applied=Index(at),
+        enabled=enabled,
+        revision=revision,
+        root_users=("root",),
+        token_changes=hashed,
+        password_ids=dict.fromkeys(("root", "alice", "bob", "late"), "id"),
     )
     tell(gateway, "applier", message, now)
 
@@ -172,6 +177,20 @@ def test_write_without_user_is_refused_without_a_log_entry(core: Gateway, name: 
 
     assert turn(core) == []
     assert core.answers == [(1, ErrorCode.USER_EMPTY, b"")]
+
+
+@pytest.mark.parametrize(
+    ("name", "body", "code"),
+    [("Put", put(), ErrorCode.PERMISSION_DENIED), ("Compact", b"\x08\x01", ErrorCode.USER_NOT_FOUND)],
+)
+def test_certificate_of_deleted_user_gets_nothing_into_the_log(
+    core: Gateway, name: str, body: bytes, code: ErrorCode
+) -> None:
+    call(core, 1, name, body, NO_CREDENTIALS._replace(common_name="deleted"))
+    batch_number, (_, kind, _) = only_command(core)
+    assert kind == ReadKind.BARRIER
+    tell(core, "applier", served(batch_number, (0, b""), index=9))
+    assert (turn(core), core.answers) == ([], [(1, code, b"")])
 
 
 def test_write_without_user_succeeds_if_authentication_was_disabled_meanwhile(core: Gateway) -> None:
