@@ -440,6 +440,16 @@ def test_audit_has_writes_and_refusals_with_their_results_but_no_reads_or_values
     ]
 
 
+def test_flood_of_refusals_is_counted_and_displaces_no_write() -> None:
+    node = Node()
+    lines = audited(node)
+    for _ in range(audit.REFUSALS_AT_ONCE + 7):
+        node.submit("Put", b"\xff")
+    node.submit("Put", put(b"a"))
+    node.turn()
+    assert (len(lines), lines[-1]["result"], lines[-1]["omitted_refusals"]) == (audit.REFUSALS_AT_ONCE + 1, "OK", 7)
+
+
 def test_audit_line_of_huge_request_is_bounded() -> None:
     node = Node()
     lines = audited(node)

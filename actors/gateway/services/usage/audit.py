@@ -4,6 +4,7 @@ A method that is not known as a read counts as administrative, so a new one is l
 """
 
 import json
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
@@ -18,6 +19,7 @@ from actors.gateway.services.usage.subject import V2_COMMANDS, keys_of, method_n
 from protocol.documents.usage import key_text
 from protocol.errors import WIRE_ERRORS
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import Millis
 from protocol.v2 import decode_v2_command
 from storage.spool import part_of
 from storage.v2.apply import unpack_v2_response
@@ -28,6 +30,8 @@ FIELDS_MAX: Final = 2000
 """Fields of a request in one line: enough for the largest txn without nested ones, at the default `max_txn_ops`."""
 REFUSED_FIELDS_MAX: Final = 32
 """Anybody can cause refusals, and long lines would displace those of others."""
+REFUSALS_AT_ONCE: Final = 1000
+"""Lines for each user, and for all strangers together. One more is allowed each second."""
 BYTES_PER_FIELD: Final = 64
 """A longer text counts as several fields."""
 FIELD_BYTES_MAX: Final = 1024
@@ -60,25 +64,48 @@ def recording(core: Core, volumes: Volumes) -> Iterator[None]:
         yield
 
 
+class Refusals:
+    """A token bucket for each user: a flood of refusals would leave no room for the lines of writes."""
+
+    def __init__(self) -> None:
+        self._full_at: dict[str, int] = {}
+        self.omitted: Counter[str] = Counter()
+        """By user, since that one's last line."""
+
+    def admit(self, user: str, now: Millis) -> bool:
+        full_at = max(self._full_at.get(user, now), now) + 1000
+        if full_at > now + 1000 * REFUSALS_AT_ONCE:
+            self.omitted[user] += 1
+            return False
+        self._full_at[user] = full_at
+        return True
+
+
 def register(core: Core, write: Callable[[bytes], None]) -> None:
     """Pass each line to `write`, which must not wait."""
+    refusals = Refusals()
 
     def observe(activity: Activity) -> None:
         name, result = method_name(activity), activity.result
         is_unknown = result in _UNKNOWN
         if not result or (name in _READS and not activity.is_command and (result == "OK" or is_unknown)):
             return
+        user, has_effect = user_of(activity), result == "OK" or (is_unknown and activity.is_command)
+        if not has_effect and not refusals.admit(user, core.scheduler.now):
+            return
         line: dict[str, Any] = {
             "time": datetime.fromtimestamp(core.unix_ns() / 1e9, UTC).isoformat(),
             "member": core.identity.name,
-            "user": user_of(activity),
+            "user": user,
             "address": activity.holder.peer,
             "method": name,
-            "request": _request(activity, FIELDS_MAX if result == "OK" or is_unknown else REFUSED_FIELDS_MAX),
+            "request": _request(activity, FIELDS_MAX if has_effect else REFUSED_FIELDS_MAX),
             "result": result,
         }
         if is_unknown:
             line["outcome_unknown"] = True
+        if omitted := refusals.omitted.pop(user, 0):
+            line["omitted_refusals"] = omitted
         if activity.response:
             line |= _response(activity)
         write(json.dumps(line, separators=(",", ":")).encode() + b"\n")
