@@ -70,6 +70,7 @@ def ask_patiently(keeper: Address, cas: bytes, request: Request) -> Reply:
 def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known: list[bytes]) -> None:
     """Become a member, and write the node's files. `known` are the authorities that the directory has already."""
     console.check_ports(own)
+    node.check_owners()
     if node.config.exists():
         node.check_renewable()  # before the cluster is changed
     offered = ask_patiently(keeper, b"", Hello()).certificates

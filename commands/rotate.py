@@ -25,7 +25,7 @@ from actors.tls.trust import TRUST_CHECK_S
 from actors.tls.x509 import time_with_life_left
 from commands.command import Command
 from commands.pki import console
-from commands.pki.authorities import OTHER_ROTATION, SIDES, Authorities, Authority, Side
+from commands.pki.authorities import CLOCK_DIFFERENCE_S_MAX, OTHER_ROTATION, SIDES, Authorities, Authority, Side
 from commands.pki.directory import CLIENT_PORT, AuthoritiesDamaged, NodeDirectory
 from commands.pki.port import (
     MESSAGE_BYTES_MAX,
@@ -44,8 +44,6 @@ from protocol.urls import parse_url
 
 CALL_S_MAX: Final = 15.0
 RETRY_S: Final = 0.5
-CLOCK_DIFFERENCE_S_MAX: Final = 60.0
-"""Between this machine and a member. Twice as much is less than `CLOCK_SKEW`, by which certificates are backdated."""
 REMEDY: Final = "start it, or run `actdctl member remove {}`, and then this command again"
 
 app = Command("rotate", __doc__)

@@ -29,6 +29,8 @@ from protocol.errors import ConfigError
 AUTHORITY_BYTES_MAX: Final = 4096
 TOKEN_TTL_S: Final = 3600
 TOKEN_TTL_S_MAX: Final = 7 * 86400
+CLOCK_DIFFERENCE_S_MAX: Final = 60.0
+"""Between this machine and a member. Twice as much is less than `CLOCK_SKEW`, by which certificates are backdated."""
 AUTHORITIES_MAX: Final = 100
 """On each side, the newest. So all fit in one message, whatever a thief has added."""
 DIGEST_DIGITS: Final = 32

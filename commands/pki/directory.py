@@ -13,6 +13,7 @@ the certificates that need them; one process at a time writes.
 import fcntl
 import json
 import os
+import pwd
 import re
 import shlex
 import shutil
@@ -49,6 +50,8 @@ from protocol.urls import Address, parse_listen_url, parse_url
 CLIENT_PORT: Final = 2379
 YEAR_S: Final = 365 * DAY_S
 ASKING_S: Final = 5.0
+USER: Final = "actd"
+"""That of the Debian package."""
 KEY_PEM_BYTES_MAX: Final = 300
 """A user can put a larger key into its folder, whose primes take hours to check."""
 RENEWAL_LIFE_LEFT: Final = 1 / 3
@@ -351,6 +354,18 @@ class NodeDirectory:
         """Return the settings that a node which joins takes over."""
         return {flag: value for flag, value in self.settings().given.items() if value and _is_shared(flag)}
 
+    def check_owners(self) -> None:
+        """Raise `ConfigError` if another user can take the keys that this directory is to get."""
+        trusted = {0, os.getresuid()[2], Path("/").stat().st_uid, int(os.environ.get("SUDO_UID") or 0)}
+        with suppress(KeyError):
+            trusted.add(pwd.getpwnam(USER).pw_uid)
+        for path in (self.pki, *self.pki.parents, *self.pki.resolve().parents):
+            if path.exists() and (owners := {path.lstat().st_uid, path.stat().st_uid} - trusted):
+                raise ConfigError(
+                    f"{path}: belongs to the user {min(owners)}, who would get the keys of the cluster; run this "
+                    "command as that user, or give another --dir"
+                )
+
     def create(
         self, own: Member, members: Sequence[Member], authorities: Authorities, shared: dict[str, str] | None = None
     ) -> None:
@@ -358,6 +373,7 @@ class NodeDirectory:
         self.path.mkdir(parents=True, exist_ok=True)
         for path in (self.pki, self.root.path.parent, self.root.path):
             path.mkdir(exist_ok=True, mode=0o700)
+        self.check_owners()
         client, peer = own.client_urls[0], own.peer_urls[0]
         values = {
             "name": own.name, "data": self.data, "members": f"{own.name}={peer}",
@@ -397,6 +413,14 @@ class NodeDirectory:
             self._check_answers_at(own)
         other = self.other_endpoint()
         return self._connect([own, *other] if own in self.root.endpoints() else [*other, own], timeout_s)
+
+    def clocks_ahead_s(self) -> list[float]:
+        """Return by how much the clock of each member is ahead of this one; nothing if the node does not tell."""
+        if self.has_leader:
+            with suppress(ActdError), self.client(ASKING_S) as client:
+                links = client.member_status().links
+                return [0.0, *[each.clock_ahead_s for each in links if each.clock_ahead_s is not None]]
+        return []
 
     def _local_view(self) -> tuple[int, int, int] | None:
         """Return id, leader and term of the node that runs on this very directory, if its store answers."""

@@ -162,7 +162,7 @@ class Keeper:
     def _end_graces(self) -> None:
         """Once the members' clocks say that a grace is over, this one has no say. Alone it makes nothing final."""
         authorities = self._node.authorities()
-        if authorities.graces_until(sys.float_info.max) and len(ahead_s := self._clocks_ahead_s()) > 1:
+        if authorities.graces_until(sys.float_info.max) and len(ahead_s := self._node.clocks_ahead_s()) > 1:
             for each in authorities.graces_until(time.time() + statistics.median_low(ahead_s)):
                 each.predecessors_end_s = 0
                 self._node.merge(authorities)
@@ -285,21 +285,13 @@ class Keeper:
             raise
         return authorities
 
-    def _clocks_ahead_s(self) -> list[float]:
-        """Return by how much the clock of each member is ahead of this one; nothing if the node does not tell."""
-        if self._node.has_leader:
-            with suppress(actd.ActdError), self._node.client(ASKING_S) as client:
-                links = client.member_status().links
-                return [0.0, *[each.clock_ahead_s for each in links if each.clock_ahead_s is not None]]
-        return []
-
     def _admit(self, request: port.Join, caller: Caller) -> port.Reply:
         self._authorities_for(request.token, caller)
         self._audit.info("join_token_used", caller=caller.host, peer_url=request.peer_url)
         if request.peer_url and not self._node.has_leader:
             return port.Reply(refusal="this member has no leader; see `actdctl doctor` there", is_temporary=True)
         left_s, uptime_s = Token.parse(request.token).end_s - time.time(), time.monotonic() - self._started_s
-        if doubt := _doubt_of_end(left_s, self._clocks_ahead_s(), uptime_s):
+        if doubt := _doubt_of_end(left_s, self._node.clocks_ahead_s(), uptime_s):
             self._audit.warning("join_token_refused", caller=caller.host, reason=doubt.partition(";")[0])
             return port.Reply(refusal=doubt, is_temporary=True)
         with self._node.client(CALL_S_MAX) as client:

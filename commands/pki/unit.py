@@ -17,7 +17,7 @@ import typer
 from actd.endpoints import DROP_IN, default_directory
 from actors.feeder.settings import read_settings
 from actors.supervisor.ports import is_locked
-from commands.pki.directory import NodeDirectory, write_if_changed
+from commands.pki.directory import USER, NodeDirectory, write_if_changed
 from protocol.errors import ConfigError
 
 TEXT: Final = Path(__file__).with_name("actd.service")
@@ -25,7 +25,6 @@ PACKAGED_UNIT: Final = Path("/lib/systemd/system/actd.service")
 PACKAGED_PROGRAM: Final = Path("/usr/bin/actd")
 PACKAGED_PART: Final = "\n# Only with the Debian package"
 ROOTS_UNIT: Final = Path("/etc/systemd/system/actd.service")
-USER: Final = "actd"
 PROTECTED: Final = ("/boot", "/dev", "/etc", "/home", "/root", "/run/user", "/usr")
 """The directories that the packaged unit hides or makes read-only."""
 

@@ -1,5 +1,6 @@
 """Keepers in threads, without their nodes: whom they trust, what they log, and the rounds of a rotation."""
 
+import os
 import shutil
 import socket
 import ssl
@@ -21,7 +22,7 @@ from actd import Member, StatusResult
 from actors.tls import x509
 from actors.tls.expiry import DAMAGED_FILE, ROTATING_FILE
 from actors.tls.x509 import make_key, signing_request
-from commands import init, join, renew, rotate
+from commands import init, join, join_token, renew, rotate
 from commands.pki import directory, keeper, port
 from commands.pki.authorities import AUTHORITIES_MAX, SIDES, Authorities, Authority, Side
 from commands.pki.directory import NodeDirectory, new_member
@@ -68,6 +69,17 @@ def rotation_at(node: NodeDirectory, nodes: list[NodeDirectory]) -> rotate.Rotat
 
 def files_of(nodes: list[NodeDirectory]) -> dict[Path, bytes]:
     return {path: path.read_bytes() for node in nodes for path in node.path.rglob("*") if path.is_file()}
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can give a folder away")
+@pytest.mark.parametrize("planted", [".", "node", "node/pki"])
+def test_no_keys_are_written_where_another_user_can_take_them(tmp_path: Path, planted: str) -> None:
+    (tmp_path / planted).mkdir(parents=True, exist_ok=True)
+    os.chown(tmp_path / planted, 4242, 4242)
+    node, own = NodeDirectory(tmp_path / "node"), new_member("127.0.0.1", 2379)
+    with pytest.raises(ConfigError, match="belongs to the user 4242"):
+        node.create(own, [own], Authorities.make(HOUR_S))
+    assert not files_of([node])
 
 
 def test_rotation_is_unfinished_between_its_steps_and_each_keeper_logs_each_recipient(
@@ -402,9 +414,16 @@ def test_grace_is_over_for_good_by_the_clocks_of_most_members(
     rotation.begin()
     rotation.finish({"members": 0, "clients": time.time() + left_s})
     serving = keeper.Keeper(node.path, node.settings())
-    with mock.patch.object(serving, "_clocks_ahead_s", return_value=ahead_s):
+    with mock.patch.object(NodeDirectory, "clocks_ahead_s", return_value=ahead_s):
         serving._end_graces()
     assert (node.authorities().signer("clients").predecessors_end_s == 0) == is_over
+
+
+@pytest.mark.parametrize(("ahead_s", "status"), [([], 0), ([0, 1, -HOUR_S], 0), ([0, -HOUR_S, -HOUR_S], 2)])
+def test_clock_that_is_ahead_makes_no_token(nodes: list[NodeDirectory], ahead_s: list[float], status: int) -> None:
+    with mock.patch.object(NodeDirectory, "clocks_ahead_s", return_value=ahead_s):
+        result = CliRunner().invoke(join_token.app, ["--dir", str(nodes[0].path)])
+    assert (result.exit_code, "actd join" in result.output) == (status, not status)
 
 
 @pytest.mark.parametrize(
