@@ -138,7 +138,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
         found += [*_slow_disk(member, old), *_deleted_log(member), *_unshared(member), *_scrub(member, now.time)]
-        found += _called(member, now.time)
+        found += _called(member, now)
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
     if before is not now and not (before.working or now.working) and all(each.severity != "bad" for each in found):
@@ -349,11 +349,13 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
 
 
 def _awaited(reading: Reading) -> Iterator[Finding]:
+    is_init = advice.setup_of(reading.newest) == "init"
+    rejoin = " If its disk is lost, run the line of `actd token` there, with its old --host and --port." * is_init
     for each in reading.newest.awaited:
         evidence = f"A recovery or a restore has gone on without it. {tolerance_text(reading)}"
         remedy = (
             f"Start it with {advice.start_text(reading.newest, each.name)}, and it joins again; one that has never "
-            "started must be added anew. Only if its machine is gone for good:"
+            f"started must be added anew.{rejoin} Only if its machine is gone for good:"
         )
         steps = (f"actdctl member remove {each.member}",)
         if each in reading.newest.held_repairs:
@@ -381,8 +383,9 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
         yield Finding("two_clusters", "bad", "The members are of different clusters", evidence, _TWO_CLUSTERS)
 
 
-def _called(member: MemberReading, now: float) -> Iterator[Finding]:
-    if now - (member.state.other_cluster_time or 0) < CALLED_S:
+def _called(member: MemberReading, reading: Reading) -> Iterator[Finding]:
+    """Any stranger can call so. It is likely to be true only for the single member that a repeated `init` makes."""
+    if reading.time - (member.state.other_cluster_time or 0) < CALLED_S:
         evidence = (
             "A member with other CAs has called it within ten minutes; its log has the address, as peer_tls_refused. "
             "That cluster can have the real data."
@@ -391,7 +394,8 @@ def _called(member: MemberReading, now: float) -> Iterator[Finding]:
             "If `actd init` was repeated here by mistake, stop this node, and mount its directory or `actd join` that "
             "cluster. If the caller is a forgotten machine, or has missed a rotation, stop it."
         )
-        yield Finding("two_clusters", "bad", f"Another cluster has {member.name} as its member", evidence, remedy)
+        title = f"Another cluster has {member.name} as its member"
+        yield Finding("two_clusters", "bad" if len(reading.members) == 1 else "warn", title, evidence, remedy)
 
 
 def _diverged(reading: Reading) -> Iterator[Finding]:
