@@ -9,12 +9,12 @@ actor does no harm; no file ends in a later term than its writer has led; it hol
 in memory; it takes at most half of the free disk.
 """
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar
 
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
@@ -120,8 +120,6 @@ class BackupActor:
         self._revision_to_see = int(str(arguments.get("revision", 0)))
         self._term = int(str(arguments.get("term", 0)))
         self._known_index = int(str(arguments.get("inherited", 0)))
-        self._is_of_origin = config.url.rstrip("/") in cast("Sequence[str]", arguments.get("origin_urls", ()))
-        """An empty listing proves nothing then: the original's files can be deleted, or their volume not mounted."""
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._successor, self._skipped = False, 0, 0
@@ -448,8 +446,8 @@ class BackupActor:
         is_own = has_begun or all(
             each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
         )
-        if self._is_of_origin or (has_fork(read.lineage) and not is_own):
-            raise ArchiveError("this cluster is a fork, and the backup is another cluster's; give another URL")
+        if has_fork(read.lineage) and not is_own:
+            raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)

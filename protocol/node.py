@@ -61,8 +61,6 @@ class Memory(NamedTuple):
     """The forced or restored timeline beside which this member does not vote, until it has a leader."""
     former_urls: tuple[str, ...] = ()
     """The peer URLs of the members that a force at this member's own address has removed."""
-    origin_urls: tuple[str, ...] = ()
-    """Of a fork: the peer URLs and the backup URL of the cluster from which it was copied."""
 
     @property
     def awaits_choice(self) -> bool:

@@ -8,6 +8,7 @@ from struct import Struct
 import google_crc32c
 
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.protobuf.auth_pb2 import User
 from protocol.protobuf.etcd_log_pb2 import (
     LogEntry,
     LoggedRequest,
@@ -17,6 +18,7 @@ from protocol.protobuf.etcd_log_pb2 import (
     WalMetadata,
     WalRecord,
 )
+from protocol.protobuf.lease_pb2 import Lease
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.bbolt import BoltWriter, bytes_needed
 
@@ -76,17 +78,28 @@ def request(index: int, made: LoggedRequest, term: int = 1) -> LogEntry:
     return LogEntry(type=0, term=term, index=index, data=made.SerializeToString())
 
 
-def write_database(path: Path, *alarms: rpc.AlarmMember, cold: bytes = b"") -> None:
-    """Write a database to which no entry has been applied. It can have a value for the key `cold` at revision 2."""
+def write_database(
+    path: Path, *alarms: rpc.AlarmMember, cold: bytes = b"", ttl: int = 0, password: bytes = b""
+) -> None:
+    """Write a database to which no entry has been applied. It can have a key, a lease and a user."""
     path.parent.mkdir(parents=True, exist_ok=True)
     pairs = [(alarm.SerializeToString(), b"") for alarm in alarms]
     pair = KeyValue(key=b"cold", value=cold, create_revision=2, mod_revision=2, version=1)
     keys = [((2).to_bytes(8, "big") + b"_" + bytes(8), pair.SerializeToString())] if cold else []
-    writer = BoltWriter([(b"alarm", pairs), (b"key", keys), (b"meta", [])], bytes_needed(pairs + keys))
+    leases = [((7).to_bytes(8, "big"), Lease(ID=7, TTL=ttl).SerializeToString())] if ttl else []
+    users = [(b"root", User(name=b"root", password=password).SerializeToString())] if password else []
+    buckets = [(b"alarm", pairs), (b"authUsers", users), (b"key", keys), (b"lease", leases), (b"meta", [])]
+    writer = BoltWriter(buckets, bytes_needed(pairs + users + keys + leases))
     path.write_bytes(b"".join(writer.pieces()))
 
 
-def write_member(directory: Path, member: int, members: Sequence[int], entries: Sequence[LogEntry]) -> Path:
+def write_member(
+    directory: Path,
+    member: int,
+    members: Sequence[int],
+    entries: Sequence[LogEntry],
+    uncommitted: Sequence[LogEntry] = (),
+) -> Path:
     """Write the data directory of a member; return it. The log adds `members` before `entries`."""
     wal = WalWriter(member)
     wal.entries(
@@ -94,6 +107,8 @@ def write_member(directory: Path, member: int, members: Sequence[int], entries: 
         for index, each in enumerate(members, 1)
     )
     wal.entries(entries)
+    for entry in uncommitted:
+        wal.add(ENTRY, entry.SerializeToString())
     log = directory / "member" / "wal"
     log.mkdir(parents=True)
     for number, data in enumerate(wal.files):

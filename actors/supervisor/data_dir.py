@@ -401,13 +401,14 @@ class DataDirectory:
         self.memory = Memory()
         self.is_fork = False
         """`actd fork` has made it a cluster of its own, so the members in its flags are those of another one."""
+        self._origin_urls: list[str] = []
+        """The peer URLs of the members of that one."""
         self._loss: Damaged | None = None
         self._lacks_log = False
         self._place: list[int] = []
         """`place_of` the directory when it was made, or last had a leader."""
         self._led_urls: list[str] = []
         """Likewise the node's peer URLs."""
-        self._backup_url, self._led_backup_url = config.backup.url.rstrip("/") if config.backup else "", ""
         self._was_replaced = False
         """A repair or a fork has given the node its identity, so the configuration has another one."""
         self._is_version_checked = False
@@ -473,7 +474,7 @@ class DataDirectory:
 
     def check_address(self) -> None:
         """Raise `StartRefused` for a fork at the address of a member of its origin, where clients expect that."""
-        if set(self._own_urls) & set(self.memory.origin_urls):
+        if set(self._own_urls) & set(self._origin_urls):
             raise StartRefused(
                 f"{self.path}: is a fork, and this is the address of a member of the cluster from which it was "
                 "copied. Move it away, and that member repairs itself; to serve it here, `actd fork` a copy"
@@ -611,7 +612,7 @@ class DataDirectory:
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
             self._incarnation, self._was_replaced, self._loss = 0, True, None
-            self.memory = Memory(joined.timeline, origin_urls=self.memory.origin_urls)
+            self.memory = Memory(joined.timeline)
             if not (self._log_parent / WAL_DIR).exists():
                 self._link_log()
             self._write()
@@ -707,7 +708,7 @@ class DataDirectory:
             self.peers = tuple(map(str, known.get("peers", ())))
             self.voters = tuple(int(each, 16) for each in known.get("voters", ()))
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
-            self._led_backup_url = str(known.get("backup_url", ""))
+            self._origin_urls = list(map(str, known.get("origin_urls", ())))
             met, kept, withdrawn, superseded = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = is_other_place(self._place, self.path)
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
@@ -717,7 +718,6 @@ class DataDirectory:
                 self._led_urls not in ([], self._own_urls),
                 sum(superseded),
                 known.get("former_urls", ()),
-                known.get("origin_urls", ()),
             )
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST
@@ -804,8 +804,8 @@ class DataDirectory:
     def become_alone(self, own: InitialMember, timeline: TimelineId, origin_urls: Iterable[str]) -> None:
         """Forget all other members and their timelines, for `actd fork`. Raises as `write_timeline`."""
         self.founding, self.peers = InitialCluster(self.founding.cluster, (own,)), ()
-        urls = {*self.memory.origin_urls, *origin_urls, self._led_backup_url} - {*own.peer_urls, ""}
-        self.memory, self.is_fork, self._was_replaced = Memory(timeline, origin_urls=tuple(sorted(urls))), True, True
+        self._origin_urls = sorted({*self._origin_urls, *origin_urls} - set(own.peer_urls))
+        self.memory, self.is_fork, self._was_replaced = Memory(timeline), True, True
         write_timeline(self.path, timeline)
         self._write()
 
@@ -817,8 +817,6 @@ class DataDirectory:
             self._place = place_of(self.path)
         if not memory.has_moved and self._incarnation:
             self._led_urls = self._own_urls
-            if not memory.is_copy:
-                self._led_backup_url = self._backup_url or self._led_backup_url
         remembered = (memory.met, memory.kept, {memory.withdrawn_for} - {0}, {memory.superseded_by} - {0})
         text = json.dumps(
             {
@@ -837,8 +835,7 @@ class DataDirectory:
                 "path": str(self.path.resolve()),
                 "peer_urls": self._led_urls,
                 "is_fork": self.is_fork,
-                "origin_urls": memory.origin_urls,
-                "backup_url": self._led_backup_url,
+                "origin_urls": self._origin_urls,
                 "has_caught_up": memory.has_caught_up,
                 "former_urls": memory.former_urls,
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),

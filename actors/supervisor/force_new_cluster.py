@@ -62,7 +62,7 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
             alone = _branch(wal, latest.alone(directory.member, record), Origin.FORCE, highest_ms)
             former = [each for each in latest.members.values() if each != record and is_in_place]
             urls = connect_urls(tuple(url for each in former for url in each.peer_urls))
-            directory.remember(Memory(alone.lineage[-1].id, former_urls=urls, origin_urls=directory.memory.origin_urls))
+            directory.remember(Memory(alone.lineage[-1].id, former_urls=urls))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
         replace_file(path / FORCED_FILE, b"", 0o600)

@@ -1,7 +1,7 @@
 """Makes data directories of actd for a stopped etcd cluster of several members.
 
 `actd takeover TARGET DIRECTORY...`. Each DIRECTORY is the data directory of one member of etcd, or a copy of it; more
-than half of the voting members are needed. The newest log among them has every acknowledged write, and most of their
+than half of the voting members are needed. The newest log among them has every acknowledged write, and their logs and
 databases must agree. TARGET gets one directory for each member, also for those whose directory is not given. A cluster
 of one member does not need this command: start actd with etcd's data directory.
 """
@@ -10,15 +10,14 @@ import os
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
 
 from commands.command import Command
 from commands.takeover.etcd_directory import EtcdDirectory, EtcdMember, find_etcd_data, locked, read_member
-from commands.takeover.new_directory import write_log_end, write_other_node
-from commands.takeover.witnesses import build_confirmed
+from commands.takeover.new_directory import write_log_end, write_node, write_other_node
+from commands.takeover.witnesses import Content, confirm, content_of, witnesses_of
 from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.errors import StartRefused
@@ -94,18 +93,20 @@ def main(
             locks.enter_context(locked(directory))
         members = [read_member(each) for each in sources_of(directories, wal_dir or [])]
         source = newest(members)
+        witnesses = witnesses_of(source, members)
         given = {each.log.member: each for each in members}
         partial = target.with_name(f"{target.name}.partial")
         shutil.rmtree(partial, ignore_errors=True)  # of a run that was killed
         partial.mkdir(mode=0o700, parents=True)
         first = partial / name_of(source, source.log.member)
-        with TemporaryDirectory(dir=partial) as scratch:
-            built = build_confirmed(Path(scratch), config, source, members, typer.echo, with_v2=enable_v2)
-            built.path.rename(first)
+        typer.echo(f"Reading {source.path} ...")
+        built: list[Content] = []
+        last = write_node(first, config, source, with_v2=enable_v2, inspect=lambda at: built.append(content_of(at)))
+        confirm(source, built[0], witnesses, partial, config, typer.echo)
         for member in source.members.members:
             own = partial / name_of(source, member)
             if own != first:
-                write_other_node(own, config, built.source, member, first, built.last)
+                write_other_node(own, config, source, member, first, last)
             if member in given:
                 write_log_end(own, given[member])
         os.sync()  # copied files are not synced

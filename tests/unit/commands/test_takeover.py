@@ -130,7 +130,7 @@ def test_running_etcd_and_member_of_larger_cluster_are_refused(tmp_path: Path) -
 
 def test_command_makes_directories_of_all_members_from_newest_log(tmp_path: Path) -> None:
     """Two of three directories are enough; the higher term counts, then the longer log."""
-    first = write_member(tmp_path / "first", 1, [1, 2, 3], WRITES)
+    first = write_member(tmp_path / "first", 1, [1, 2, 3], WRITES[:-2], uncommitted=WRITES[-2:])
     second = write_member(tmp_path / "second", 2, [1, 2, 3], [*WRITES[:-2], put(7, b"newest", term=2)])
     result = CliRunner().invoke(app, [str(tmp_path / "one"), str(first)])
     assert result.exit_code == 2
@@ -149,19 +149,42 @@ def test_command_makes_directories_of_all_members_from_newest_log(tmp_path: Path
     assert PosixDisk(tmp_path / "new" / "n3").exists("wal")
 
 
-@pytest.mark.parametrize("wrong", range(3))
-def test_one_wrong_database_is_outvoted_or_refused_but_never_copied(tmp_path: Path, wrong: int) -> None:
-    """The first member has the newest log."""
-    given = [write_member(tmp_path / f"m{at}", at + 1, [1, 2, 3], WRITES[: 5 - at]) for at in range(3)]
+def refusal_of(target: Path, *given: Path) -> str:
+    result = CliRunner().invoke(app, [str(target), *map(str, given)])
+    assert (result.exit_code, target.exists()) == (2, False), result.output
+    return " ".join(result.output.split())
+
+
+HASH = b"$2a$10$" + b"s" * 22 + b"h" * 31
+
+
+@pytest.mark.parametrize("wrong", [0, 2])
+@pytest.mark.parametrize(
+    ("damage", "what"),
+    [({"cold": b"900"}, "keys"), ({"ttl": 4}, "times of leases"), ({"password": HASH[:-1] + b"i"}, "passwords")],
+)
+def test_wrong_database_is_never_copied(tmp_path: Path, wrong: int, damage: dict[str, Any], what: str) -> None:
+    """The first member has the newest log. The second has a salt of its own, as in etcd 3.4."""
+    given = [write_member(tmp_path / f"m{at}", at + 1, [1, 2, 3], WRITES[: 5 - at // 2]) for at in range(3)]
     for at, each in enumerate(given):
-        write_database(each / "member" / "snap" / "db", cold=b"900" if at == wrong else b"100")
-    result = CliRunner().invoke(app, [str(tmp_path / "new"), str(given[wrong]), str(given[wrong - 1])])
-    assert (result.exit_code, "no majority shows which is right" in " ".join(result.output.split())) == (2, True)
+        right: dict[str, Any] = {"cold": b"100", "ttl": 4100, "password": HASH.upper() if at == 1 else HASH}
+        write_database(each / "member" / "snap" / "db", **right | (damage if at == wrong else {}))
+    assert f"m2 has other {what}" in refusal_of(tmp_path / "new", *given)
+    del given[wrong]
     result = CliRunner().invoke(app, [str(tmp_path / "new"), *map(str, given)])
     assert result.exit_code == 0, result.output
-    found = {path.name: values(path) for path in (tmp_path / "new").iterdir()}
     wanted = {b"cold": b"100", b"key0": b"6", b"key1": b"7", b"key2": b"8"}
-    assert found == {"n1": wanted, "n2": wanted, "n3": wanted}
+    assert {path.name: values(path) for path in (tmp_path / "new").iterdir()} == dict.fromkeys(
+        ("n1", "n2", "n3"), wanted
+    )
+
+
+@pytest.mark.parametrize("entries", [1, 5, 9])
+def test_directory_of_another_history_is_refused(tmp_path: Path, entries: int) -> None:
+    """It is from before a restore, and has the highest term."""
+    old = write_member(tmp_path / "old", 1, [1, 2, 3], [put(4 + at, b"old", term=5) for at in range(entries)])
+    restored = [write_member(tmp_path / f"m{member}", member, [1, 2, 3], WRITES) for member in (2, 3)]
+    assert "as after a restore or a force" in refusal_of(tmp_path / "new", old, *restored)
 
 
 def with_wal_dir(wal_dir: Path) -> ClusterConfig:
