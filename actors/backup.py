@@ -46,7 +46,7 @@ from protocol.messages.raft_backup import (
     LogRead,
     ReadLog,
 )
-from protocol.timeline import Origin, has_fork
+from protocol.timeline import Origin, backup_digest, has_fork
 from protocol.types import NO_STORE, ClusterId, MemberId, Millis
 from raft.configuration import Configuration
 from storage.engine.disk import Disk
@@ -446,8 +446,10 @@ class BackupActor:
         is_own = has_begun or all(
             each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
         )
-        if has_fork(read.lineage) and not is_own:
-            raise ArchiveError("this cluster is a fork, and the backup has another cluster's history; give another URL")
+        # An empty listing proves nothing: the original's files can be deleted, or their volume not mounted.
+        is_originals = backup_digest(self._config.url) in [each.parents_backup for each in read.lineage]
+        if is_originals or (has_fork(read.lineage) and not is_own):
+            raise ArchiveError("this cluster is a fork, and the backup is another cluster's; give another URL")
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)

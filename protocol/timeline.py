@@ -62,6 +62,8 @@ class Timeline(NamedTuple):
     """No entry that it has of its parent has a later time; 0 if that is unknown."""
     commit_ms: Count = 0
     """The time of the last entry up to `commit` that has one, which a rolled-back log cannot repeat; or 0."""
+    parents_backup: Count = 0
+    """Of a fork: `backup_digest` of its original's backup, if that has one."""
 
     @property
     def is_named(self) -> bool:
@@ -90,6 +92,11 @@ class Times(NamedTuple):
 
 
 NO_TIMES: Final = Times()
+
+
+def backup_digest(url: str) -> int:
+    """Return a number by which a backup's URL is recognized; never 0."""
+    return zlib.crc32(url.rstrip("/").encode()) | 1
 
 
 def unnamed_id(source: bytes) -> TimelineId:

@@ -169,7 +169,7 @@ class BackupFeed:
             inherited, began_old = 0 if is_first else self._inherited, is_first and self._began_old
             arguments = {"term": self._last_led, "inherited": inherited, "began_old": began_old}
             self._archived_term = self._last_led
-        common = {"name": self._name, "has_begun": has_begun, "origin_urls": self._actor.identity.memory.origin_urls}
+        common = {"name": self._name, "has_begun": has_begun}
         self._actor.emit(SpawnHelper(BACKUP, {**common, **arguments}))
 
     def on_started(self, core: Raft) -> None:

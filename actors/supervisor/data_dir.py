@@ -42,7 +42,7 @@ from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.files import sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
-from protocol.timeline import NO_TIMELINE, TimelineId, may_be_same, timeline_text
+from protocol.timeline import NO_TIMELINE, TimelineId, backup_digest, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
@@ -409,6 +409,9 @@ class DataDirectory:
         """`place_of` the directory when it was made, or last had a leader."""
         self._led_urls: list[str] = []
         """Likewise the node's peer URLs."""
+        self._own_backup = backup_digest(config.backup.url) if config.backup else 0
+        self.last_backup = 0
+        """`backup_digest` of the last backup with which it has run, other than as a copy."""
         self._was_replaced = False
         """A repair or a fork has given the node its identity, so the configuration has another one."""
         self._is_version_checked = False
@@ -709,6 +712,7 @@ class DataDirectory:
             self.voters = tuple(int(each, 16) for each in known.get("voters", ()))
             self._place, self.is_fork = list(known.get("place", ())), bool(known.get("is_fork"))
             self._origin_urls = list(map(str, known.get("origin_urls", ())))
+            self.last_backup = int(known.get("backup", 0))
             met, kept, withdrawn, superseded = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = is_other_place(self._place, self.path)
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
@@ -815,6 +819,7 @@ class DataDirectory:
         # A directory that has never run is no original yet: a takeover builds it elsewhere.
         if not memory.is_copy and self._incarnation:
             self._place = place_of(self.path)
+            self.last_backup = self.last_backup if memory.has_moved else self._own_backup or self.last_backup
         if not memory.has_moved and self._incarnation:
             self._led_urls = self._own_urls
         remembered = (memory.met, memory.kept, {memory.withdrawn_for} - {0}, {memory.superseded_by} - {0})
@@ -836,6 +841,7 @@ class DataDirectory:
                 "peer_urls": self._led_urls,
                 "is_fork": self.is_fork,
                 "origin_urls": self._origin_urls,
+                "backup": self.last_backup,
                 "has_caught_up": memory.has_caught_up,
                 "former_urls": memory.former_urls,
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),

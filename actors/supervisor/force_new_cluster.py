@@ -108,7 +108,7 @@ def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster,
         prepare()
         own = record._replace(peer_urls=node.peer_urls, client_urls=node.client_urls)
         alone = replace(latest.alone(directory.member, own), members={directory.member: own}, returning={})
-        timeline = _branch(wal, alone, Origin.FORK, highest_ms).lineage[-1].id
+        timeline = _branch(wal, alone, Origin.FORK, highest_ms, directory.last_backup).lineage[-1].id
         urls = [*directory.peers, *(url for each in latest.members.values() for url in each.peer_urls)]
         directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), timeline, urls)
 
@@ -129,13 +129,15 @@ def _opened(
             yield wal, latest, record, highest_ms
 
 
-def _branch(wal: Wal, alone: Configuration, origin: Origin, highest_ms: int) -> Configuration:
+def _branch(wal: Wal, alone: Configuration, origin: Origin, highest_ms: int, backup: int = 0) -> Configuration:
     """Begin a timeline with the one member of `alone`, and return the configuration that is logged."""
     last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
     commit = Index(max(wal.hard_state.commit, wal.mark.index))
     committed = [each for each in wal.recovered if each.index <= commit]
     times = Times(last_time(wal.recovered), highest_ms, last_time(committed))
     alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000, times)
+    if backup:
+        alone = replace(alone, timelines=(*alone.lineage[:-1], alone.lineage[-1]._replace(parents_backup=backup)))
     term, (member,) = Term(wal.hard_state.term + 1), alone.members
     entry = Entry(term, Index(wal.last_index + 1), EntryKind.CONFIGURATION, alone.encode())
     # Committed at once, for the reason in `raft.core.Raft.continue_alone`.
