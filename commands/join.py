@@ -134,7 +134,7 @@ def main(
     own = node.member() if is_configured else console.own_member(node, host or address_towards(keeper), port)
     known = node.authorities().certificates() if node.authorities_file.exists() else []
     # Every rotation ends the tokens, so one that fits shows that the node has missed none.
-    if not (node.has_data and known) or node.authorities().token(parsed.end_s).text != parsed.text:
+    if not (node.has_data and known) or not node.authorities().signed_ttl_s(parsed):
         join(node, own, keeper, parsed, known)
     check_shared_files(node, keeper)
     typer.echo(f"This machine is the member {node.member().name}. To use actdctl or etcdctl as root:\n")

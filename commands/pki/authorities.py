@@ -233,17 +233,23 @@ class Authorities(BaseModel):
         if sender is not None and not is_issued_by(sender.certificate, _cas((signer, self.signer("members")))):
             raise ConfigError(OTHER_ROTATION)
 
-    def token(self, end_s: int) -> Token:
-        signer = self.signer("members")
-        secret = hmac.new(signer.key, f"join until {end_s}".encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
+    def token(self, end_s: int, ttl_s: int = TOKEN_TTL_S) -> Token:
+        """Return one that is signed for its end, and for whether it is meant to last longer than usual."""
+        signer, signed = self.signer("members"), f"join until {end_s}{', long' * (ttl_s > TOKEN_TTL_S)}"
+        secret = hmac.new(signer.key, signed.encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
         return Token(fingerprint(signer.certificate), end_s, secret)
+
+    def signed_ttl_s(self, token: Token) -> int:
+        """Return for how long a token can have been made; 0 if it is not of the present authority."""
+        ttls_s = (TOKEN_TTL_S, TOKEN_TTL_S_MAX)
+        return sum(each for each in ttls_s if hmac.compare_digest(token.text, self.token(token.end_s, each).text))
 
     def check_token(self, text: str) -> None:
         """Raise `ConfigError` unless the token is valid now."""
         token = Token.parse(text)
-        if not hmac.compare_digest(token.text, self.token(token.end_s).text):
+        if not (ttl_s := self.signed_ttl_s(token)):
             raise ConfigError("the token is wrong, or older than a rotation; `actd token` on a member makes a new one")
         if token.end_s < time.time():
             raise ConfigError("the token has expired; `actd token` on a member makes a new one")
-        if token.end_s > time.time() + TOKEN_TTL_S_MAX + TOKEN_TTL_S:
+        if token.end_s > time.time() + ttl_s + TOKEN_TTL_S:  # its maker's clock was ahead
             raise ConfigError("the token ends too far in the future; set the clocks, and run `actd token` again")

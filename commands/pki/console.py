@@ -118,7 +118,7 @@ def login_line(node: NodeDirectory, credentials: Credentials) -> str:
 def join_command(node: NodeDirectory, ttl_s: int) -> str:
     """Return the command line with a new token. That is its input, because all users can read arguments."""
     own = parse_url(node.member().client_urls[0])
-    token = node.authorities().token(int(time.time()) + ttl_s)
+    token = node.authorities().token(int(time.time()) + ttl_s, ttl_s)
     return f"actd join {own.host if own.port == CLIENT_PORT else shlex.quote(own.host_port)} - <<< {token.text}"
 
 
