@@ -12,7 +12,7 @@ from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.keys import Key, Prefix
 from actd.ctl.output import Yes, confirm, print_line
-from actd.ctl.user_names import check_never_deleted, note_names
+from actd.ctl.user_names import NAMES_ROLE, check_never_deleted, note_names
 
 user = typer.Typer(
     help="Manage users. `actd user` makes one with a certificate.", no_args_is_help=True, rich_markup_mode=None
@@ -127,6 +127,9 @@ def add_role(connection: Connection, name: str) -> None:
 @with_connection
 def delete_role(connection: Connection, name: str, yes: Yes = False) -> None:
     """Delete a role, and take it from its users."""
+    if name == NAMES_ROLE:
+        remedy = "to free one, see docs/security.md: A deleted user"
+        raise Failure(f"{name} keeps the names of deleted users from being used again; {remedy}", Exit.REFUSED)
     with connection.client() as client:
         users = [each for each in client.auth.users() if name in client.auth.user_roles(each)]
         confirm(f"Delete the role {name} (users: {', '.join(users) or 'none'})?", yes)

@@ -337,6 +337,7 @@ def test_slips_give_no_rights_and_delete_no_history(client: Client) -> None:
         ctl(*line, code=Exit.USAGE)
     ctl("role", "delete", "user:bob", "--yes")
     ctl("user", "add", "bob", "--no-password", code=Exit.REFUSED)
+    ctl("role", "delete", "actd:users", "--yes", code=Exit.REFUSED)
     client.auth.role_delete("actd:users")
 
 
