@@ -1,5 +1,6 @@
 """The command `actd`. It imports only what its arguments ask for, so help and version come at once."""
 
+import gc
 import importlib
 import sys
 from collections.abc import Mapping, Sequence
@@ -59,6 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not __debug__:
         print("actd: cannot run with python -O: it removes assertions that protect your data", file=sys.stderr)
         return 2
+    gc.set_threshold(20_000)  # imports make no garbage, and the search for it took a sixth of their time
     if theirs := _of_actdctl(arguments):
         print(f"actd: that is a command of the client: run `actdctl {theirs}`", file=sys.stderr)
         return 2
