@@ -79,17 +79,18 @@ def request(index: int, made: LoggedRequest, term: int = 1) -> LogEntry:
 
 
 def write_database(
-    path: Path, *alarms: rpc.AlarmMember, cold: bytes = b"", ttl: int = 0, password: bytes = b""
+    path: Path, *alarms: rpc.AlarmMember, cold: bytes = b"", ttl: int = 0, password: bytes = b"", applied: int = 0
 ) -> None:
-    """Write a database to which no entry has been applied. It can have a key, a lease and a user."""
+    """Write a database, by default one to which no entry has been applied. It can have a key, a lease and a user."""
     path.parent.mkdir(parents=True, exist_ok=True)
     pairs = [(alarm.SerializeToString(), b"") for alarm in alarms]
     pair = KeyValue(key=b"cold", value=cold, create_revision=2, mod_revision=2, version=1)
     keys = [((2).to_bytes(8, "big") + b"_" + bytes(8), pair.SerializeToString())] if cold else []
     leases = [((7).to_bytes(8, "big"), Lease(ID=7, TTL=ttl).SerializeToString())] if ttl else []
     users = [(b"root", User(name=b"root", password=password).SerializeToString())] if password else []
-    buckets = [(b"alarm", pairs), (b"authUsers", users), (b"key", keys), (b"lease", leases), (b"meta", [])]
-    writer = BoltWriter(buckets, bytes_needed(pairs + users + keys + leases))
+    meta = [(b"consistent_index", applied.to_bytes(8, "big"))] if applied else []
+    buckets = [(b"alarm", pairs), (b"authUsers", users), (b"key", keys), (b"lease", leases), (b"meta", meta)]
+    writer = BoltWriter(buckets, bytes_needed(pairs + users + keys + leases + meta))
     path.write_bytes(b"".join(writer.pieces()))
 
 

@@ -54,8 +54,14 @@ def witnesses_of(newest: EtcdMember, given: Sequence[EtcdMember]) -> list[EtcdMe
     """Return the others whose databases the newest log continues. The rest are too far behind to say anything.
 
     Raises:
-        StartRefused: one has another history, or most cannot be compared.
+        StartRefused: one has lost the end of its log or has another history, or most cannot be compared.
     """
+    for each in given:
+        if (applied := consistent_index(each.database)) > each.log.last.index:
+            raise StartRefused(
+                f"{each.path}: its database has applied entry {applied}, but its log ends at {each.log.last.index}, so "
+                f"it can lack acknowledged writes; {REMEDY}"
+            )
     others = [each for each in given if each is not newest]
     if strangers := [str(each.path) for each in others if _has_other_history(each, newest)]:
         raise StartRefused(

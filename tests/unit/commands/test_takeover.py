@@ -187,6 +187,13 @@ def test_directory_of_another_history_is_refused(tmp_path: Path, entries: int) -
     assert "as after a restore or a force" in refusal_of(tmp_path / "new", old, *restored)
 
 
+def test_log_that_has_lost_its_end_does_not_count_for_the_majority(tmp_path: Path) -> None:
+    """Only the third member can have the acknowledged entry 8."""
+    cut, behind = (write_member(tmp_path / f"m{at}", at, [1, 2, 3], WRITES[: 2 + at]) for at in (1, 2))
+    write_database(cut / "member" / "snap" / "db", applied=8)
+    assert "can lack acknowledged writes" in refusal_of(tmp_path / "new", cut, behind)
+
+
 def with_wal_dir(wal_dir: Path) -> ClusterConfig:
     """Return the configuration of a node with etcd's flag `--wal-dir`."""
     return plan(read_settings((f"--wal-dir={wal_dir}",), {}, str), lambda _: frozenset(), has_data=True).config
