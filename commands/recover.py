@@ -178,7 +178,7 @@ def has_restarted(node: Node, plan: Restart, planned: States, states: States) ->
         raise RecoveryRefused(CHANGED)
     if isinstance(state, DamagedLogState) and not isinstance(planned[plan.survivor], DamagedLogState):
         raise RecoveryRefused(
-            f"{state.name} cannot read all of its store (see its log), and nothing was done; run the command again"
+            f"{state.name} has found damage in its store (see its log), and nothing was done; run the command again"
         )
     node.link.send(RecoverCluster(number=node.number, survivor=plan.survivor, last=plan.last))
     return False

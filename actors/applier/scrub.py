@@ -4,17 +4,22 @@ Invariant: the file with the time of the last scrub is in the store's directory,
 """
 
 from collections.abc import Callable, Generator
+from contextlib import closing
 from typing import Final
 
 from actors.applier.damage import UNREADABLE_FILE
 from actors.applier.maintenance import Checkpoints
 from actors.runtime.effects import Effect, Log, Send
 from actors.runtime.scheduler import Timer
+from protocol.entries import INCONSISTENT_STORE
 from protocol.errors import DiskFailed
 from protocol.messages.raft_applier import StoreScrubbed
 from protocol.types import Millis
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine
+from storage.engine.errors import classifying
+from storage.hash import CheckWalk, HashCheck
+from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import SCRUB_PREFIX, STORE_DIR, snapshot_path
 
@@ -111,9 +116,19 @@ class Scrub:
         self._plan(now, wait_ms)
         return [log, *effects]
 
+    def _read(self, path: str) -> Generator[None, None, None]:
+        """Before a recovery the tables must fit each other too, because the others give up their stores for this."""
+        yield from scrub_slices(self._open_checkpoint, path)
+        if self._is_awaited:
+            with closing(self._open_checkpoint(path)) as engine, classifying(engine):
+                state = unpack_state(engine.get(STATE_KEY))
+                check = HashCheck(state.applied, 1, state.revision, state.revision, state.compacted, is_complete=True)
+                if (yield from CheckWalk().slices(engine, check)) == INCONSISTENT_STORE:
+                    raise DiskFailed("the tables of the store contradict each other")
+
     def _on_checkpoint(self, name: str, has_failed: bool) -> list[Effect]:
         if name == self._name and not has_failed:
-            self._slices = scrub_slices(self._open_checkpoint, snapshot_path(name))
+            self._slices = self._read(snapshot_path(name))
             self._timer.set(self._now)
             return []
         if name == self._name:

@@ -77,7 +77,7 @@ from storage.engine.checkpoint import manifest_of
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
-from storage.mvcc.records import STATE_KEY, pack_state, unpack_state
+from storage.mvcc.records import KV, STATE_KEY, pack_state, unpack_state
 from storage.snapshot_dirs import STORE_DIR, snapshot_path
 
 MEMBER = MemberId(0xA1)
@@ -744,25 +744,25 @@ def test_outvoted_store_stays_a_finding_because_the_others_can_have_one_wrong_en
     assert (node.root / installed.repair.kept / "unshared.json").exists()
 
 
+def next_scrub(node: Node) -> list[Effect]:
+    effects: list[Effect] = []
+    while not any(isinstance(each, RunInBackground) and each.label == "delete_checkpoint" for each in effects):
+        node.now = node.actor.deadline or node.now
+        woken = node.work()
+        effects += woken
+        node.background += [each for each in woken if isinstance(each, RunInBackground)]
+        while node.background:
+            effects += node.run_background()
+    return effects
+
+
 def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of_the_cache(tmp_path: Path) -> None:
     node = Node(tmp_path, scrubs=True)
     day_ms = CONFIG.storage.scrub_interval_ms
-
-    def scrub() -> list[Effect]:
-        effects: list[Effect] = []
-        while not any(isinstance(each, RunInBackground) and each.label == "delete_checkpoint" for each in effects):
-            node.now = node.actor.deadline or node.now
-            woken = node.work()
-            effects += woken
-            node.background += [each for each in woken if isinstance(each, RunInBackground)]
-            while node.background:
-                effects += node.run_background()
-        return effects
-
     node.open()
     node.apply(*(node.puts(b"%04d" % number) for number in range(300)))
     (tmp_path / "store" / "UNREADABLE").write_text("one wrong read")
-    assert not sent(scrub(), StoreDamageFound)
+    assert not sent(next_scrub(node), StoreDamageFound)
     finished = node.now
     node.now = Millis(node.now + day_ms // 2)
     node.restart()
@@ -771,11 +771,25 @@ def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of
     with next((tmp_path / "store").glob("*.sst")).open("r+b") as table:
         table.write(b"damage")
     node.turn(ScrubStore())
-    effects = scrub()
+    effects = next_scrub(node)
     assert sent(effects, StoreDamageFound)[0].damage.is_usable
     assert (sent(effects, StoreScrubbed), node.now < finished + day_ms) == ([], True)
     node.restart()
-    assert "scrub_finished" not in [each.event for each in scrub() if isinstance(each, Log)], "it meets that again"
+    assert "scrub_finished" not in [each.event for each in next_scrub(node) if isinstance(each, Log)], (
+        "it meets that again"
+    )
+    node.stop()
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_scrub_for_a_recovery_also_compares_the_tables(tmp_path: Path, *, is_whole: bool) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    node.apply(node.puts(b"a"), node.puts(b"b"))
+    assert node.actor.store is not None
+    node.actor.store.engine.write([] if is_whole else [(KV + b"a", None)])
+    node.turn(ScrubStore())
+    assert sent(next_scrub(node), StoreScrubbed)[0].has_failed != is_whole
     node.stop()
 
 
