@@ -215,7 +215,7 @@ def _extend(
 
 def _kept(engine: Engine, record: bytes, revision: int) -> bool:
     """Return whether a read at `revision` finds this version, which is at or below the compacted revision."""
-    return record[-TRAILER_BYTES] != TOMBSTONE and not 0 < _superseded_by(engine, record) <= revision
+    return record[-TRAILER_BYTES] != TOMBSTONE and not 0 < superseded_by(engine, record) <= revision
 
 
 class HashCheck(NamedTuple):
@@ -305,7 +305,7 @@ class CheckWalk:
             if counts and check.is_complete and not _is_indexed(rows, key, row):
                 return INCONSISTENT_STORE
             if version.kind != TOMBSTONE:
-                superseded = _superseded_by(rows, row)
+                superseded = superseded_by(rows, row)
                 counts = counts or not 0 < superseded <= check.revision
             record = with_value(rows, row) if counts else row
             if counts:
@@ -329,7 +329,7 @@ class CheckWalk:
             version = trailer(row)
             is_logged = key == KV + record_key(row) and engine.get(log_key(version.main, version.sub)) == row
             # The scan is of its start, and the key can have changed since.
-            if (not is_logged or _superseded_by(engine, row)) and engine.get(key) == row:
+            if (not is_logged or superseded_by(engine, row)) and engine.get(key) == row:
                 return False
             if budget.is_spent_by(row, lookups=2):
                 yield
@@ -365,7 +365,7 @@ def _is_stray(engine: Engine, attachment: bytes) -> bool:
     return (row is None or attachment_key(lease_of(row), key) != attachment) and engine.get(attachment) is not None
 
 
-def _superseded_by(engine: Rows, record: bytes) -> int:
+def superseded_by(engine: Rows, record: bytes) -> int:
     """Return the main revision that has superseded a version, or 0."""
     main, sub = main_and_sub(record)
     old = engine.get(old_key(record_key(record), main, sub))

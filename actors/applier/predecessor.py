@@ -15,7 +15,7 @@ from protocol.errors import Corruption, DiskFailed
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import classifying, is_of_disk
-from storage.hash import state_crc
+from storage.hash import state_crc, superseded_by
 from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, replace_json, unshared_folders
 from storage.mvcc.records import (
     AUTH_KEY,
@@ -133,7 +133,7 @@ def _past_wrong_checksums(old: Engine) -> Iterator[None]:
 def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Generator[list[Effect], None, str]:
     """Return it in words. If the old store `has_parted` from the copy's history, it has revisions of its own.
 
-    No iterator outlasts its slice, or a compaction could delete the values of its rows.
+    No iterator of the copy outlasts its slice, or a compaction could delete the values of its rows.
     """
     with classifying(old):
         revision = unpack_state(old.get(STATE_KEY)).revision
@@ -152,8 +152,38 @@ def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Gene
                 start = key + b"\0"
                 break
         else:
-            return ""
+            return (yield from _first_missing(old, copy, revision, is_past=is_past))
         yield []
+
+
+def _first_missing(old: Engine, copy: Engine, revision: int, *, is_past: bool) -> Generator[list[Effect], None, str]:
+    """Return in words a key that `old` has at its last `revision`, and that the copy had lost by then."""
+    budget, after = SliceBudget(copy.timings), KV
+    while after:
+        yield []
+        with _past_wrong_checksums(old):
+            for key, row in old.scan(after + b"\0", KV_END):
+                after = key
+                if _is_missing(old, copy, row, revision, is_past=is_past):
+                    return f"lost the key {record_key(row)[:KEY_BYTES_SHOWN]!r}"
+                if budget.is_spent_by(row, lookups=3):
+                    yield []
+            return ""
+        after = next(copy.scan_keys(after + b"\0", KV_END), b"")  # the copy's keys lead past the damaged block
+    return ""
+
+
+def _is_missing(old: Engine, copy: Engine, row: bytes, revision: int, *, is_past: bool) -> bool:
+    version, current = main_and_sub(row), copy.get(KV + record_key(row))
+    if current is not None and main_and_sub(current) == version:
+        return False
+    ended = superseded_by(copy, row)
+    if not ended and unpack_state(copy.get(STATE_KEY)).compacted > (revision if is_past else version[0]):
+        return False  # a later change can have been compacted
+    if is_past or ended > revision:
+        return ended <= revision
+    own, copied = (stamp_of(each, ended or version[0]) for each in (old, copy))
+    return own is not None and copied is not None and own.unix_ms == copied.unix_ms  # so it is in their common past
 
 
 def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int) -> bool:

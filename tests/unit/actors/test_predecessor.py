@@ -27,6 +27,15 @@ def put(key: str, value: str) -> list[int | bytes]:
     return [CommandKind.PUT, rpc.PutRequest(key=key.encode(), value=value.encode()).SerializeToString()]
 
 
+def delete(key: str, end: str = "") -> list[int | bytes]:
+    request = rpc.DeleteRangeRequest(key=key.encode(), range_end=end.encode())
+    return [CommandKind.DELETE_RANGE, request.SerializeToString()]
+
+
+def compact(revision: int) -> list[int | bytes]:
+    return [CommandKind.COMPACT, rpc.CompactionRequest(revision=revision).SerializeToString()]
+
+
 def role(name: str) -> list[int | bytes]:
     return [CommandKind.ROLE_ADD, rpc.AuthRoleAddRequest(name=name).SerializeToString()]
 
@@ -64,14 +73,23 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
         ([put("last", "100")], [put("lasu", "100")], "another value for b'lasu'"),
         ([put("last", "100"), put("last", "200")], [put("last", "100")], ""),
         ([role("reader")], [role("writer")], "other users or roles"),
+        ([delete("key 7")], [delete("key 7", "key 71")], "lost the key b'key 70'"),
+        ([delete("key 7")], [delete("key 7", "key 71"), compact(302)], "lost the key b'key 70'"),
+        ([delete("key 7")], [delete("key 7"), delete("key 70")], ""),
+        ([delete("key 7")], [delete("key 7"), delete("key 70"), put("more", ""), compact(304)], ""),
     ],
-    ids=["later writes", "value", "large value", "key", "the copy is behind", "rights"],
+    ids=[
+        *("later writes", "value", "large value", "key", "the copy is behind", "rights"),
+        *("deleted too much", "and compacted", "later deletion", "compacted later deletion"),
+    ],
 )
 def test_only_the_same_version_with_other_contents_is_a_contradiction(
     tmp_path: Path, old: list[list[int | bytes]], new: list[list[int | bytes]], found: str
 ) -> None:
     store_with(tmp_path, f"{KEPT}/store", old).engine.close()
     copy = store_with(tmp_path, "store", new)
+    while copy.compacting:
+        copy.compact_step(1000)
     with closing(copy.engine):
         reason = compare(tmp_path, copy)
     assert found in reason
@@ -86,6 +104,15 @@ def test_store_with_writes_of_its_own_is_compared_up_to_them(tmp_path: Path, val
     with closing(copy.engine):
         reason = compare(tmp_path, copy)
     assert reason == "parted" if value == "100" else "b'account'" in reason
+
+
+@pytest.mark.parametrize("later_ms", [0, 2000])
+def test_deletion_contradicts_a_parted_store_only_in_their_common_past(tmp_path: Path, later_ms: int) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [delete("key 7"), put("side", "old")]).engine.close()
+    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(301, 5, 0, "parted")._asdict())
+    copy = store_with(tmp_path, "store", [delete("key 7", "key 71")], last_ms=later_ms)
+    with closing(copy.engine):
+        assert ("lost the key" in compare(tmp_path, copy)) == (not later_ms)
 
 
 @pytest.mark.parametrize("is_known", [False, True])
