@@ -17,6 +17,7 @@ import pwd
 import re
 import shlex
 import shutil
+import stat
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -359,11 +360,19 @@ class NodeDirectory:
         trusted = {0, os.getresuid()[2], Path("/").stat().st_uid, int(os.environ.get("SUDO_UID") or 0)}
         with suppress(KeyError):
             trusted.add(pwd.getpwnam(USER).pw_uid)
-        for path in (self.pki, *self.pki.parents, *self.pki.resolve().parents):
-            if path.exists() and (owners := {path.lstat().st_uid, path.stat().st_uid} - trusted):
+        own = (self.path, self.config, self.pki, self.root.path.parent, self.root.path)
+        for path in filter(Path.exists, (*own, *self.path.parents, *self.path.resolve().parents)):
+            status = path.stat()
+            if owners := {path.lstat().st_uid, status.st_uid} - trusted:
                 raise ConfigError(
                     f"{path}: belongs to the user {min(owners)}, who would get the keys of the cluster; run this "
                     "command as that user, or give another --dir"
+                )
+            others = stat.S_IWOTH | stat.S_IWGRP * (status.st_gid not in (0, os.getgid()))
+            if status.st_mode & others and (path in own or not status.st_mode & stat.S_ISVTX):
+                raise ConfigError(
+                    f"{path}: other users can write there, and so exchange the keys of the cluster; take that right "
+                    "away (`chmod go-w`), or give another --dir"
                 )
 
     def create(

@@ -72,12 +72,22 @@ def files_of(nodes: list[NodeDirectory]) -> dict[Path, bytes]:
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can give a folder away")
-@pytest.mark.parametrize("planted", [".", "node", "node/pki"])
+@pytest.mark.parametrize("planted", [".", "node", "node/pki", "node/users"])
 def test_no_keys_are_written_where_another_user_can_take_them(tmp_path: Path, planted: str) -> None:
     (tmp_path / planted).mkdir(parents=True, exist_ok=True)
     os.chown(tmp_path / planted, 4242, 4242)
     node, own = NodeDirectory(tmp_path / "node"), new_member("127.0.0.1", 2379)
     with pytest.raises(ConfigError, match="belongs to the user 4242"):
+        node.create(own, [own], Authorities.make(HOUR_S))
+    assert not files_of([node])
+
+
+@pytest.mark.parametrize(("shared", "mode"), [(".", 0o777), ("node", 0o777), ("node", 0o1777)])
+def test_no_keys_are_written_where_everybody_can_exchange_them(tmp_path: Path, shared: str, mode: int) -> None:
+    (tmp_path / "node").mkdir()
+    (tmp_path / shared).chmod(mode)
+    node, own = NodeDirectory(tmp_path / "node"), new_member("127.0.0.1", 2379)
+    with pytest.raises(ConfigError, match="other users can write there"):
         node.create(own, [own], Authorities.make(HOUR_S))
     assert not files_of([node])
 
