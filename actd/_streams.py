@@ -12,7 +12,8 @@ from typing import ClassVar, Generic, Self, TypeVar
 from actd import protobuf
 from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, timed_out
 from actd._session import Session
-from actd.errors import ActdError
+from actd.errors import ActdError, error_of
+from protocol.errors import ErrorCode
 
 T = TypeVar("T")
 
@@ -63,7 +64,8 @@ class ReceiveQueue(ABC, Generic[T]):
     def on_end(self, error: ActdError | None) -> bool:
         """Process the end of the stream. Return whether to resume it at another endpoint."""
         if error is not None and not error.retryable and self.error is None:
-            self.error = error
+            is_denied = error.code == ErrorCode.PERMISSION_DENIED
+            self.error = error_of(error.code, f"{error} for {self.reader}: {self.subject}") if is_denied else error
         return not self.is_finished
 
     def take_empty_bytes(self) -> int:

@@ -36,6 +36,7 @@ class SnapshotQueue(ReceiveQueue[bytes]):
     """The received parts of one snapshot."""
 
     method = rpcs.SNAPSHOT
+    subject = "a snapshot"
 
     def __init__(self) -> None:
         super().__init__()
