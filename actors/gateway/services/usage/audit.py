@@ -39,9 +39,9 @@ _SECRETS: Final = frozenset({"value", "password", "hashedPassword"})
 _READS: Final = frozenset(
     """KV.Range KV.RangePage KV.RangeStream KV.Txn Watch.Watch Watch.Permit Lease.LeaseKeepAlive
     Lease.LeaseTimeToLive Lease.LeaseLeases Election.Leader Election.Observe Cluster.MemberList
-    Maintenance.Status Maintenance.Alarm Auth.AuthStatus Auth.PermitRoot Health.Watch Raft.Trace Clients.List
-    Usage.Top Usage.DiskUsage Usage.SlowRequests Usage.Permit Usage.Count Usage.Measure v2.Read v2.Wait
-    v2.PermitWait v2.PermitWrite v2.VerifyPassword History.RevisionAt History.Changes""".split()  # noqa: SIM905
+    Maintenance.Status Maintenance.Alarm Auth.AuthStatus Auth.PermitRoot Auth.UserGet Auth.RoleGet Health.Watch
+    Raft.Trace Clients.List Usage.Top Usage.DiskUsage Usage.SlowRequests Usage.Permit Usage.Count Usage.Measure
+    v2.Read v2.Wait v2.PermitWait v2.PermitWrite v2.VerifyPassword History.RevisionAt History.Changes""".split()  # noqa: SIM905
 )
 """They are logged only if they are refused, or go through the log as a txn or an alarm can."""
 _UNKNOWN: Final = frozenset({"CANCELED"} | {code.name for code, error in WIRE_ERRORS.items() if error.outcome_unknown})
