@@ -201,6 +201,7 @@ def test_damaged_directory_stops_its_node_with_a_reason(
     assert {path: path.read_bytes() for path in segments(tmp_path / "n2")} == logs, "the damaged files must not change"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lock", LOCKS)
 def test_read_only_directory_stops_its_node_with_a_reason(
     two_of_three: Cluster, tmp_path: Path, lock: Callable[[Path], str]
@@ -259,6 +260,7 @@ def fill_volume(disk: SmallDisk) -> None:
             filler.write(bytes(1 << 20))
 
 
+@pytest.mark.long
 def test_full_member_raises_the_alarm_starts_from_its_reserve_and_recovers(tmp_path: Path) -> None:
     with (
         closing(SmallDisk(tmp_path / "small", "64m")) as disk,
@@ -334,6 +336,7 @@ def test_deletion_that_does_not_fit_into_the_volume_is_refused(tmp_path: Path) -
             assert client.delete_prefix("fill/0/").deleted == 100
 
 
+@pytest.mark.long
 def test_full_disk_uses_the_reserve_then_stops_its_node_until_space_is_free(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:

@@ -58,6 +58,7 @@ def run_scenario(name: str, transport: str, seed: int, directory: Path) -> None:
     assert all(outcomes[f"{each} ok"] for each in TRANSPORTS), outcomes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "transport"), QUICK)
 def test_selected_scenario_finds_no_fault(name: str, transport: str, tmp_path: Path) -> None:
     run_scenario(name, transport, QUICK_SEED, tmp_path)
@@ -79,6 +80,7 @@ def test_parallel_runs_of_the_command_find_no_fault(tmp_path: Path) -> None:
             assert json.loads((own / "verdict.json").read_text())["faults"]
 
 
+@pytest.mark.long
 def test_cluster_shrinks_and_grows_without_losing_writes(tmp_path: Path) -> None:
     """Members are removed under load, the leader first, and added again: three, one, three."""
     scenario = replace(SCENARIOS["members"], nodes=3)
@@ -91,6 +93,7 @@ REPLACEMENTS = [(3, "replace-voter"), (3, "replace-learner"), *((5, name) for na
 """A cluster of three can only add the new member after it has removed the lost one."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("nodes", "fault"),
     [pytest.param(*each, marks=[pytest.mark.chaos] * (each != REPLACEMENTS[0])) for each in REPLACEMENTS],

@@ -21,6 +21,7 @@ def make_cluster(kind: str, directory: Path) -> Cluster:
     return EtcdCluster(directory, [str(ETCD)], proxied=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["actd", "etcd"])
 def test_leader_that_is_cut_off_paused_or_killed_is_replaced(tmp_path: Path, kind: str) -> None:
     """Each fault ends before the next one, so each new leader needs the node that has come back."""

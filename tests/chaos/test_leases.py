@@ -14,6 +14,7 @@ MakeCluster = Callable[..., Cluster]
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_lease_survives_death_of_the_leader(make_cluster: MakeCluster) -> None:
     """The key exists for longer than the TTL while the leader's node is killed; it disappears after the revocation."""
     cluster = make_cluster()

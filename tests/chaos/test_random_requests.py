@@ -23,6 +23,7 @@ STEPS = 300
 SECONDS = 6.0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, NEW], ids=["fixed", "new"])
 def test_responses_equal_those_of_etcd(seed: int, tmp_path: Path) -> None:
     """A new node of actd and one of etcd get the same requests, and no process ends."""
@@ -36,6 +37,7 @@ def test_responses_equal_those_of_etcd(seed: int, tmp_path: Path) -> None:
     assert len(found.answers) > 20, found.answers
 
 
+@pytest.mark.long
 def test_members_survive_random_requests(tmp_path: Path) -> None:
     """Only killed processes end, every member serves at the end, and all stores are equal."""
     verdict = run(Settings(SCENARIOS["survival"], NEW, SECONDS), tmp_path)

@@ -112,6 +112,7 @@ class PermissionChanges:
             self._answered.notify_all()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_permissions_hold_while_actors_and_nodes_die(guarded: Cluster) -> None:
     """Each kind of actor of the leader dies, then its whole node; there are successful and refused writes."""

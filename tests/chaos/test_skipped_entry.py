@@ -60,6 +60,7 @@ def test_majority_that_cannot_apply_an_entry_gets_the_store_of_the_third(
     assert "node_failed" not in cluster.log
 
 
+@pytest.mark.long
 def test_skipped_entry_lets_members_continue_with_equal_stores(
     faulty: tuple[str, ...], make_cluster: Callable[..., Cluster]
 ) -> None:

@@ -79,6 +79,7 @@ def outage_s(cluster: Cluster, victim: str) -> float:
     return min(answered) - began
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kills", [3, pytest.param(20, marks=pytest.mark.long)])
 def test_cluster_survives_repeated_death_of_the_leader(

@@ -109,6 +109,7 @@ def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(ba
     assert backed.node.log.count("raft_started") == 1
 
 
+@pytest.mark.long
 def test_only_a_fork_of_the_history_begins_a_generation_and_a_stop_loses_nothing(backed: Backed) -> None:
     data, old = backed.node.directory / "s1", backed.node.directory / "old"
 
@@ -133,6 +134,7 @@ def test_only_a_fork_of_the_history_begins_a_generation_and_a_stop_loses_nothing
     assert backed.last_revisions() == [first, rolled_back, forced]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ahead", [0, 5])
 def test_a_cluster_leaves_a_generation_into_which_its_clone_has_written(backed: Backed, ahead: int) -> None:
     backed.start("--backup-verify-every=1s")  # which also lists the files
@@ -146,6 +148,7 @@ def test_a_cluster_leaves_a_generation_into_which_its_clone_has_written(backed: 
     assert backed.put_and_await() == backed.last_revisions()[1]
 
 
+@pytest.mark.long
 def test_a_new_key_alone_restores_the_backup_and_a_member_without_one_writes_nothing(backed: Backed) -> None:
     lost, new, file = (
         pyrage.x25519.Identity.generate(),
@@ -174,6 +177,7 @@ def test_a_new_key_alone_restores_the_backup_and_a_member_without_one_writes_not
     assert backed.files() == files
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [(), ("--force-new-cluster",)], ids=["own generation", "parent"])
 def test_a_later_leader_notices_that_the_oldest_files_are_gone(backed: Backed, flags: tuple[str, ...]) -> None:
     """As after a lifecycle rule. The latest moment is still restorable."""
@@ -387,6 +391,7 @@ def test_a_node_that_waits_ends_when_its_volume_comes(backed: Backed) -> None:
     assert not list(data.iterdir())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [(), pytest.param(("--force-new-cluster",), marks=pytest.mark.long)])
 def test_a_disk_that_was_given_up_for_an_image_stops_although_it_is_longer(backed: Backed, flags: tuple[str]) -> None:
     """Its generation was moved away, and the image has written one of the same name."""
@@ -508,7 +513,7 @@ def test_backup_process_has_no_lock_that_a_hanging_mount_could_make_it_keep(back
     assert (holders["raft"], holders["backup"]) == (True, False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_restored_member_serves_neither_beside_its_old_cluster_nor_beside_another_restore(tmp_path: Path) -> None:
     (tmp_path / "bucket").mkdir()
     url, cluster = (tmp_path / "bucket").as_uri(), FlagCluster(tmp_path)

@@ -124,6 +124,7 @@ def page(browser: Browser, dashboard: Dashboard) -> Iterator[Page]:
     opened.call("Page.close")
 
 
+@pytest.mark.long
 def test_overview_names_the_heavy_client_and_the_large_prefix(
     page: Page, secured: Secured, dashboard: Dashboard
 ) -> None:
@@ -225,6 +226,7 @@ def test_no_view_is_cut_off(page: Page, secured: Secured, dashboard: Dashboard, 
     assert {place: found for place, found in cut_off.items() if found} == {}
 
 
+@pytest.mark.long
 def test_launcher_gives_its_dashboard_the_certificate_and_prints_the_link(
     secured: Secured, make_cluster: Callable[..., Cluster]
 ) -> None:

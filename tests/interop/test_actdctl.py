@@ -13,6 +13,7 @@ from actd.ctl.failure import Exit
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", kinds(GRPC, ETCD, only=(GRPC, ETCD, ETCD_37)))
 def test_commands_work_with_tls_and_users(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = CertificateFiles(tmp_path / "pki")

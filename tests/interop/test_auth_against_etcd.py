@@ -143,6 +143,7 @@ def use(rng: random.Random) -> Message:
     return rng.choice([put, put, read, read, delete, txn, txn, rng.choice(shown)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_random_permissions_have_the_same_effect(
     endpoints: tuple[AuthGrpcEndpoint, AuthGrpcEndpoint, Cluster, str], seed: int

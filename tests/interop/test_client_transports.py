@@ -122,6 +122,7 @@ def test_large_responses_arrive_and_slow_readers_hold_little(client: Client) -> 
         assert tuple(next(deletions).previous for _ in pairs) == pairs
 
 
+@pytest.mark.long
 def test_thousand_watches_need_few_threads_and_fail_one_by_one(servers: Servers, client: Client) -> None:
     compacted = client.put("many").revision
     client.compact(client.put("many").revision)

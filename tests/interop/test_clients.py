@@ -96,6 +96,7 @@ def run(command: Sequence[str | Path], **variables: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("client", "access"),
     [(client, access) for client in ("etcd3gw", "pyetcd") for access in ("open", "tls")]
@@ -126,6 +127,7 @@ def test_client_without_tls_gets_a_clear_error(addresses: ListenerAddresses) -> 
     assert "Trying to connect an http1.x server (HTTP status 400)" in done.stderr
 
 
+@pytest.mark.long
 @OPEN_OR_TLS
 def test_node_client(addresses: ListenerAddresses, access: str) -> None:
     """Runs etcd3 from npm."""
@@ -142,6 +144,7 @@ def test_node_client(addresses: ListenerAddresses, access: str) -> None:
     assert done == [*COMMON_STEPS, "election", *USER_STEPS[access]]
 
 
+@pytest.mark.long
 @OPEN_OR_TLS
 def test_official_go_client(addresses: ListenerAddresses, access: str) -> None:
     """Runs go.etcd.io/etcd/client/v3 with its package `concurrency`."""

@@ -34,6 +34,7 @@ def runners(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[EtcdctlR
             runner.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_script_has_the_same_output(runners: tuple[EtcdctlRunner, EtcdctlRunner], name: str) -> None:
     """Output, exit status and errors of each line are equal in each format, except the differences in `EXPLAINED`."""

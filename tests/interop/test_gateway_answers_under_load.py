@@ -146,6 +146,7 @@ def deletion(endpoint: GrpcEndpoint) -> None:
     ask(endpoint, [rpc.DeleteRangeRequest(key=b"d/", range_end=b"d0", prev_kv=True)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("work", [large_gets, large_ranges, many_rows, large_txns, compaction, deletion])
 def test_pings_are_answered_during_expensive_requests(
     endpoint: GrpcEndpoint, pinger: Pinger, work: Callable[[GrpcEndpoint], None]

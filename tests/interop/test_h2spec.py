@@ -34,7 +34,7 @@ def find_h2spec() -> Path:
     return built("h2spec", ["go.mod", "go.sum"], build) / "h2spec"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_every_case_passes(tmp_path: Path) -> None:

@@ -205,6 +205,7 @@ def test_pages_of_node_without_quorum_report_failure(make_cluster: Callable[...,
     assert "[+]serializable_read ok" in text
 
 
+@pytest.mark.long
 def test_counters_do_not_decrease_when_an_actor_dies(make_cluster: Callable[..., Cluster]) -> None:
     """The raft, wal and applier processes die one after another; the counters continue."""
     cluster = make_cluster(1)
@@ -241,6 +242,7 @@ def test_counters_do_not_decrease_when_an_actor_dies(make_cluster: Callable[...,
         )
 
 
+@pytest.mark.long
 def test_metrics_show_an_outage_and_no_outage_before(make_cluster: Callable[..., Cluster]) -> None:
     """All members see each other. Later, each write that its client gives up is a cancelled call and a failed proposal.
 

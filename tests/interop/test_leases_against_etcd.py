@@ -120,6 +120,7 @@ def test_etcdctl_lease_commands_have_the_same_output(addresses: tuple[str, Clust
         assert ours.run_command(arguments) == theirs.run_command(arguments), arguments
 
 
+@pytest.mark.long
 def test_random_lease_requests_have_equal_responses(addresses: tuple[str, Cluster]) -> None:
     """The requests go to every member in turn: grants, revocations, puts with leases, times to live, and lists."""
     etcd, cluster = addresses

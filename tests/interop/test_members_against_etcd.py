@@ -223,6 +223,7 @@ class Repair:
         return self.answers
 
 
+@pytest.mark.long
 def test_dead_member_is_removed_before_a_new_one_is_added(tmp_path: Path) -> None:
     """With one dead member of three, additions are refused; with three healthy members, two can be added."""
     need("etcd")

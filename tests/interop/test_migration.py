@@ -42,6 +42,7 @@ def await_line(command: FlagNode, text: str) -> None:
     assert text in command.log, command.log
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", VERSIONS)
 def test_etcd_is_followed_replaced_and_restored(tmp_path: Path, version: str) -> None:
     with running_etcd(tmp_path, version, is_secure=True) as site:

@@ -67,6 +67,7 @@ def members(tmp_path: Path) -> Iterator[Members]:
         yield made
 
 
+@pytest.mark.long
 def test_peer_url_of_a_follower_is_updated_before_or_after_it_moves(members: Members) -> None:
     at, member = members.follower()
     first, second = members.unused
@@ -81,6 +82,7 @@ def test_peer_url_of_a_follower_is_updated_before_or_after_it_moves(members: Mem
     assert f"{member}, started, s{at}, {url(second)}," in members.etcdctl(at, "member", "list")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("knows_of_update", [False, True])
 def test_machine_that_a_member_has_left_makes_no_quorum(members: Members, knows_of_update: bool) -> None:
     """It has the member's directory. With it, a follower would lose what the leader and the moved member have."""
@@ -103,6 +105,7 @@ def test_machine_that_a_member_has_left_makes_no_quorum(members: Members, knows_
     assert "leader_elected" not in follower.log + old.log
 
 
+@pytest.mark.long
 def test_copy_at_the_new_address_halts_while_the_old_node_runs(members: Members, tmp_path: Path) -> None:
     at, member = members.follower()
     old, (peer_port, client_port) = members.nodes[at], members.unused
@@ -117,6 +120,7 @@ def test_copy_at_the_new_address_halts_while_the_old_node_runs(members: Members,
         wait_until(lambda: "the node at its old address still runs" in twin.log, START_S, "the copy halts")
 
 
+@pytest.mark.long
 def test_members_that_advertise_other_names_of_their_addresses_go_on(members: Members) -> None:
     for node in members.nodes:
         node.close()
@@ -127,6 +131,7 @@ def test_members_that_advertise_other_names_of_their_addresses_go_on(members: Me
         node.await_ready()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("through_itself", [False, True])
 def test_removed_member_stops_although_the_others_end_right_after_the_commit(
     members: Members, through_itself: bool

@@ -140,6 +140,7 @@ def test_node_behind_a_sidecar_founds_nothing_beside_members_that_still_run_etcd
         node.await_refusal("has met its cluster before")
 
 
+@pytest.mark.long
 def test_member_with_the_data_that_returns_stops_an_empty_node_and_an_empty_cluster(running: Running) -> None:
     """The nodes without data start while it is down: first one of them, then a majority."""
     survivor, second, third = running(3, NO_REPAIRS)
@@ -163,6 +164,7 @@ def test_member_with_the_data_that_returns_stops_an_empty_node_and_an_empty_clus
     assert READY not in survivor.log
 
 
+@pytest.mark.long
 def test_node_of_a_cluster_file_with_a_lost_disk_repairs_itself(tmp_path: Path) -> None:
     """Each node is started by an `actd launch` of its own. The new id is not in the file, and outlasts a restart."""
     tables = [
@@ -197,6 +199,7 @@ def test_node_of_a_cluster_file_with_a_lost_disk_repairs_itself(tmp_path: Path) 
             node.close()
 
 
+@pytest.mark.long
 def test_snapshot_of_a_killed_member_is_served_only_with_force_new_cluster(running: Running, tmp_path: Path) -> None:
     """The key is only in the log when it is saved. The snapshot is then copied to where etcd has its database."""
     (member,) = running(1)

@@ -77,6 +77,7 @@ def changing(tmp_path: Path) -> Iterator[ChangingCluster]:
         yield made
 
 
+@pytest.mark.long
 def test_running_cluster_changes_to_tls(changing: ChangingCluster) -> None:
     """The URLs are updated, then the members are restarted without the http URL. All data stays."""
     changing.etcdctl("s1", "put", "before", "the change")

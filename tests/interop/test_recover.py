@@ -84,6 +84,7 @@ def test_newest_of_two_survivors_continues_and_all_others_return(tmp_path: Path)
                 assert client.get("newest") is not None
 
 
+@pytest.mark.long
 def test_plan_is_refused_if_the_quorum_returns_before_the_confirmation(tmp_path: Path) -> None:
     with started(tmp_path, 3) as cluster:
         assert recover(tmp_path)[0] == 2, "no data directory"
@@ -186,6 +187,7 @@ def test_removed_member_can_be_recovered_if_the_survivor_is_lost_too(tmp_path: P
             assert client.get("k") is not None
 
 
+@pytest.mark.long
 def test_member_whose_store_is_ahead_of_its_log_is_neither_forced_nor_recovered(tmp_path: Path) -> None:
     """The store is one entry ahead, so the entry that removes the others would make the two look alike."""
     with contextlib.closing(Cluster(tmp_path, 3)) as cluster:

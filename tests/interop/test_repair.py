@@ -163,6 +163,7 @@ def test_damaged_member_returns_with_all_data(
     assert (kept == "") if cause == "empty" else (member.data / kept / "store" / "CURRENT").exists()
 
 
+@pytest.mark.long
 def test_older_copy_is_replaced_also_if_its_identity_was_replaced_since(members: list[Member], tmp_path: Path) -> None:
     """The first time the leader knows what it has acknowledged. The second time the others know its id as removed."""
     member = a_follower(members)
@@ -183,6 +184,7 @@ def test_older_copy_is_replaced_also_if_its_identity_was_replaced_since(members:
         await_repair(member, members, cause)
 
 
+@pytest.mark.long
 def test_older_copy_of_a_killed_leader_is_noticed_by_the_next_one(tmp_path: Path) -> None:
     with cluster(tmp_path) as members:
         member = a_follower(members)
@@ -348,6 +350,7 @@ def test_flipped_bit_at_the_leader_is_not_copied_to_a_member_that_has_lost_its_d
         write(whole, 1)
 
 
+@pytest.mark.long
 def test_only_member_goes_on_writing_after_a_merge_has_met_a_damaged_block(tmp_path: Path) -> None:
     with closing(Member(tmp_path, "only", {"only": f"http://127.0.0.1:{free_ports(1)[0]}"})) as member:
         start(member)

@@ -226,6 +226,7 @@ def test_cluster_starts_with_a_snapshot_of_real_etcd(tmp_path: Path) -> None:
         endpoint.channel.close()
 
 
+@pytest.mark.long
 def test_damaged_or_invalid_snapshot_is_refused(saved: Saved, tmp_path: Path) -> None:
     """One byte is wrong, the end is missing, or the format is another one: there is an error and no data directory."""
     data = bytearray(saved.snapshot.read_bytes())

@@ -229,6 +229,7 @@ def test_etcdctl_and_client_watch_for_longer_than_a_token_is_valid(signed: Signe
             etcdctl_watch.send_signal(signal.SIGKILL)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["ES256", "EdDSA"])
 def test_node_signs_with_elliptic_keys(tmp_path: Path, method: str) -> None:
     """Etcdctl works with the tokens; with only the public key, the node accepts tokens but issues none."""

@@ -64,6 +64,7 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_standby_takes_over_from_a_site_that_is_lost_under_load(stack: ExitStack, tmp_path: Path, size: int) -> None:
     sites = Sites(stack, tmp_path, size)

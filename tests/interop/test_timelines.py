@@ -405,6 +405,7 @@ def test_awaited_member_without_data_and_initial_flags_serves_nothing(running: R
     assert get(lost, "precious") == b"data"
 
 
+@pytest.mark.long
 def test_empty_members_stop_for_an_older_cluster_whose_id_the_flags_do_not_give(
     running: Running, tmp_path: Path
 ) -> None:
@@ -420,6 +421,7 @@ def test_empty_members_stop_for_an_older_cluster_whose_id_the_flags_do_not_give(
         wait_until(lambda member=member: timeline_of(member)["state"] == "withdrawn", 120)
 
 
+@pytest.mark.long
 def test_leader_that_is_restored_again_from_the_first_snapshot_is_repaired(running: Running, tmp_path: Path) -> None:
     members = running(3, *QUICK)
     etcdctl(members[0].endpoint, "snapshot", "save", str(tmp_path / "saved"))
@@ -513,6 +515,7 @@ def test_clone_of_a_disk_at_another_address_never_takes_the_place_of_its_origina
         assert (get(original, "precious"), READY in clone.log) == (b"data", False)
 
 
+@pytest.mark.long
 def test_copy_of_an_only_member_shares_neither_its_log_nor_its_timeline(running: Running, tmp_path: Path) -> None:
     (original,) = running(1, f"--wal-dir={tmp_path}/logs")
     timeline = timeline_of(original)["timeline"]
@@ -573,6 +576,7 @@ def test_only_voter_that_returns_after_a_recovery_at_its_learner_joins_that(runn
         assert get(voter, "side") == b"learner"
 
 
+@pytest.mark.long
 def test_young_cluster_goes_on_beside_a_forgotten_machine_that_claims_a_members_address(
     running: Running, tmp_path: Path
 ) -> None:

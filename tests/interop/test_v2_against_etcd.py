@@ -169,6 +169,7 @@ member list
 """
 
 
+@pytest.mark.long
 def test_etcdctl_has_equal_output(tmp_path: Path, address: str) -> None:
     """All commands for keys, with their options, except for indexes and ids."""
     need("etcd", "etcdctl")

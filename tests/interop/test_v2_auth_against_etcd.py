@@ -236,6 +236,7 @@ set /q/a 2
 """
 
 
+@pytest.mark.long
 def test_etcdctl_manages_users_and_roles(servers: tuple[str, str]) -> None:
     differences = []
     for line in ETCDCTL_LINES.strip().splitlines():

@@ -241,6 +241,7 @@ def test_missing_extra_is_named(client: Environment) -> None:
         client.run(client.directory / "bin" / "actdctl", "get", "a")
 
 
+@pytest.mark.long
 def test_fixtures_work_under_xdist_beside_the_users_modules(server: Environment, tmp_path: Path) -> None:
     shutil.copy(Path(__file__).with_name("users_suite.py"), tmp_path / "test_user.py")
     for name in OWN_MODULES:

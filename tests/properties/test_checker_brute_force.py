@@ -3,6 +3,7 @@
 import random
 from dataclasses import dataclass
 
+import pytest
 from google.protobuf.message import Message
 from hypothesis import HealthCheck, assume, example, given, settings
 from hypothesis import strategies as st
@@ -79,6 +80,7 @@ def make_history(requests_in_order: list[Message], rng: random.Random, clients: 
     return HistoryMaker(rng, lambda _: left.pop() if left else None, clients).run(lost_share)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 @given(small, st.integers(0, 1 << 32), st.integers(1, 4), st.sampled_from([0.0, 0.1, 0.4]), st.integers(0, 3))
 def test_search_and_brute_force_have_the_same_result(

@@ -39,7 +39,7 @@ def assert_few_steps(history: History, feed: Feed) -> None:
     assert verdict.steps < 2 * len(history.operations)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [0.1, 0.3])
 def test_ten_thousand_calls_with_many_unknown_outcomes_need_few_steps(lost: float) -> None:
     """Up to a third of all calls have no response."""
@@ -56,6 +56,7 @@ def test_fifty_thousand_calls_need_few_steps(lost: float) -> None:
     assert_few_steps(history, feed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_correct_history_is_accepted_with_and_without_the_feed(seed: int) -> None:
     """The histories have up to a thousand calls, some with repeated values."""
@@ -64,6 +65,7 @@ def test_correct_history_is_accepted_with_and_without_the_feed(seed: int) -> Non
     assert find_linearization(problem_of(history, feed)).answer == SearchOutcome.LINEARIZABLE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_falsified_history_is_rejected_with_the_feed_too(seed: int) -> None:
     """This applies to every history that is rejected without the feed."""

@@ -11,7 +11,7 @@ from testing.checker.linearization_search import SearchOutcome, find_linearizati
 from testing.checker.search_items import problem_of
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [{}, {"mass_timeout_share": 0.005}, {"lost": 0.05}, {"mass_timeout_share": 0.003, "values": 3, "keys": 3}],

@@ -26,6 +26,7 @@ def true_times(count: int) -> Callable[[], bool]:
     return lambda: next(answers, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(TARGETS))
 def test_target_accepts_seeds_and_mutations(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The inputs are the same in every run; `python -m tools.fuzz` runs for longer."""

@@ -10,6 +10,7 @@ from testing.simulator.raft_core.random_schedule import RandomSchedule
 STEPS = 2000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_random_schedule_keeps_all_invariants(seed: int) -> None:
     """The schedule loses, duplicates and reorders messages, and has crashes, partitions and snapshots."""

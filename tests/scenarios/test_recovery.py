@@ -56,6 +56,7 @@ def cut_at_random(world: World, rng: random.Random) -> None:
     world.links_cut = {frozenset(pair) for pair in itertools.combinations(world.nodes, 2) if rng.random() < 0.35}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_survivor_keeps_what_any_survivor_has_committed_whatever_the_old_members_do(seed: int) -> None:
     """The lost members return while they cannot reach the survivor, elect a leader of their own, and write."""

@@ -26,7 +26,7 @@ TWO_LEADERS = Options(nodes=3, fault_plan=FaultPlan(NO_NETWORK_FAULTS, {"false_r
 """Leaders are replaced while they still run."""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_backups_of_two_leaders_at_once_break_no_rule() -> None:
     run_until(partial(run_backup_seed, options=TWO_LEADERS), log_backup_started=20)
 
@@ -97,7 +97,7 @@ def saves_nothing_new(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(BackupActor, "_is_copy_old", lambda *_: False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("plant", "rule"),
     [
@@ -120,7 +120,7 @@ def test_clean_up_that_takes_too_much_is_found(monkeypatch: pytest.MonkeyPatch) 
     first_failure(lambda seed: run_backup_seed(seed * len(STORIES), AGING), {KEPT})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_clusters_that_share_a_bucket_break_no_rule() -> None:
     run_until(run_shared_backup_seed, runs_min=5, backup_restores=20, backup_refusals=5, fault_backup_clocks=2)
 
@@ -145,7 +145,7 @@ def deletes_what_is_older_than_its_own_keep(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(plans, "deletions", planted)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("plant", "rule"),
     [

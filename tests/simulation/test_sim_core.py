@@ -30,7 +30,7 @@ def test_core_run_with_same_seed_has_same_digest() -> None:
     assert first.digest != second.digest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_membership_requests_get_every_answer_and_break_no_rule() -> None:
     """Each request is answered at most once and correctly, and every promised promotion happens."""
     shapes = ("add", "remove", "update", "promote", "publish", "leader_changed", "not_enough_started_members")

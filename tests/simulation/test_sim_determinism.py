@@ -40,7 +40,7 @@ def _digests_in_subprocess(hash_seed: str) -> dict[str, str]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_digests_are_the_same_under_two_hash_seeds() -> None:
     """The order of sets and dicts of strings must not affect a run."""
     with ThreadPoolExecutor() as pool:

@@ -46,6 +46,7 @@ def _fast_paths_taken(monkeypatch: pytest.MonkeyPatch, chance: float) -> Counter
     return taken
 
 
+@pytest.mark.long
 def test_each_fast_path_is_taken_unless_it_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower can still be lazy before its first heartbeat reply."""
     rarely, always = _fast_paths_taken(monkeypatch, 0.01), _fast_paths_taken(monkeypatch, 1.0)

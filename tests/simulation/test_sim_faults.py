@@ -38,6 +38,7 @@ def with_faults(*kinds: str, options: Options = CUTTING) -> Run:
     return partial(run_seed, options=replace(options, faults=frozenset(kinds)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind for kind in FAULT_KINDS if kind != "chunk_rot"])
 def test_selected_fault_kind_is_injected_and_breaks_no_rule(kind: str) -> None:
     kinds = [kind, "power_cut", "cluster_cut"] if kind == "recovery_cut" else [kind]
@@ -162,7 +163,7 @@ def test_nodes_detect_flipped_bits() -> None:
     run_until(with_faults("wal_rot", "store_rot"), bit_rot_noticed=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_damaged_snapshot_chunk_is_refused() -> None:
     options = replace(CUTTING, ticks=80, extreme_settings=CUTTING.extreme_settings | {"raft.snapshot_catchup_entries"})
     run = with_faults("chunk_rot", "partition", "power_cut", "pause_node", "bulk_cut", options=options)

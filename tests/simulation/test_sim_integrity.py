@@ -87,6 +87,7 @@ def test_equal_stores_raise_no_alarm() -> None:
     assert alarms(world) == [{}, {}, {}]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("table", "end", "number"),
     [(LOG, LOG_END, 0), (LOG, LOG_END, 1), (LOG, LOG_END, 2), (KV, KV_END, 0)],

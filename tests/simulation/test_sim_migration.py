@@ -70,7 +70,7 @@ def migrate(seed: int) -> Counter[str]:
     return world.counts
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_switch_survives_kills() -> None:
     for seed in seeds(10):
         migrate(seed)

@@ -30,6 +30,7 @@ def run_with(*workload_and_defect: str) -> Report:
     return Report.from_json(python("tests/simulation/plants_overload.py", *workload_and_defect))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "workload",
     ["large puts through all members", "costly txns beside a slower follower", "slow txns through all members"],
@@ -41,6 +42,7 @@ def test_all_rules_hold_without_a_defect(workload: str) -> None:
     assert "txns" in workload or report.counts["log_snapshot_installed"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_defect_breaks_its_rule(defect: str) -> None:
     failure, rule = run_with(DEFECTS[defect].workload, defect).failure, DEFECTS[defect].rule
@@ -48,6 +50,7 @@ def test_defect_breaks_its_rule(defect: str) -> None:
     assert f"{rule}: " in str(failure)
 
 
+@pytest.mark.long
 def test_goodput_of_costly_txns_holds() -> None:
     seed = list(WORKLOADS).index("costly txns")
     output = python("-m", "tools.simulate", "--overload", "--seed", str(seed), "--nodes", "1")

@@ -22,7 +22,7 @@ from seeds import first_failure, passed, run_until
 from testing.simulator.runs.report import Report
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("planted_bug", PLANTED_BUGS, ids=[planted_bug.make.__name__ for planted_bug in PLANTED_BUGS])
 def test_planted_bug_is_detected(
     monkeypatch: pytest.MonkeyPatch, planted_bug: PlantedBug, internal_errors: Path

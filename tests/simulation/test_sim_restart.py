@@ -48,6 +48,7 @@ class RepeatingReader(SimClient):
             self.revision = RangeResponse.FromString(body).header.revision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", range(3))
 @pytest.mark.parametrize("size", [1, 3], ids=["alone", "follower"])
 def test_first_response_after_power_cut_has_latest_revision(size: int, offset: int) -> None:

@@ -121,6 +121,7 @@ class Cluster:
         return self.world.network.sent_bytes[self.leader.link, self.follower.link]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("raft", [RaftConfig(), SHORT_LOG], ids=["log", "snapshot"])
 @pytest.mark.parametrize(
     ("mbit", "round_trip_ms", "count", "size_bytes"),

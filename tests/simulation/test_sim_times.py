@@ -8,7 +8,7 @@ from actors.raft import probes
 from raft import proposals
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("bug", "rule"),
     [

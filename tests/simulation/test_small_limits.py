@@ -43,6 +43,7 @@ def test_limits_of_a_new_module_are_divided(scale: Scale, counts: tuple[int, int
     assert names["Settings"].max_things_bytes == (2_147_483, {"ge": 0, "le": 4_000_000})
 
 
+@pytest.mark.slow
 def test_every_exemption_names_a_limit_that_exists() -> None:
     """A stale pattern could exempt a later limit without a reason."""
     names = [
@@ -62,14 +63,14 @@ def test_only_a_process_with_the_flag_imports_small_limits() -> None:
     assert small == real // 1000
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("scale", "seeds"), [(Scale.BYTES, "0..12"), (Scale.ALL, "3..6")])
 def test_simulated_bursts_keep_all_rules(scale: Scale, seeds: str) -> None:
     output = python("-m", "tools.simulate", "--bursts", "--small-limits", scale, "--seeds", seeds, "--jobs", "1")
     assert "watch_events_checked" in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.processes
 def test_bursts_end_no_real_process(tmp_path: Path) -> None:
     """This seed deletes large values under a watch with `prev_kv`, which has ended the gateways."""

@@ -118,7 +118,7 @@ def test_quick_chapters_show_what_their_commands_print() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_chapter_with_three_hosts_shows_what_its_commands_print() -> None:
     follow([page for page in PAGES if page.name == "17-secured-cluster.md"])
@@ -132,7 +132,7 @@ def test_chapter_with_two_sites_shows_what_its_commands_print() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.slow
+@pytest.mark.long
 def test_pages_of_actdctl_show_what_their_commands_print() -> None:
     follow([ROOT / "docs" / "actdctl.md", ROOT / "docs" / "doctor.md"])
 
@@ -162,7 +162,7 @@ def test_pages_show_what_etcdctl_3_7_prints(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.processes
-@pytest.mark.slow
+@pytest.mark.long
 def test_security_page_leads_to_a_restricted_user() -> None:
     follow([SECURITY])
 

@@ -85,6 +85,7 @@ def revision(client: Client) -> int:
 KEYS = [b"\0", b"a/", b"a/05", b"a/29", b"a/31", b"a/59", b"b", b"zz"]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     key=st.sampled_from(KEYS),

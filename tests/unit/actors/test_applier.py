@@ -735,6 +735,7 @@ def test_store_that_differs_stays_closed_after_a_restart_and_one_that_is_too_old
     assert sent(node.restart(LogMark(Index(2), Term(2), b"", "")), StoreOpened)[0].damage.cause == "store"
 
 
+@pytest.mark.slow
 def test_outvoted_store_stays_a_finding_because_the_others_can_have_one_wrong_entry(node: Node) -> None:
     node.apply(node.puts(b"a"))
     node.turn(StoreCompared(number=Index(1), result="differs"))

@@ -137,7 +137,7 @@ def test_reserve_in_wal_dir_is_not_kept_with_the_old_log(tmp_path: Path) -> None
     assert {each.suffix for each in kept.iterdir() if each.name != "last_start"} == {".wal"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_log_in_wal_dir_is_marked_and_linked_after_a_crash_at_each_step(tmp_path: Path) -> None:
     for syncs in count():
         path = tmp_path / str(syncs)

@@ -253,6 +253,7 @@ def test_every_kind_of_read_is_measured_or_known_to_be_short() -> None:
     assert {kind.name for kind, _ in LONG_READS.values()} | set(SHORT_READS.split()) == set(ReadKind.__members__)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", STORES)
 def test_no_read_makes_a_long_turn(images: dict[str, Any], store: str) -> None:
     applier, turns_us = opened(images[store]), {}
@@ -263,6 +264,7 @@ def test_no_read_makes_a_long_turn(images: dict[str, Any], store: str) -> None:
     assert {name: us for name, us in turns_us.items() if us > TURN_US_MAX} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("name", OTHER_WORK)
 def test_no_other_work_makes_a_long_turn(images: dict[str, Any], store: str, name: str) -> None:
@@ -272,6 +274,7 @@ def test_no_other_work_makes_a_long_turn(images: dict[str, Any], store: str, nam
     assert 100 < applier.longest_turn_us <= TURN_US_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", STORES)
 def test_slow_lookups_make_no_turn_longer_and_change_no_answer(images: dict[str, Any], store: str) -> None:
     warm, cold, turns_us = opened(images[store]), opened(images[store]), {}
@@ -290,6 +293,7 @@ def test_slow_lookups_make_no_turn_longer_and_change_no_answer(images: dict[str,
     assert {name: us for name, us in turns_us.items() if us > 3 * TURN_US_MAX} == {}, "a batch tries four reads"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(LONG_READS.keys() - {"du", "hash"}))  # those are of no one revision
 def test_write_between_two_slices_changes_no_answer(images: dict[str, Any], name: str) -> None:
     applier = opened(images["pods"])

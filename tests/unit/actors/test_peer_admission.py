@@ -100,6 +100,7 @@ def forged_for(driver: RaftDriver, name: str) -> Message:
     return forged(core.term, core.log.last, N3, core.configuration.views())[name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["follower", "leader"])
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize(
@@ -412,6 +413,7 @@ class Sampler:
         return pack((kind, {name: self.value(hints[name]) for name in REGISTRY[kind].model_fields}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("seed", range(6))
 def test_no_message_of_a_member_ends_another(role: str, seed: int) -> None:

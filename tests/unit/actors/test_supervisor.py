@@ -297,7 +297,7 @@ def test_hanging_gateway_is_reported_to_raft_then_restarted(make_node: MakeNode)
     assert len(node.starts("raft")) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("behaviour", "how"),
     [("hung", "slept for 3 s without progress"), ("loop", "used 3 s of processor time without progress")],
@@ -312,7 +312,7 @@ def test_actor_that_hangs_is_killed(make_node: MakeNode, behaviour: str, how: st
     assert failed["reason"] == f"wal died 1 times in a row, last: hangs: {how}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("behaviour", "states"), [("work", ""), ("disk", "D")])
 def test_actor_that_works_or_waits_for_a_disk_is_left_alone(make_node: MakeNode, behaviour: str, states: str) -> None:
     """There is no time limit. The log reports the busy actor and its thread states."""
@@ -330,7 +330,7 @@ def test_actor_that_works_or_waits_for_a_disk_is_left_alone(make_node: MakeNode,
     assert len(node.starts("applier")) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_slow_applier_gets_more_time_after_each_kill_until_it_finishes(make_node: MakeNode) -> None:
     """These kills do not count against `max_restarts`."""
     node = make_node({"applier": "slow"}, max_restarts=1)

@@ -275,6 +275,7 @@ def test_a_restore_is_exact_or_refused_while_old_files_are_deleted_under_it(file
         assert world.history().spans[0].first.revision > revision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep_ms", [5 * HOUR_MS, 60 * HOUR_MS])
 @pytest.mark.parametrize("seed", range(4))
 def test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_moment(seed: int, keep_ms: int) -> None:

@@ -120,6 +120,7 @@ def test_of_two_clocks_that_differ_by_hours_either_can_be_wrong(
     assert exact[2] > 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_seen", [False, True])
 def test_a_clock_that_has_been_ahead_for_longer_than_its_error_is_doubted_from_its_jump(is_seen: bool) -> None:
     """`is_seen`: the leader has seen the correction."""
@@ -264,6 +265,7 @@ def test_a_clock_that_is_hours_behind_casts_doubt_only_on_those_hours() -> None:
     assert story.check() == [2, 3, 4, 5, 15]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_every_answer_is_exact_or_refused(seed: int) -> None:
     rng, story = random.Random(seed), Story()

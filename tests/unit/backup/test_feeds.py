@@ -73,6 +73,7 @@ def change(world: World, rng: random.Random, requests: RequestMaker) -> None:
         world.do(requests.put(), requests.txn(), requests.delete())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_standby_equals_its_source_through_crashes_and_stray_writes(seed: int) -> None:
     rng, requests, standby = random.Random(seed), RequestMaker(seed), Standby(source := World())

@@ -124,7 +124,7 @@ CONTENTS = st.binary() | VALUES.map(lambda value: str(value).replace("'", '"').e
 SUFFIXES = st.sampled_from([names.PLAIN, names.ENCRYPTED, names.MANIFEST, *names.MERGED])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.lists(st.tuples(STEMS, CONTENTS | CONTENTS.map(zstd.compress), SUFFIXES), max_size=4))
 def test_any_names_and_contents_give_the_right_store_or_a_refusal(files: list[tuple[str, bytes, str]]) -> None:
     world = World()

@@ -138,6 +138,7 @@ BAD_VALUES = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", WITH_VALUE, ids=lambda flag: flag.name)
 def test_refusal_of_bad_value_has_one_reason(flag: Flag) -> None:
     """The text names the flag. It has no sentence of pydantic, which validates the configuration."""

@@ -264,6 +264,7 @@ def test_many_cheap_calls_do_not_wait_for_the_turns_of_costly_holders() -> None:
     assert modest.codes == {OK: 300}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patience_ms", [400, 2000])
 def test_flood_that_cancels_instead_of_sending_a_deadline_keeps_its_goodput(patience_ms: int) -> None:
     member, flood = Member(), Client("flood", 200, 20_000, timeout_ms=0)

@@ -22,6 +22,7 @@ def loaded(count: int) -> WatchWorld:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragment", [False, True])
 @pytest.mark.parametrize("is_live", [False, True])
 def test_deletion_with_previous_values_is_one_response_and_no_message_is_large(is_live: bool, fragment: bool) -> None:

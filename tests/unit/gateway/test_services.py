@@ -183,6 +183,7 @@ def test_stopped_node_fails_waiting_locks(world: ServiceWorld) -> None:
     assert world.answers[call] == (ErrorCode.STOPPED, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_only_the_oldest_key_holds_the_lock(seed: int) -> None:
     """Clients lock, cancel, unlock and lose leases in random order."""

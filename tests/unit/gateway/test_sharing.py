@@ -23,6 +23,7 @@ def holder(user: str | None = "", address: str = "127.0.0.1", second: int = 0) -
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connections", [1, 20, 2000])
 @pytest.mark.parametrize(
     "attacker", [{"user": None}, {"user": "other"}, {"address": "10.0.0.1"}, {"second": 5}], ids=str

@@ -155,6 +155,7 @@ def test_top_with_prefix_counts_only_its_keys_by_their_next_segments() -> None:
     assert rates(node.result(stream, Top).prefixes) == {"/registry/pods/a/": 2, "/registry/pods/b/": 1}
 
 
+@pytest.mark.slow
 def test_top_of_flood_with_random_keys_and_addresses_takes_few_samples_and_finds_the_heavy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -49,6 +49,7 @@ def test_17529_watchers_of_a_slow_stream_lose_no_events(world: WatchWorld, monke
         assert len(revisions) == 40 if cancelled is None else cancelled.compact_revision == 20
 
 
+@pytest.mark.slow
 def test_16839_slow_clients_with_large_values_use_limited_memory(world: WatchWorld) -> None:
     """Only a few messages of 1 MB are queued for each stream."""
     slow = [world.connect() for _ in range(20)]

@@ -56,6 +56,7 @@ def calls_of(step: Callable[[], object]) -> int:
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["events", "restart", "notifications", "cancellation", "progress requests"])
 def test_no_turn_is_long_with_many_overlapping_watchers(
     world: WatchWorld, monkeypatch: pytest.MonkeyPatch, cause: str

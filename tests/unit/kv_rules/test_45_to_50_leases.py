@@ -261,6 +261,7 @@ def test_rule_47_time_to_live_lists_all_attached_keys(store: StoreDriver) -> Non
     assert (found.TTL, list(found.keys)) == (-1, [])
 
 
+@pytest.mark.slow
 def test_extent_follows_the_keys_of_a_lease_or_range(store: StoreDriver) -> None:
     store.grant(7)
     for number in range(1100):

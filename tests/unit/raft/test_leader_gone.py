@@ -115,6 +115,7 @@ def test_voter_that_must_not_lead_grants_the_pre_vote_of_a_later_one() -> None:
     assert cluster.leader is cluster[3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5, 7])
 def test_turns_that_overlap_on_a_slow_network_need_no_timeout(size: int) -> None:
     """All pre-votes begin before any arrives, and then messages and writes take a random order."""

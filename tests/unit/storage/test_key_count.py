@@ -158,6 +158,7 @@ def test_save_writes_only_the_first_section_and_changed_ones(engine: RocksEngine
     assert len(counts.rows_to_save(3)) == 2
 
 
+@pytest.mark.slow
 def test_counts_in_sections_are_right_after_changes_saves_and_loads(engine: RocksEngine) -> None:
     """Sections are split while they grow, and their rows are deleted with their keys."""
     rng = random.Random(7)

@@ -165,6 +165,7 @@ LONG: dict[str, Callable[[Store], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LONG)
 def test_long_work_reports_progress_and_writes_in_parts(name: str) -> None:
     store = Store()

@@ -102,6 +102,7 @@ SCANS: dict[str, Scan] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [b"/%d", b"/_hidden/%d", b"/no//path/%d"])
 @pytest.mark.parametrize("name", SCANS)
 def test_slice_of_large_values_is_short(name: str, key: bytes) -> None:

@@ -221,6 +221,7 @@ def test_directory_that_an_old_log_made_below_a_file_appears_with_the_end_of_the
     check_v2_tables(driver.store.engine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_old_commands", [False, True])
 def test_both_apis_on_few_nested_keys_keep_one_tree(has_old_commands: bool) -> None:
     """Short random runs, because the first writes of v2 make the directories permanent."""

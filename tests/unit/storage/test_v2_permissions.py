@@ -126,6 +126,7 @@ COMMANDS = st.builds(
 READS = st.builds(V2Read, PATHS, st.booleans(), st.just(0))
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.lists(GRANTS, min_size=1, max_size=3),

@@ -22,6 +22,7 @@ def importers() -> dict[str, list[str]]:
     return check.importers()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "nearest"),
     [

@@ -49,7 +49,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return directory
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("group", ["typical", pytest.param("all", marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
 def test_every_command_explains_typical_mistakes(files: Path, group: str) -> None:
     """The mistakes are made from each command's parameters, so a new command or option is tried, too."""
