@@ -16,7 +16,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, o
 
 from actd._session import Session
 from actd.calls import Call
-from actd.errors import CallTimedOut
+from actd.errors import CallTimedOut, ClientClosed
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -74,6 +74,12 @@ def timed_out(driver: Driver, what: str) -> CallTimedOut:
     """Return the error for a stream that is late, with the last reason of each endpoint."""
     session = driver.session
     return CallTimedOut(f"{what} ({session.endpoints.describe()})" if session else what, retryable=True)
+
+
+def check_process(owner: int) -> None:
+    """Raise `ClientClosed` after a fork, since only the thread of the process `owner` brings the updates."""
+    if owner != os.getpid():
+        raise ClientClosed("caches, watches and settings get no updates after a fork; open them in each process")
 
 
 def run(coroutine: Coroutine[Any, Any, R]) -> R:

@@ -4,13 +4,14 @@ Invariants: nothing follows an error or the end of the stream. The sizes of all 
 messages, which the flow control of the stream needs.
 """
 
+import os
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import ClassVar, Generic, Self, TypeVar
 
 from actd import protobuf
-from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, timed_out
+from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, check_process, run, timed_out
 from actd._session import Session
 from actd.errors import ActdError, error_of
 from protocol.errors import ErrorCode
@@ -103,7 +104,7 @@ class Reader(Resource, Generic[T]):
         """`timeout_s` is the longest time without data. With `changed`, others can wake the reader too."""
         self.method = queue.method
         self.requires_leader = queue.requires_leader
-        self._driver = driver
+        self._driver, self._pid = driver, os.getpid()
         self._queue = queue
         self._timeout_s = timeout_s
         self._changed = changed or driver.monitor()
@@ -150,6 +151,7 @@ class Reader(Resource, Generic[T]):
 
     async def _wait(self, condition: Callable[[], object], timeout_s: float | None) -> bool:
         """Wait until `condition` is true or the stream has ended. Return False after `timeout_s`."""
+        check_process(self._pid)
         return await self._changed.until(
             lambda: bool(condition()) or self._closed or self._queue.is_finished, timeout_s
         )

@@ -5,13 +5,24 @@ Lists the prefix at one revision and watches from the next one. Lists again if t
 Invariants: `pairs` is the state of the prefix at `revision`. `revision` never decreases.
 """
 
+import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
 from typing import Final, TypeVar, overload
 
 from actd import calls
-from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, run, shared, timed_out
+from actd._driver import (
+    AsyncResource,
+    BlockingResource,
+    Driver,
+    Monitor,
+    Resource,
+    check_process,
+    run,
+    shared,
+    timed_out,
+)
 from actd._session import Session
 from actd.calls import Key, as_bytes, describe_range, prefix_range
 from actd.errors import ActdError, ClientClosed, WatchCompacted
@@ -142,7 +153,7 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
     """A cache of either kind of client."""
 
     def __init__(self, driver: Driver, prefix: Key, start_timeout_s: float | None) -> None:
-        self._driver = driver
+        self._driver, self._pid = driver, os.getpid()
         self._start_timeout_s = start_timeout_s
         self._changed = driver.monitor()
         self._state = CacheState(prefix, self._changed)
@@ -160,6 +171,7 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
 
     def _pairs(self) -> dict[bytes, KeyValue]:
         """Raise what has ended the updates, unless the user has: the pairs would grow old unnoticed."""
+        check_process(self._pid)
         if (error := self._state.error) and not self._closed and not isinstance(error, ClientClosed):
             raise error.with_traceback(None)
         return self._state.pairs
@@ -176,6 +188,7 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
         self._driver.run_soon(self._state.close)
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float | None) -> bool:
+        check_process(self._pid)
         state = self._state
         if not await self._changed.until(lambda: condition() or state.error is not None or self._closed, timeout_s):
             return False

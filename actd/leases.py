@@ -84,19 +84,24 @@ class BaseLease(Resource, calls.LeaseHandle):
         """Notified when the lease is lost or left."""
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.id:x}, {self.ttl_s} s, {'lost' if self.lost.is_set() else 'held'})"
+        return f"{type(self).__name__}({self.id:x}, {self.ttl_s} s, {'lost' if self._is_lost() else 'held'})"
+
+    def _is_lost(self) -> bool:
+        """Ask the clock too: what sets `lost` does not run in a blocked event loop, or after a fork."""
+        if self.id and not self._is_left:
+            self._plan.check(time.monotonic())
+        return self.lost.is_set() or (bool(self.id) and self._plan.lost)
 
     def check(self) -> None:
         """Raise `LeaseLost` if the lease has expired, or may have."""
-        if self.lost.is_set():
+        if self._is_lost():
             raise LeaseLost(f"lease {self.id:x} is lost")
 
     async def _enter(self) -> None:
         sent_at = time.monotonic()
         granted = await self._driver.call(self._grant)
+        self._plan, self._is_left = KeepAlivePlan(granted.ttl_s, sent_at), False
         self.id, self.ttl_s = granted.lease, granted.ttl_s
-        self._plan = KeepAlivePlan(granted.ttl_s, sent_at)
-        self._is_left = False
         self._join = self._driver.spawn(self._keep_alive(), f"lease {self.id:x}")
 
     async def _exit(self) -> None:

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Generic, Self, TypeVar
@@ -15,6 +16,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from pydantic import ValidationError
 
 from actd._base_client import DEFAULT_TIMEOUT_S
+from actd._driver import check_process
 from actd.aio import AsyncClient
 from actd.client import Client
 from actd.errors import ActdError
@@ -95,10 +97,11 @@ class _LiveSettings(Generic[S]):
         """The last valid settings, all of one revision. A change replaces the object; reading it never waits."""
         if self._current is None:
             raise RuntimeError(f"{type(self).__name__} has no settings before its `with` block begins")
+        check_process(self._pid)
         return self._current
 
     def _load(self, pairs: Mapping[bytes, KeyValue]) -> None:
-        self._pairs = pairs
+        self._pairs, self._pid = pairs, os.getpid()
         try:
             self._current = self._class(**_PairsSource(self._class, self._prefix, pairs.values())())
         except ValidationError as error:

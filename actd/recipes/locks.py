@@ -104,7 +104,7 @@ class _Holder(Recipe[AnyClient], Generic[AnyClient, AnyLease]):
     @property
     def lost(self) -> bool:
         """Whether nothing is held, or the lease may have expired."""
-        return not self._token or self._lease is None or self._lease.lost.is_set()
+        return not self._token or self._lease is None or self._lease._is_lost()
 
     @property
     def lease(self) -> AnyLease:

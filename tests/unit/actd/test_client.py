@@ -1,6 +1,7 @@
 """`Client` and `AsyncClient` with a real gateway: calls, errors, timeouts and failover."""
 
 import asyncio
+import math
 import os
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from clusters import wait_until
@@ -35,6 +37,7 @@ from actd import (
     version,
 )
 from actd._failover import endpoint_filter
+from actd.leases import LeaseLost
 from actd.recipes import Lock
 from actd.txn import TxnParts
 from config.loader import load_config
@@ -328,6 +331,22 @@ def test_program_exits_without_closing_its_client(node: SingleNode) -> None:
         [sys.executable, "-W", "error", "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "2\n", "")
+
+
+def test_what_needs_the_parents_thread_does_not_look_current_after_a_fork(node: SingleNode) -> None:
+    with (
+        Client(node.endpoint) as client,
+        client.cache("") as cache,
+        client.watch("k") as watch,
+        client.lease(60) as lease,
+    ):
+        with mock.patch("actd._driver.os", getpid=lambda: 0):
+            for read in (cache.snapshot, lambda: cache.get("k"), lambda: cache.wait_for(9), lambda: watch.next(0)):
+                with pytest.raises(ClientClosed, match="after a fork"):
+                    read()
+        lease.check()
+        with mock.patch("actd.leases.time", monotonic=lambda: math.inf), pytest.raises(LeaseLost):
+            lease.check()
 
 
 def test_client_works_in_parent_and_child_after_fork(node: SingleNode) -> None:
