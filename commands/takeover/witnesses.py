@@ -15,19 +15,19 @@ from backup.replay import finish
 from commands.takeover.etcd_directory import EtcdMember
 from config.cluster import ClusterConfig
 from protocol.errors import Corruption, StartRefused
-from protocol.protobuf.auth_pb2 import User
-from protocol.protobuf.lease_pb2 import Lease
 from storage.engine.engine import SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import AppliedRules
 from storage.etcd.takeover import build_store, consistent_index
 from storage.hash import hash_slices, state_crc
-from storage.mvcc.records import LEASE, LEASE_END
+from storage.mvcc.records import LEASE, LEASE_END, unpack_lease
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STORE_DIR
 
 COMPARED_ENTRIES: Final = 1000
 """Each request has a random id, so two histories differ in their last ones."""
+RAISED_TTL_S_MAX: Final = 75
+"""etcd raises a lease to one and a half election timeouts, and those have at most 50 s."""
 SALT_END: Final = 29
 """In a hash of bcrypt."""
 REMEDY: Final = (
@@ -41,20 +41,24 @@ class Content(NamedTuple):
 
     keys: tuple[int, int]
     rights: int
-    leases: int
+    leases: dict[bytes, int]
+    """Their times to live."""
+    passwords: dict[str, bytes]
 
 
 def content_of(store: MvccStore) -> Content:
     history = finish(hash_slices(store.engine, store.revision, store.compacted, SLICE_ROWS))
     rights = state_crc(store.engine, 0, is_auth_enabled=store.auth.enabled)
-    return Content((store.revision, history), rights, hash(tuple(store.engine.scan_keys(LEASE, LEASE_END))))
+    leases = {key: unpack_lease(row).ttl_s for key, row in store.engine.scan(LEASE, LEASE_END)}
+    passwords = {name: user.password for name, user in store.auth.users.items()}
+    return Content((store.revision, history), rights, leases, passwords)
 
 
 def witnesses_of(newest: EtcdMember, given: Sequence[EtcdMember]) -> list[EtcdMember]:
-    """Return the others whose databases the newest log continues. The rest are too far behind to say anything.
+    """Return the others whose databases the newest log continues. The rest can be far behind, or of another history.
 
     Raises:
-        StartRefused: one has lost the end of its log or has another history, or most cannot be compared.
+        StartRefused: one has lost the end of its log or has another history, or most voters cannot be compared.
     """
     for each in given:
         if (applied := consistent_index(each.database)) > each.log.last.index:
@@ -69,8 +73,13 @@ def witnesses_of(newest: EtcdMember, given: Sequence[EtcdMember]) -> list[EtcdMe
             f"force on one side; {REMEDY}"
         )
     near = [each for each in others if consistent_index(each.database) + 1 >= newest.log.first]
-    if 2 * (len(near) + 1) < len(given):
-        raise StartRefused(f"most databases are older than the log of {newest.path}, or of another history; {REMEDY}")
+    compared = {each.log.member for each in (newest, *near)}
+    if any(2 * len(voters & compared) <= len(voters) for voters in newest.voters):
+        far = " and ".join(str(each.path) for each in others if each.log.member not in compared)
+        raise StartRefused(
+            f"the log of {newest.path} begins after the end of {far}, as after a long outage, or if it is from before "
+            f"a restore; add the directories of other members, or {REMEDY}"
+        )
     return near
 
 
@@ -107,23 +116,24 @@ def confirm(
                 found = content_of(build_store(engine, each.database, newest.log, AppliedRules.of(config)))
         except Corruption as error:
             raise StartRefused(f"{each.path}: {error}; {REMEDY}") from error
-        names = [name for name, one, other in zip(Content._fields, content, found, strict=True) if one != other]
-        differences[each.path] = " and ".join(names or _other_records(newest, each))
+        lead = consistent_index(newest.database) - consistent_index(each.database)
+        ahead, behind = (content, found) if lead > 0 else (found, content)
+        differences[each.path] = _differences(ahead, behind, has_replayed_more=lead != 0)
     if any(differences.values()):
         parts = [f"{path} has {f'other {what}' if what else 'the same'}" for path, what in differences.items()]
         raise StartRefused(f"compared with the database of {newest.path}, {', and '.join(parts)}; {REMEDY}")
-    if not witnesses and len(newest.members.members) > 1:
-        report(f"No second database confirms that of {newest.path}: the others are too far behind.")
 
 
-def _other_records(one: EtcdMember, other: EtcdMember) -> list[str]:
-    """Compare what a replay need not repeat: the times that etcd's flags have raised, and the salts of etcd 3.4."""
-    times, passwords = [], []
-    for each in (one.database, other.database):
-        times.append({key: Lease.FromString(value).TTL for key, value in each.pairs(b"lease")})
-        passwords.append({key: User.FromString(value).password for key, value in each.pairs(b"authUsers")})
-    if any(times[1].get(lease, ttl) != ttl for lease, ttl in times[0].items()):
-        return ["times of leases"]
-    hashes = [(own, passwords[1].get(user, own)) for user, own in passwords[0].items()]
-    is_damaged = any((a[:SALT_END] == b[:SALT_END]) != (a[SALT_END:] == b[SALT_END:]) for a, b in hashes)
-    return ["passwords"] if is_damaged else []
+def _differences(ahead: Content, behind: Content, *, has_replayed_more: bool) -> str:
+    """Name them. `behind` is from the older database. A replay has neither etcd's flags nor the salts of etcd 3.4."""
+    raised_max = RAISED_TTL_S_MAX if has_replayed_more else 0
+    times = [(ttl, behind.leases.get(lease, ttl)) for lease, ttl in ahead.leases.items()]
+    has_other_times = any(a != b and not b < a <= raised_max for a, b in times)
+    hashes = [(own, behind.passwords.get(user, own)) for user, own in ahead.passwords.items()]
+    differs = {
+        "keys": ahead.keys != behind.keys,
+        "rights": ahead.rights != behind.rights,
+        "leases": has_other_times or ahead.leases.keys() != behind.leases.keys(),
+        "passwords": any((a[:SALT_END] == b[:SALT_END]) != (a[SALT_END:] == b[SALT_END:]) for a, b in hashes),
+    }
+    return " and ".join(name for name in differs if differs[name])

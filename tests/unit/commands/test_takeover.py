@@ -13,8 +13,9 @@ from actors.supervisor.data_dir import DataDirectory
 from actors.supervisor.force_new_cluster import force_new_cluster
 from commands.takeover import new_directory
 from commands.takeover.__main__ import app
-from commands.takeover.etcd_directory import find_etcd_data, locked
+from commands.takeover.etcd_directory import LOG_DIR, EtcdDirectory, find_etcd_data, locked, read_member
 from commands.takeover.new_directory import TakeoverOptions, needs_takeover, node_directory, take_over
+from commands.takeover.witnesses import witnesses_of
 from config.cluster import ClusterConfig
 from config.flags.sources import read_settings
 from config.flags.translation import plan
@@ -161,7 +162,7 @@ HASH = b"$2a$10$" + b"s" * 22 + b"h" * 31
 @pytest.mark.parametrize("wrong", [0, 2])
 @pytest.mark.parametrize(
     ("damage", "what"),
-    [({"cold": b"900"}, "keys"), ({"ttl": 4}, "times of leases"), ({"password": HASH[:-1] + b"i"}, "passwords")],
+    [({"cold": b"900"}, "keys"), ({"ttl": 4}, "leases"), ({"password": HASH[:-1] + b"i"}, "passwords")],
 )
 def test_wrong_database_is_never_copied(tmp_path: Path, wrong: int, damage: dict[str, Any], what: str) -> None:
     """The first member has the newest log. The second has a salt of its own, as in etcd 3.4."""
@@ -185,6 +186,17 @@ def test_directory_of_another_history_is_refused(tmp_path: Path, entries: int) -
     old = write_member(tmp_path / "old", 1, [1, 2, 3], [put(4 + at, b"old", term=5) for at in range(entries)])
     restored = [write_member(tmp_path / f"m{member}", member, [1, 2, 3], WRITES) for member in (2, 3)]
     assert "as after a restore or a force" in refusal_of(tmp_path / "new", old, *restored)
+
+
+def test_directory_that_ends_before_the_newest_log_counts_for_no_majority(tmp_path: Path) -> None:
+    """After a restore it is the right one."""
+    restored, old = (
+        read_member(EtcdDirectory(each, each / LOG_DIR))
+        for each in (write_member(tmp_path / f"m{at}", at, [1, 2, 3], WRITES) for at in (1, 2))
+    )
+    old.log.first = 5000
+    with pytest.raises(StartRefused, match="begins after the end of"):
+        witnesses_of(old, [restored, old])
 
 
 def test_log_that_has_lost_its_end_does_not_count_for_the_majority(tmp_path: Path) -> None:
