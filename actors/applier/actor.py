@@ -211,6 +211,7 @@ class ApplierActor:
             interval_ms, Timer(scheduler, self._advance_scrub), disk, self._checkpoints, self._open_checkpoint, unix_ms
         )
         self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms, self._errors)
+        self._hash_checks.on_inconsistent = self._predecessor.note_only_witness  # such a copy is never verified
         self._inbox = Inbox()
         self._unserved: deque[tuple[ServeReads, Millis]] = deque()
         """Batches of reads, each with the time since which the store has been ready for it."""

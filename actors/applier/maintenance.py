@@ -242,6 +242,7 @@ class HashChecks:
     """The hash check in progress."""
 
     def __init__(self, member: MemberId, errors: InternalErrors, damage: OwnDamage) -> None:
+        self.on_inconsistent: Callable[[], None] = lambda: None
         self._damage = damage
         self._member = member
         self._errors = errors
@@ -282,6 +283,8 @@ class HashChecks:
                 hash=found, is_unagreed=self._damage.is_unagreed, spans_ahead=self._walk.spans_ahead
             )
             self._slices = None
+            if found.crc == INCONSISTENT_STORE:
+                self.on_inconsistent()
             return [Send("gateway", computed)]
         except Exception as error:  # noqa: BLE001 - this member takes no part in this check
             self._errors.report(error, "hash check")

@@ -136,8 +136,11 @@ def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Gene
     No iterator of the copy outlasts its slice, or a compaction could delete the values of its rows.
     """
     with classifying(old):
-        revision = unpack_state(old.get(STATE_KEY)).revision
-    is_past = not has_parted and revision <= unpack_state(copy.get(STATE_KEY)).revision
+        state = unpack_state(old.get(STATE_KEY))
+    revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
+    is_past = not has_parted and revision <= copied.revision
+    if not (has_parted or is_past) and state.applied <= copied.applied:
+        return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"
     with _past_wrong_checksums(old):
         rights = [state_crc(each, 0, is_auth_enabled=False) for each in (old, copy)]
         if is_past and old.get(AUTH_KEY) == copy.get(AUTH_KEY) and rights[0] != rights[1]:  # that has their revision

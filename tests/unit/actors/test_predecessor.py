@@ -77,10 +77,11 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
         ([delete("key 7")], [delete("key 7", "key 71"), compact(302)], "lost the key b'key 70'"),
         ([delete("key 7")], [delete("key 7"), delete("key 70")], ""),
         ([delete("key 7")], [delete("key 7"), delete("key 70"), put("more", ""), compact(304)], ""),
+        ([put("last", "100")], [delete("no such key")], "revision 301, although"),
     ],
     ids=[
         *("later writes", "value", "large value", "key", "the copy is behind", "rights"),
-        *("deleted too much", "and compacted", "later deletion", "compacted later deletion"),
+        *("deleted too much", "and compacted", "later deletion", "compacted later deletion", "skipped write"),
     ],
 )
 def test_only_the_same_version_with_other_contents_is_a_contradiction(
