@@ -16,7 +16,7 @@ from actors.gateway.core.sharing import NODE
 from protocol.caller import NO_IDENTITY, Identity
 from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import AuthChanged
-from protocol.types import Index, Millis
+from protocol.types import COUNT_MAX, Index, Millis
 from storage.auth.permissions import needs_root
 
 _NODE_IDENTITY: Final = Identity("", -1)
@@ -140,7 +140,8 @@ class Authorization:
             elif self.enabled:
                 raise ClientError(ErrorCode.INVALID_AUTH_TOKEN)
         elif credentials.common_name:
-            identity = Identity(credentials.common_name, credentials.auth_revision or self.revision)
+            # No change of rights makes a certificate old, and its client has no login with which to try again.
+            identity = Identity(credentials.common_name, credentials.auth_revision or (self.revision and COUNT_MAX))
         if not self.enabled:
             return identity
         if identity.revision and credentials.holder is not NODE:
