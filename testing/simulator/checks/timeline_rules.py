@@ -48,6 +48,9 @@ class TimelineCheckers(Checkers):
             LeadershipChanged: (self._check_leader,),
         }
 
+    def has_had_leader(self, timeline: int) -> bool:
+        return any(each == timeline for each, _ in self._leaders)
+
     def on_peer(self, process: CheckedProcess, sender: MemberId, message: Message, store: int = NO_STORE) -> None:
         """Ignore votes: their effect shows in the leaders."""
 

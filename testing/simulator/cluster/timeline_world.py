@@ -105,7 +105,9 @@ class TimelineWorld(World):
 
     def observe_log(self, process: Process, effect: Log) -> None:
         super().observe_log(process, effect)
-        if effect.event == "serving_stopped" and not self.is_newborn(self.site_of(process)):
+        if effect.event != "serving_stopped" or self.is_newborn(site := self.site_of(process)):
+            return
+        if self.logs.has_had_leader(site.timeline):  # or it is a restore, and no quorum yet
             raise SimulationFailed(QUORUM_STAYS, f"{process!r} stops serving: {effect.fields['reason']}")
 
     def is_newborn(self, site: Site) -> bool:
