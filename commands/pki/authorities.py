@@ -13,6 +13,7 @@ import re
 import secrets
 import ssl
 import time
+from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import accumulate
 from typing import Final, Literal, NamedTuple, Self
@@ -29,6 +30,7 @@ from protocol.errors import ConfigError
 AUTHORITY_BYTES_MAX: Final = 4096
 TOKEN_TTL_S: Final = 3600
 TOKEN_TTL_S_MAX: Final = 7 * 86400
+TOKEN_TTLS_S: Final = range(TOKEN_TTL_S, TOKEN_TTL_S_MAX + 1, TOKEN_TTL_S)
 CLOCK_DIFFERENCE_S_MAX: Final = 60.0
 """Between this machine and a member. Twice as much is less than `CLOCK_SKEW`, by which certificates are backdated."""
 AUTHORITIES_MAX: Final = 100
@@ -234,15 +236,15 @@ class Authorities(BaseModel):
             raise ConfigError(OTHER_ROTATION)
 
     def token(self, end_s: int, ttl_s: int = TOKEN_TTL_S) -> Token:
-        """Return one that is signed for its end, and for whether it is meant to last longer than usual."""
-        signer, signed = self.signer("members"), f"join until {end_s}{', long' * (ttl_s > TOKEN_TTL_S)}"
+        """Return one that is signed for its end, and for the first of `TOKEN_TTLS_S` that covers its time."""
+        step = bisect_left(TOKEN_TTLS_S, ttl_s)
+        signer, signed = self.signer("members"), f"join until {end_s}{'+' * step}"
         secret = hmac.new(signer.key, signed.encode(), "sha256").hexdigest()[:DIGEST_DIGITS]
         return Token(fingerprint(signer.certificate), end_s, secret)
 
     def signed_ttl_s(self, token: Token) -> int:
         """Return for how long a token can have been made; 0 if it is not of the present authority."""
-        ttls_s = (TOKEN_TTL_S, TOKEN_TTL_S_MAX)
-        return sum(each for each in ttls_s if hmac.compare_digest(token.text, self.token(token.end_s, each).text))
+        return sum(each for each in TOKEN_TTLS_S if hmac.compare_digest(token.text, self.token(token.end_s, each).text))
 
     def check_token(self, text: str) -> None:
         """Raise `ConfigError` unless the token is valid now."""

@@ -48,6 +48,7 @@ Systemd = Annotated[
 
 
 def open_directory(directory: Path | None) -> NodeDirectory:
+    os.umask(os.umask(0) | 0o022)
     node = NodeDirectory(directory or default_directory())
     if is_packaged_users(node.path):  # who can exchange everything in it at any moment
         act_as_owner(node.path.resolve())

@@ -355,12 +355,22 @@ class NodeDirectory:
         """Return the settings that a node which joins takes over."""
         return {flag: value for flag, value in self.settings().given.items() if value and _is_shared(flag)}
 
+    def restrict_keys(self) -> list[Path]:
+        """Hide the keys of the CAs and of root from other users. Return those that every user could read."""
+        keys, exposed = (self.authorities_file, self.root.certificate), []
+        for key in filter(Path.exists, keys):
+            if key.stat().st_mode & stat.S_IROTH and key.parent.stat().st_mode & stat.S_IXOTH:
+                exposed.append(key)
+                for path in (key, key.parent):
+                    path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)
+        return exposed
+
     def check_owners(self) -> None:
         """Raise `ConfigError` if another user can take the keys that this directory is to get."""
         trusted = {0, os.getresuid()[2], Path("/").stat().st_uid, int(os.environ.get("SUDO_UID") or 0)}
         with suppress(KeyError):
             trusted.add(pwd.getpwnam(USER).pw_uid)
-        own = (self.path, self.config, self.pki, self.root.path.parent, self.root.path)
+        own = (self.path, *self.path.glob("*"), self.root.path)
         for path in filter(Path.exists, (*own, *self.path.parents, *self.path.resolve().parents)):
             status = path.stat()
             if owners := {path.lstat().st_uid, status.st_uid} - trusted:

@@ -185,7 +185,7 @@ def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -
     authorities.check_token(authorities.token(now + 48 * HOUR_S, 48 * HOUR_S).text)
     for judge, text, reason in (
         (authorities, expired.text, "has expired"),
-        (authorities, authorities.token(now + 48 * HOUR_S).text, "too far in the future"),
+        (authorities, authorities.token(now + 48 * HOUR_S, 2 * HOUR_S).text, "too far in the future"),
         (authorities, expired._replace(end_s=valid.end_s).text, "is wrong"),
         (rotated(authorities, "members"), valid.text, "older than a rotation"),
         (authorities, valid.text[:-1], "not a whole token"),

@@ -72,7 +72,7 @@ def files_of(nodes: list[NodeDirectory]) -> dict[Path, bytes]:
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can give a folder away")
-@pytest.mark.parametrize("planted", [".", "node", "node/pki", "node/users"])
+@pytest.mark.parametrize("planted", [".", "node", "node/pki", "node/users", "node/data"])
 def test_no_keys_are_written_where_another_user_can_take_them(tmp_path: Path, planted: str) -> None:
     (tmp_path / planted).mkdir(parents=True, exist_ok=True)
     os.chown(tmp_path / planted, 4242, 4242)
@@ -90,6 +90,19 @@ def test_no_keys_are_written_where_everybody_can_exchange_them(tmp_path: Path, s
     with pytest.raises(ConfigError, match="other users can write there"):
         node.create(own, [own], Authorities.make(HOUR_S))
     assert not files_of([node])
+
+
+def test_keys_that_everybody_can_read_are_restricted_and_reported_once(nodes: list[NodeDirectory]) -> None:
+    node = nodes[0]
+    for path in node.path.rglob("*"):
+        path.chmod(0o755)
+    serving = keeper.Keeper(node.path, node.settings())
+    with capture_logs() as logs:
+        serving._renew()
+        serving._renew()
+    files = [each["file"] for each in logs if each["event"] == "key_was_readable"]
+    assert files == [str(node.authorities_file), str(node.root.certificate)]
+    assert (node.pki.stat().st_mode & 0o7, node.root.path.stat().st_mode & 0o7) == (0, 0)
 
 
 def test_rotation_is_unfinished_between_its_steps_and_each_keeper_logs_each_recipient(
