@@ -31,7 +31,7 @@ from protocol.messages.raft_backup import (
     PointFields,
     ReadLog,
 )
-from protocol.timeline import Origin
+from protocol.timeline import Origin, has_fork
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from raft import membership
@@ -169,7 +169,8 @@ class BackupFeed:
             inherited, began_old = 0 if is_first else self._inherited, is_first and self._began_old
             arguments = {"term": self._last_led, "inherited": inherited, "began_old": began_old}
             self._archived_term = self._last_led
-        common = {"name": self._name, "has_begun": has_begun}
+        is_fork = self._actor.core is not None and has_fork(self._actor.core.configuration.lineage)
+        common = {"name": self._name, "has_begun": has_begun, "is_fork": is_fork}
         self._actor.emit(SpawnHelper(BACKUP, {**common, **arguments}))
 
     def on_started(self, core: Raft) -> None:

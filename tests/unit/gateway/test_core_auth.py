@@ -23,7 +23,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.messages.gateway_applier import AuthChanged, PasswordHashFinished
 from protocol.messages.gateway_raft import LeadershipChanged
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Index, Millis, Term
+from protocol.types import COUNT_MAX, Index, Millis, Term
 from protocol.versions import V0_3, V0_4, Version
 
 ALICE = Credentials("alice.3")
@@ -130,7 +130,7 @@ def test_token_is_ignored_while_authentication_is_disabled(core: Gateway) -> Non
 
 def test_common_name_is_used_only_without_a_token(core: Gateway) -> None:
     call(core, 1, "Put", put(), Credentials(common_name="bob"))
-    assert only_command(core)[1][0] == Identity("bob", 7)
+    assert only_command(core)[1][0] == Identity("bob", COUNT_MAX)
     call(core, 2, "Put", put(), Credentials("rubbish", "bob"))
     assert core.answers == [(2, ErrorCode.INVALID_AUTH_TOKEN, b"")]
 
