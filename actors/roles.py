@@ -110,7 +110,9 @@ def run_backup(context: ProcessContext) -> int:
     config = context.config.backup
     assert config is not None, "raft starts this actor only on a node with a backup"
     identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
-    bucket = open_bucket(config.url, probes=True, must_exist=bool(context.arguments["has_begun"]))
+    # A fork looks for the files of its original only at this start, and their volume can come later.
+    has_begun, is_fork = bool(context.arguments["has_begun"]), bool(context.arguments["is_fork"])
+    bucket = open_bucket(config.url, probes=True, must_exist=has_begun, is_pinned=is_fork)
     archive = Archive(bucket, config.recipients, identities, THREADS)
     cluster, member = context.identity.cluster, context.identity.member
     pace = Pace(has_hash_checks=context.config.storage.hash_check_interval_ms > 0)

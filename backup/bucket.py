@@ -101,15 +101,16 @@ def check_url(url: str) -> None:
         raise ConfigError(problem if "@" in url or "?" in url else f"{url}: {problem}")
 
 
-def open_bucket(url: str, *, probes: bool = False, must_exist: bool = False) -> Bucket:
+def open_bucket(url: str, *, probes: bool = False, must_exist: bool = False, is_pinned: bool = False) -> Bucket:
     """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork.
 
     With `probes` it never lists the archive as empty, but writes a file and must find that: obstore takes any web page
     for an empty listing. With `must_exist` a missing directory is a failure, because its volume may not be mounted.
+    If it `is_pinned`, so is another directory than the first one, for which a caller has checked whose files it has.
     """
     check_url(url)
     if url.startswith("file:"):
-        return Directory(Path(unquote(url.removeprefix("file://"))), must_exist=must_exist)
+        return Directory(Path(unquote(url.removeprefix("file://"))), must_exist=must_exist, is_pinned=is_pinned)
     return ObjectStore(url, probes=probes)
 
 
@@ -284,8 +285,9 @@ class ObjectStore:
 class Directory:
     """A directory that only its owner can read. obstore has one too, but does not sync its files."""
 
-    def __init__(self, root: Path, *, must_exist: bool = False) -> None:
-        self.root, self._must_exist = root, must_exist
+    def __init__(self, root: Path, *, must_exist: bool = False, is_pinned: bool = False) -> None:
+        self.root, self._must_exist, self._is_pinned = root, must_exist or is_pinned, is_pinned
+        self._first: os.stat_result | None = None
 
     def _check_root(self) -> None:
         with _failing(self.root):
@@ -293,6 +295,10 @@ class Directory:
                 self._must_exist = True
             elif self._must_exist:
                 raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
+            if self._is_pinned:
+                self._first = self._first or self.root.stat()
+                if not os.path.samestat(self._first, self.root.stat()):
+                    raise DiskFailed(f"{self.root}: was replaced or mounted over; if it is the right one, restart")
 
     def _call(self, call: Callable[[], Result], size: int = 0) -> Result:
         with _failing(self.root, passes=(BucketFailed, FileNotFoundError)):

@@ -666,3 +666,16 @@ def test_an_encrypted_drill_does_not_end_the_backup_of_its_parent() -> None:
     world.branch(Origin.RESTORE, HOUR_MS, is_encrypted=True)
     catalog = world.archive.catalog()
     assert [bool(world.archive.find_encrypted(catalog, own)) for own in (GENERATION, world.generation)] == [False, True]
+
+
+def test_pinned_directory_that_is_mounted_over_gets_no_write_and_no_deletion(tmp_path: Path) -> None:
+    (root := tmp_path / "backup").mkdir()
+    bucket = open_bucket(root.as_uri(), is_pinned=True)
+    bucket.put("file", b"of the fork")
+    root.rename(tmp_path / "hidden")
+    root.mkdir()
+    (root / "file").write_bytes(b"of the original")
+    for change in (lambda: bucket.put("file", b""), lambda: bucket.delete("file")):
+        with pytest.raises(BucketFailed, match="mounted over"):
+            change()
+    assert (root / "file").read_bytes() == b"of the original"
