@@ -55,10 +55,10 @@ def content_of(store: MvccStore) -> Content:
 
 
 def witnesses_of(newest: EtcdMember, given: Sequence[EtcdMember]) -> list[EtcdMember]:
-    """Return the others whose databases the newest log continues. The rest can be far behind, or of another history.
+    """Return the others, whose databases the newest log continues.
 
     Raises:
-        StartRefused: one has lost the end of its log or has another history, or most voters cannot be compared.
+        StartRefused: one has lost the end of its log, has another history, or is too far behind to tell.
     """
     for each in given:
         if (applied := consistent_index(each.database)) > each.log.last.index:
@@ -67,20 +67,17 @@ def witnesses_of(newest: EtcdMember, given: Sequence[EtcdMember]) -> list[EtcdMe
                 f"it can lack acknowledged writes; {REMEDY}"
             )
     others = [each for each in given if each is not newest]
+    if far := [str(each.path) for each in others if consistent_index(each.database) + 1 < newest.log.first]:
+        raise StartRefused(
+            f"the log of {newest.path} begins after the end of {' and '.join(far)}, as after a long outage, or after a "
+            f"restore or a force on one side; {REMEDY}"
+        )
     if strangers := [str(each.path) for each in others if _has_other_history(each, newest)]:
         raise StartRefused(
             f"the log of {newest.path} lacks entries that {' and '.join(strangers)} committed, as after a restore or a "
             f"force on one side; {REMEDY}"
         )
-    near = [each for each in others if consistent_index(each.database) + 1 >= newest.log.first]
-    compared = {each.log.member for each in (newest, *near)}
-    if any(2 * len(voters & compared) <= len(voters) for voters in newest.voters):
-        far = " and ".join(str(each.path) for each in others if each.log.member not in compared)
-        raise StartRefused(
-            f"the log of {newest.path} begins after the end of {far}, as after a long outage, or if it is from before "
-            f"a restore; add the directories of other members, or {REMEDY}"
-        )
-    return near
+    return others
 
 
 def _has_other_history(member: EtcdMember, newest: EtcdMember) -> bool:

@@ -188,15 +188,15 @@ def test_directory_of_another_history_is_refused(tmp_path: Path, entries: int) -
     assert "as after a restore or a force" in refusal_of(tmp_path / "new", old, *restored)
 
 
-def test_directory_that_ends_before_the_newest_log_counts_for_no_majority(tmp_path: Path) -> None:
-    """After a restore it is the right one."""
-    restored, old = (
-        read_member(EtcdDirectory(each, each / LOG_DIR))
-        for each in (write_member(tmp_path / f"m{at}", at, [1, 2, 3], WRITES) for at in (1, 2))
-    )
-    old.log.first = 5000
-    with pytest.raises(StartRefused, match="begins after the end of"):
-        witnesses_of(old, [restored, old])
+def test_directory_that_ends_before_the_newest_log_is_not_outvoted(tmp_path: Path) -> None:
+    """After a restore or a force it is the right one."""
+    given = [write_member(tmp_path / f"m{at}", at, [1, 2, 3], WRITES) for at in (1, 2, 3)]
+    write_database(given[1] / "member" / "snap" / "db", applied=8)
+    forced, second, first = (read_member(EtcdDirectory(each, each / LOG_DIR)) for each in given)
+    first.log.first = second.log.first = 5
+    assert witnesses_of(first, [second, first]) == [second]
+    with pytest.raises(StartRefused, match=f"begins after the end of {forced.path},"):
+        witnesses_of(first, [forced, second, first])
 
 
 def test_log_that_has_lost_its_end_does_not_count_for_the_majority(tmp_path: Path) -> None:
