@@ -31,6 +31,7 @@ from protocol.types import COUNT_MAX, Index, LeaseId, MemberId, Revision, Term
 from protocol.varint import varint
 from protocol.versions import NEWEST, V0_4, ClusterVersion, require_readable
 from storage.alarms import alarm_key
+from storage.auth.store import auth_state_of
 from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
 from storage.leases import LEASE_COST_BYTES
@@ -98,7 +99,6 @@ _REVISION: Final = Struct(">QcQ")
 _U64: Final = Struct(">Q")
 _AUTH_STATE: Final = Struct(">BBQ")
 _AUTH_FORMAT: Final = 1
-_NO_AUTH: Final = _AUTH_STATE.pack(_AUTH_FORMAT, False, 1)
 _STORAGE_VERSION: Final = b"3.6.0"
 """The schema of 3.7 is that of 3.6. etcd 3.7 raises this version at its start, while 3.6 refuses a newer one."""
 
@@ -155,7 +155,7 @@ def etcd_buckets(engine: Engine, commit: Commit | None = None) -> Iterator[Bucke
     """Yield name and pairs of each bucket, in the order of the file."""
     state = unpack_state(engine.get(STATE_KEY))
     yield b"alarm", iter(())
-    _, enabled, revision = _AUTH_STATE.unpack(engine.get(AUTH_KEY) or _NO_AUTH)
+    enabled, revision = auth_state_of(engine)
     yield b"auth", iter(((b"authEnabled", bytes((enabled,))), (b"authRevision", _U64.pack(revision))))
     yield b"authRoles", ((key[1:], data) for key, data in engine.scan(ROLE, ROLE_END))
     yield b"authUsers", ((key[1:], data) for key, data in engine.scan(USER, USER_END))

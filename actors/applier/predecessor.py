@@ -12,13 +12,13 @@ from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import Corruption, DiskFailed
+from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import classifying, is_of_disk
 from storage.hash import state_crc, superseded_by
 from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, replace_json, unshared_folders
 from storage.mvcc.records import (
-    AUTH_KEY,
     KV,
     KV_END,
     STATE_KEY,
@@ -142,8 +142,7 @@ def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Gene
     if not (has_parted or is_past) and state.applied <= copied.applied:
         return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"
     with _past_wrong_checksums(old):
-        rights = [state_crc(each, 0, is_auth_enabled=False) for each in (old, copy)]
-        if is_past and old.get(AUTH_KEY) == copy.get(AUTH_KEY) and rights[0] != rights[1]:  # that has their revision
+        if is_past and _has_other_rights(old, copy, is_applied=state.applied <= copied.applied):
             return "other users or roles"
     budget, start = SliceBudget(copy.timings), KV
     while True:
@@ -157,6 +156,15 @@ def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Gene
         else:
             return (yield from _first_missing(old, copy, revision, is_past=is_past))
         yield []
+
+
+def _has_other_rights(old: Engine, copy: Engine, *, is_applied: bool) -> bool:
+    """`is_applied`: the copy has applied all entries of `old`. Each change raises their revision, except enabling."""
+    (was_enabled, before), (is_enabled, now) = auth_state_of(old), auth_state_of(copy)
+    if now != before:
+        return is_applied and now < before
+    rights = {state_crc(each, 0, is_auth_enabled=False) for each in (old, copy)}
+    return len(rights) > 1 or (is_applied and was_enabled and not is_enabled)
 
 
 def _first_missing(old: Engine, copy: Engine, revision: int, *, is_past: bool) -> Generator[list[Effect], None, str]:

@@ -113,16 +113,12 @@ class AuthStore:
 
     def __init__(self, engine: Engine, unwritten: UnwrittenChanges) -> None:
         self._unwritten = unwritten
-        self.enabled = False
-        self.revision = FIRST_AUTH_REVISION
+        self.enabled, self.revision = auth_state_of(engine)
         self.changed = False
         """Whether something changed since `take_token_changes` that the gateway must know."""
         self._token_changes: list[TokenChanges] = []
         self._grants: dict[str, Grants] = {}
         """Cache by user; cleared with every change. Requests without a user have the name ""."""
-        state = engine.get(AUTH_KEY)
-        if state is not None:
-            self.enabled, self.revision = _unpack_state(state)
         self._restricted: set[str] = set()
         self._restricted_since = self.revision
         self.users: dict[str, User] = {}
@@ -461,12 +457,13 @@ class AuthStore:
         assert stored == {USER + name.encode(): user for name, user in self.users.items()}, "users differ"
         roles = {key: Role.FromString(data) for key, data in engine.scan(ROLE, ROLE_END)}
         assert roles == {ROLE + name.encode(): role for name, role in self.roles.items()}, "roles differ"
-        state = engine.get(AUTH_KEY)
-        if state is not None:
-            assert _unpack_state(state) == (self.enabled, self.revision), "the auth state differs"
+        assert auth_state_of(engine) == (self.enabled, self.revision), "the auth state differs"
 
 
-def _unpack_state(data: bytes) -> tuple[bool, int]:
+def auth_state_of(engine: Engine) -> tuple[bool, int]:
+    """Return whether authentication is enabled, and the revision of the rights. Raise `Corruption` if damaged."""
+    if (data := engine.get(AUTH_KEY)) is None:
+        return False, FIRST_AUTH_REVISION
     if len(data) != _STATE.size or data[0] != _STATE_FORMAT:
         raise Corruption(f"auth state of {len(data)} bytes and format {data[:1].hex()}")
     _, enabled, revision = _STATE.unpack(data)

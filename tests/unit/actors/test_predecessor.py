@@ -73,6 +73,8 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
         ([put("last", "100")], [put("lasu", "100")], "another value for b'lasu'"),
         ([put("last", "100"), put("last", "200")], [put("last", "100")], ""),
         ([role("reader")], [role("writer")], "other users or roles"),
+        ([role("reader"), role("writer")], [role("reader"), delete("no such key")], "other users or roles"),
+        ([role("reader"), role("writer")], [role("reader")], ""),
         ([delete("key 7")], [delete("key 7", "key 71")], "lost the key b'key 70'"),
         ([delete("key 7")], [delete("key 7", "key 71"), compact(302)], "lost the key b'key 70'"),
         ([delete("key 7")], [delete("key 7"), delete("key 70")], ""),
@@ -81,6 +83,7 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
     ],
     ids=[
         *("later writes", "value", "large value", "key", "the copy is behind", "rights"),
+        *("skipped change of rights", "the copy is behind with rights"),
         *("deleted too much", "and compacted", "later deletion", "compacted later deletion", "skipped write"),
     ],
 )
