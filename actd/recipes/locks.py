@@ -116,6 +116,8 @@ class _Holder(Recipe[AnyClient], Generic[AnyClient, AnyLease]):
     def check(self) -> None:
         """Raise `LeaseLost` if nothing is held, or the lease may have expired."""
         self.lease.check()
+        if not self._token:
+            raise LeaseLost("nothing is held")
 
     def held(self) -> Condition:
         """Return the condition for a transaction that must only succeed while this is held, or raise `NotHeld`."""

@@ -134,6 +134,8 @@ def test_abandoned_wait_for_lock_leaves_no_key(client: Client) -> None:
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(losing.acquire)
             wait_until(lambda: queue_has_length(client, "kept", 2), TIMEOUT_S)
+            with pytest.raises(LeaseLost, match="nothing is held"):
+                losing.check()
             client.lease_revoke(losing.lease.id)
             with pytest.raises(LeaseLost):
                 waiting.result(TIMEOUT_S)
