@@ -47,6 +47,8 @@ from protocol.files import replace_file, sync_file
 from protocol.protobuf.rpc_pb2 import StatusResponse
 from protocol.timeline import NO_TIMELINE, may_be_same
 from protocol.urls import Address, parse_listen_url, parse_url
+from storage.snapshot_dirs import STORE_DIR
+from storage.wal.reader import WAL_DIR
 
 CLIENT_PORT: Final = 2379
 YEAR_S: Final = 365 * DAY_S
@@ -355,14 +357,20 @@ class NodeDirectory:
         """Return the settings that a node which joins takes over."""
         return {flag: value for flag, value in self.settings().given.items() if value and _is_shared(flag)}
 
-    def restrict_keys(self) -> list[Path]:
-        """Hide the keys of the CAs and of root from other users. Return those that every user could read."""
-        keys, exposed = (self.authorities_file, self.root.certificate), []
-        for key in filter(Path.exists, keys):
-            if key.stat().st_mode & stat.S_IROTH and key.parent.stat().st_mode & stat.S_IXOTH:
-                exposed.append(key)
-                for path in (key, key.parent):
-                    path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)
+    def restrict_secrets(self) -> list[Path]:
+        """Close each folder in which every user could read a key or the data, and return these.
+
+        Only folders change: a user who was given its folder can put a link there.
+        """
+        secrets = [self.authorities_file, *map(self.certificate, SIDES), self.data / STORE_DIR, self.data / WAL_DIR]
+        secrets += [Credentials(each).certificate for each in (*self.path.glob("users/*"), *self.retired.glob("*"))]
+        exposed = []
+        for path in secrets:
+            with suppress(OSError):  # it is missing, or of another user
+                mode = path.parent.stat().st_mode
+                if mode & stat.S_IXOTH and path.stat().st_mode & stat.S_IROTH:
+                    path.parent.chmod(stat.S_IMODE(mode) & ~stat.S_IRWXO)
+                    exposed.append(path.parent)
         return exposed
 
     def check_owners(self) -> None:

@@ -139,9 +139,9 @@ class Keeper:
                 failure = str(error)
 
     def _renew(self) -> None:
-        for path in self._node.restrict_keys():
+        for path in self._node.restrict_secrets():
             remedy = "unless you trust every user of this machine: `actd rotate --grace 0s`"
-            self._audit.error("key_was_readable", file=str(path), remedy=remedy)
+            self._audit.error("secrets_were_readable", folder=str(path), remedy=remedy)
         for path in self._node.renew():
             self._log.info("certificate_issued", file=str(path))
         before, self._user_failures = self._user_failures, self._node.user_failures

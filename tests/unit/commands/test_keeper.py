@@ -92,17 +92,22 @@ def test_no_keys_are_written_where_everybody_can_exchange_them(tmp_path: Path, s
     assert not files_of([node])
 
 
-def test_keys_that_everybody_can_read_are_restricted_and_reported_once(nodes: list[NodeDirectory]) -> None:
+def test_secrets_that_everybody_can_read_are_restricted_and_reported_once(nodes: list[NodeDirectory]) -> None:
     node = nodes[0]
+    (node.data / "store").mkdir(parents=True, exist_ok=True)
+    node.credentials("alice").path.mkdir()
+    node.renew()
     for path in node.path.rglob("*"):
         path.chmod(0o755)
     serving = keeper.Keeper(node.path, node.settings())
     with capture_logs() as logs:
         serving._renew()
         serving._renew()
-    files = [each["file"] for each in logs if each["event"] == "key_was_readable"]
-    assert files == [str(node.authorities_file), str(node.root.certificate)]
-    assert (node.pki.stat().st_mode & 0o7, node.root.path.stat().st_mode & 0o7) == (0, 0)
+    folders = [Path(each["folder"]) for each in logs if each["event"] == "secrets_were_readable"]
+    with_keys = {path.parent for path, content in files_of([node]).items() if b"PRIVATE KEY" in content}
+    assert sorted(folders) == sorted({*with_keys, node.data})
+    assert len(folders) == 4
+    assert not any(each.stat().st_mode & 0o7 for each in folders)
 
 
 def test_rotation_is_unfinished_between_its_steps_and_each_keeper_logs_each_recipient(
