@@ -149,11 +149,14 @@ def test_token_is_valid_on_every_member_and_on_etcd(signed: Signed, tmp_path: Pa
         assert asked.answer_under("", OWN) == ("INVALID_ARGUMENT", "etcdserver: user name is empty")
     assert answer(first, signed.etcd, OWN)[0] == "OK"
     public = signed.signer.public.read_bytes()
-    claims, etcds = (jwt.decode(new_token(endpoint), public, ["RS256"], _NO_END) for endpoint in (first, signed.etcd))
+    claims, etcds = (
+        jwt.decode(new_token(endpoint), jwt.Key.load(public, "RS256"), options=_NO_END)
+        for endpoint in (first, signed.etcd)
+    )
     claims["exp"] = etcds["exp"] = 1 << 32
     assert claims == etcds | {"password_id": claims["password_id"]}
-    forged = jwt.encode(claims, signer(tmp_path, "RS256").private.read_bytes(), algorithm="RS256")
-    outdated = jwt.encode({**claims, "revision": 1}, signed.signer.private.read_bytes(), algorithm="RS256")
+    forged = jwt.encode(claims, jwt.Key.load(signer(tmp_path, "RS256").private.read_bytes(), "RS256"))
+    outdated = jwt.encode({**claims, "revision": 1}, jwt.Key.load(signed.signer.private.read_bytes(), "RS256"))
     for asked in (*signed.endpoints, signed.etcd):
         assert asked.answer_under(forged, OWN) == EXPIRED
         assert asked.answer_under(outdated, OWN) == ("INVALID_ARGUMENT", "etcdserver: revision of auth store is old")
@@ -161,8 +164,10 @@ def test_token_is_valid_on_every_member_and_on_etcd(signed: Signed, tmp_path: Pa
 
 def test_token_of_an_administrator_ends_with_the_password_on_every_member(signed: Signed) -> None:
     first = signed.endpoints[0]
-    claims = jwt.decode(new_token(first, "root"), signed.signer.public.read_bytes(), ["RS256"], _NO_END)
-    token = jwt.encode({**claims, "exp": 1 << 32}, signed.signer.private.read_bytes(), algorithm="RS256")
+    claims = jwt.decode(
+        new_token(first, "root"), jwt.Key.load(signed.signer.public.read_bytes(), "RS256"), options=_NO_END
+    )
+    token = jwt.encode({**claims, "exp": 1 << 32}, jwt.Key.load(signed.signer.private.read_bytes(), "RS256"))
     assert first.answer_under(token, rpc.AuthUserListRequest())[0] == "OK"
     for each in (first, signed.etcd):  # the other tests need equal auth revisions, and this password
         assert answer(each, each, rpc.AuthUserChangePasswordRequest(name="root", password="rootpw"), "root")[0] == "OK"
@@ -257,7 +262,7 @@ def test_node_signs_with_elliptic_keys(tmp_path: Path, method: str) -> None:
         status, _, error = etcdctl(address, "u:upw", "put", "foreign", "1")
         assert (status, "permission denied" in error) == (1, True)
         token = new_token(endpoint)
-        claims = jwt.decode(token, keys.public.read_bytes(), algorithms=[method])
+        claims = jwt.decode(token, jwt.Key.load(keys.public.read_bytes(), method))
         assert claims["username"] == "u"
         assert node.stop() == 0
         node.arguments = words(keys.option(signs=False))

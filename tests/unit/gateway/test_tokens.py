@@ -104,7 +104,7 @@ class Keys:
 
     def forge(self, **claims: object) -> str:
         """Return a signed token with any claims."""
-        return jwt.encode(claims, self.private.read_bytes(), algorithm=self.method)
+        return jwt.encode(claims, jwt.Key.load(self.private.read_bytes(), self.method))
 
     def tokens(self, *, private: bool = True, public: bool = True, wall_s: float = NOON_S) -> SignedTokens:
         parts = [f"jwt,sign-method={self.method},ttl=10m"]
@@ -181,7 +181,7 @@ def test_invalid_signed_tokens_have_no_identity(tmp_path: Path) -> None:
         Keys(tmp_path / "other", "ES256").forge(**right),
         Keys(tmp_path / "other", "EdDSA").forge(**right),
         jwt.encode(right, None, algorithm="none"),
-        jwt.encode(right, "x" * 64, algorithm="HS256"),
+        jwt.encode(right, jwt.Key.load("x" * 64, "HS256")),
         keys.forge(username="alice"),
         keys.forge(revision=7),
         keys.forge(username=5, revision=7),

@@ -60,7 +60,6 @@ class SignedTokens:
         self.ttl_s = options.ttl_s
         self.password_ids: dict[str, str] = {}
         self.has_branched = False
-        self._method = options.sign_method
         self._wall_s = wall_s
         self._private, self._public = _load_keys(options)
         self._verified: dict[str, _Verified] = {}
@@ -74,7 +73,8 @@ class SignedTokens:
         """Return a new token for the password with this hash; slow, and safe to call from any thread."""
         expires_at_s = int(self._wall_s() + self.ttl_s)
         claims = {"username": user, "revision": auth_revision, "exp": expires_at_s, "password_id": password_id(hashed)}
-        return jwt.encode(claims, self._private, algorithm=self._method)
+        assert self._private is not None, "it can sign"
+        return jwt.encode(claims, self._private)
 
     def identity(self, token: str, auth_revision: int, now: Millis) -> Identity | None:
         """See `actors.gateway.services.auth.tokens.Tokens`; the identity has the auth revision in the token."""
@@ -107,7 +107,7 @@ class SignedTokens:
         if len(token) > TOKEN_CHARS_MAX:
             return None
         try:
-            claims = jwt.decode(token, self._public, algorithms=[self._method], options=_DECODE_OPTIONS)
+            claims = jwt.decode(token, self._public, options=_DECODE_OPTIONS)
             user, revision = claims["username"], claims["revision"]
             if not isinstance(user, str) or isinstance(revision, bool) or not isinstance(revision, int | float):
                 return None
@@ -120,24 +120,23 @@ class SignedTokens:
         return verified if 0 <= identity.revision < 1 << 63 else None
 
 
-def _load_keys(options: TokenOptions) -> tuple[Any, Any]:
-    """Return the keys for signing and for verifying; the first is None without a private key."""
+def _load_keys(options: TokenOptions) -> tuple[jwt.Key | None, jwt.Key]:
+    """Return the keys for signing and for verifying, bound to the method; the first is None without a private key."""
     method = options.sign_method
     try:
         if method.startswith("HS"):
-            secret = _read(options.private_key)
+            secret = jwt.Key.from_secret(_read(options.private_key), method)
             return secret, secret
         public = _public_key(_read(options.public_key)) if options.public_key else None
         if not options.private_key:
-            return None, _check_key_type(public, method, options.public_key)
-        private = load_pem_private_key(_read(options.private_key), None)
-        own: Any = private.public_key()
-        if public is not None and public != own:
+            return None, _checked_key(public, method, options.public_key)
+        private: Any = load_pem_private_key(_read(options.private_key), None)
+        if public is not None and public != private.public_key():
             raise ConfigError("auth.token: the public key does not belong to the private key")
-        _check_key_type(own, method, options.private_key)
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        own = _checked_key(private.public_key(), method, options.private_key)
+        return jwt.Key.load(private, method), own
+    except (ValueError, TypeError, UnsupportedAlgorithm, jwt.InvalidKeyError) as error:
         raise ConfigError(f"auth.token: a key file has no usable key: {error}") from error
-    return private, own
 
 
 def _read(path: str) -> bytes:
@@ -154,10 +153,10 @@ def _public_key(pem: bytes) -> Any:
     return load_pem_public_key(pem)
 
 
-def _check_key_type(key: Any, method: str, path: str) -> Any:
-    kind: type = {"RS": rsa.RSAPublicKey, "PS": rsa.RSAPublicKey, "ES": ec.EllipticCurvePublicKey}.get(
+def _checked_key(key: Any, method: str, path: str) -> jwt.Key:
+    kind: type[Any] = {"RS": rsa.RSAPublicKey, "PS": rsa.RSAPublicKey, "ES": ec.EllipticCurvePublicKey}.get(
         method[:2], ed25519.Ed25519PublicKey
     )
     if not isinstance(key, kind):
         raise ConfigError(f"auth.token: the key in {path} does not fit the method {method}")
-    return key
+    return jwt.Key.load(key, method)
