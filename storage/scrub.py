@@ -17,6 +17,6 @@ def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[N
     """
     with closing(open_engine(path)) as engine:
         budget = SliceBudget(engine.timings)
-        for _, row in engine.scan(b"", b"\xff"):
+        for _, row in engine.scan_for_damage():
             if budget.is_spent_by(row):
                 yield

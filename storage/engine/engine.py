@@ -124,6 +124,10 @@ class Engine(Protocol):
         """
         ...
 
+    def scan_for_damage(self) -> Iterator[tuple[bytes, bytes]]:
+        """Return all pairs of a checkpoint, and raise as `scan` also for blocks that only a lookup would read."""
+        ...
+
     def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
         """Return a function that returns the first pair from a key on and below `end`, or None, as of this call.
 

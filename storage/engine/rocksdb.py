@@ -35,6 +35,7 @@ from rocksdict import (
 
 from config.cluster import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StoreDamaged
+from storage.engine import checkpoint
 from storage.engine.checkpoint import CURRENT, link_store, manifest_of
 from storage.engine.disk import DISK_HINTS, MEDIUM_ERRORS
 from storage.engine.engine import PROGRESS_ROWS, SNAPSHOT, UNREADABLE, ProgressCallback, Rows, Timings, no_report
@@ -80,6 +81,8 @@ _DISK_BYTES_PER_CACHE_BYTE: Final = 32
 """Indexes, filters and dictionaries grow with the store. With 32 MiB for 7 GB, each update read ten blocks again."""
 _SYNC_EVERY_BYTES: Final = 1 << 20
 _FOLIO_BYTES_MAX: Final = 2 << 20
+_SCRUB_OPTIONS: Final = Path(checkpoint.__file__).with_name("scrub_options")
+"""Not by this module's file: a compiled one is in another folder."""
 _FLUSH_POLL_S: Final = 0.002
 _DELETIONS_IN_A_ROW: Final = 4096
 """A file in which so many of twice as many neighbours are deletions is merged early, because scans must skip them.
@@ -171,7 +174,8 @@ class RocksEngine:
         self._cache = Cache(config.block_cache_bytes)
         self._cache_bytes_min, self._cache_bytes_max = config.block_cache_bytes, config.max_block_cache_bytes
         options = rocks_options(config, self._cache)
-        options.set_use_direct_reads(direct and _can_read_directly(root / path / "CURRENT"))
+        self._is_direct = direct and _can_read_directly(root / path / CURRENT)
+        options.set_use_direct_reads(self._is_direct)
         self._merges = not (root / path / UNREADABLE).exists()
         options.set_disable_auto_compactions(not self._merges)
         try:
@@ -228,6 +232,19 @@ class RocksEngine:
         iterator, bounds = self._iterator(end)
         iterator.seek(start)
         return _keys(iterator, bounds, self.on_progress)
+
+    def scan_for_damage(self) -> Iterator[tuple[bytes, bytes]]:
+        """Open the files once more. A damaged filter fails a whole table, but not one that was opened at the start."""
+        try:
+            options, families = Options.load_latest(str(_SCRUB_OPTIONS), cache=self._cache)
+            options.set_use_direct_reads(self._is_direct)
+            db = Rdict(str(self._root / self._path), options, families, access_type=AccessType.read_only(False))
+        except Exception as error:
+            raise _failure("store cannot be read", error) from error
+        bounds = ReadOptions()
+        iterator = db.iter(bounds)  # the files stay open as long as it lives
+        iterator.seek_to_first()
+        return _forward(iterator, bounds, self.on_progress)
 
     def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
         """Return a function that finds pairs as of this call."""

@@ -5,6 +5,7 @@ import os
 import random
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import PROGRESS_ROWS, Engine
 from storage.engine.rocksdb import RocksEngine
+from storage.scrub import scrub_slices
 from testing.simulator.storage.memory_engine import SimEngine
 
 OpenEngine = Callable[[str], Engine]
@@ -261,6 +263,28 @@ def test_every_read_of_a_damaged_block_calls_for_a_repair(tmp_path: Path) -> Non
     ours = ValueError("not RocksDB's")
     assert store.classify_error(ours) is ours
     store.close()
+
+
+def test_scrub_finds_a_flipped_bit_wherever_a_table_needs_it(tmp_path: Path) -> None:
+    """RocksDB does without the footer's padding, and without the small list of the filter's parts."""
+    keys = [b"k%06d" % number for number in range(4500)]
+    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as store:
+        store.write((key, b"v") for key in keys)
+        store.flush()
+        store.compact_range(None, None)
+    [table] = (tmp_path / "store").glob("*.sst")
+    whole, missed = table.read_bytes(), []
+    open_engine = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    for at in [*range(0, len(whole), 997), *range(len(whole) - 1600, len(whole), 23)]:
+        table.write_bytes(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :])
+        try:
+            list(scrub_slices(open_engine, "store"))
+        except StoreDamaged:
+            continue
+        missed.append(at - len(whole))
+        with closing(open_engine("store")) as store:
+            assert {store.get(key) for key in keys} == {b"v"}
+    assert len(missed) <= 6, missed
 
 
 @pytest.mark.slow

@@ -84,6 +84,9 @@ class SimEngine:
         self._cpu.charge(ROW_LOOKUP_US)
         return self._reported(self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)])
 
+    def scan_for_damage(self) -> Iterator[tuple[bytes, bytes]]:
+        return self.scan(b"", b"\xff")
+
     def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
         """Return a function that finds pairs as they are now."""
         self.on_progress()
