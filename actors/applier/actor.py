@@ -219,11 +219,7 @@ class ApplierActor:
         self._throttle = Throttle(scheduler, self._applying)
         self._serving = Task(scheduler, self._serve_next)
         self._bulk_work: list[tuple[Callable[[MvccStore], bool], Task]] = []
-        self._add_bulk_work(self._reads.has_work, self._advance_reads)
-        self._add_bulk_work(self._v2_waits.has_work, self._v2_waits.advance)
-        self._add_bulk_work(lambda _store: self._hash_checks.busy, self._hash_checks.advance)
-        self._add_bulk_work(self._predecessor.has_work, self._predecessor.advance)
-        self._add_bulk_work(self._may_compact, self._advance_compaction, self._is_walk_behind)
+        self._add_all_bulk_work()
         self.slices_per_flush = SLICES_PER_FLUSH
         self._unflushed_slices = 0.0
         self._is_walk_blocked = False
@@ -235,6 +231,13 @@ class ApplierActor:
         self._source = Source("none")
         self._handlers: Handlers[[], list[Effect]] = Handlers()
         self._add_handlers(self._handlers)
+
+    def _add_all_bulk_work(self) -> None:
+        self._add_bulk_work(self._reads.has_work, self._advance_reads)
+        self._add_bulk_work(self._v2_waits.has_work, self._v2_waits.advance)
+        self._add_bulk_work(lambda _store: self._hash_checks.busy, self._hash_checks.advance)
+        self._add_bulk_work(self._predecessor.has_work, self._predecessor.advance)
+        self._add_bulk_work(self._may_compact, self._advance_compaction, self._is_walk_behind)
 
     def _add_bulk_work(
         self,

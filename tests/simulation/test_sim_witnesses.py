@@ -130,7 +130,7 @@ def test_what_no_partial_check_covers_is_compared_after_a_scrub(change: Callable
     world, _, wrong, _ = cluster()
     put(world, b"a")
     change(wrong)
-    wrong.processes["applier"].actor._scrub.hurry(0)
+    wrong.processes["applier"].actor._scrub._timer.set(0)
     put(world, b"wakes the applier")
     run(world, 20)
     assert [node for node in world.nodes if node.disk.exists("damaged.1")] == [wrong]
