@@ -120,6 +120,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} does not renew its certificates."}
+      - alert: ActdAuthTurnedOff
+        expr: actd_auth_enabled == 0 and max_over_time(actd_auth_enabled[1d]) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} no longer checks the rights of its users."}
       - alert: ActdAuditLinesLost
         expr: increase(actd_audit_lines_lost_total[15m]) > 0
         labels: {severity: warning}

@@ -75,7 +75,7 @@ def run_gateway(context: ProcessContext) -> int:
     expiry.warn_daily(loop)
 
     def read_node(status: MemberStatus) -> None:
-        status.has_auth = core.access.enabled
+        status.has_auth = core.access.enabled if core.access.revision else None  # the store has not said yet
         read_setup(context.config, context.node, context.data_dir, core.quota.headroom_bytes, status)
         expiry.measure(status)
 

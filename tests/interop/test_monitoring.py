@@ -54,6 +54,7 @@ CASES = [
     ("MemberAwaited", "actd_repair_awaited_info=0", "actd_repair_awaited_info=1"),
     ("RotationUnfinished", "actd_tls_rotation_unfinished=0", "actd_tls_rotation_unfinished=1"),
     ("RenewalOverdue", "actd_tls_certificate_renewal_overdue=0", "actd_tls_certificate_renewal_overdue=1"),
+    ("AuthTurnedOff", "actd_auth_enabled=0", "actd_auth_enabled=1,0"),
     ("AuditLinesLost", "actd_audit_lines_lost_total=9", "actd_audit_lines_lost_total=9+1"),
     ("RequestsRefused", "actd_requests_refused_total=9", "actd_requests_refused_total=9+1"),
     ("SourceNotFollowed", "actd_feeder_lag_seconds=2", "actd_feeder_problems=1"),
@@ -76,7 +77,7 @@ def test_each_alert_fires_only_for_its_cause(tmp_path: Path) -> None:
     def case(samples: str, *alerts: str) -> dict[str, object]:
         series = [
             {"series": f'{name}{{job="actd",instance="n1"}}', "values": f"{value}{'+0' * ('+' not in value)}x120"}
-            for name, value in (each.split("=") for each in samples.split())
+            for name, value in (each.replace(",", " ").split("=") for each in samples.split())
         ]
         firing = [{"labels": f'{{alertname="Actd{each}"}}', "value": 1} for each in alerts]
         query = {"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "2h", "exp_samples": firing}
