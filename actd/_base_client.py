@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, get_args, overload
+from weakref import WeakKeyDictionary
 
 from actd import calls
 from actd._driver import Asyncio, Blocking, Driver, Resource, outcome, shared
@@ -44,6 +45,10 @@ AnyClient = TypeVar("AnyClient")
 DEFAULT_TIMEOUT_S: Final = 10.0
 IDENTIFY_TIMEOUT_S: Final = 2.0
 """How long `by_member` waits for a ZeroMQ endpoint to say which member it is."""
+
+
+default_endpoints: WeakKeyDictionary[Driver, tuple[str, ...]] = WeakKeyDictionary()
+"""Of each client that was given none. The fixtures cannot point it to their servers afterwards."""
 
 
 class CallMethod(Protocol[P, R]):
@@ -141,6 +146,8 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         self._options: dict[str, Any] = {"cluster": cluster, "name": name, "user": user or "", "password": password}
         self._options |= {"timeout_s": timeout_s, "curve": curve, **vars(tls)}
         self._set_up(lambda: Session(first, cluster, name, is_usable, login()), connector, timeout_s)
+        if endpoints is None:
+            default_endpoints[self._driver] = first
 
     @abstractmethod
     def _set_up(self, make_session: Callable[[], Session], connector: Connector, timeout_s: float) -> None:

@@ -66,6 +66,23 @@ with Client(sys.argv[1]) as client:
         assert error.code == ErrorCode.EMPTY_KEY
         print("refused")
 """
+TEST_WITH_EARLY_CLIENT = """
+import os
+from actd import Client
+
+os.environ["ETCDCTL_ENDPOINTS"] = "production:2379"
+clients = [Client()]
+
+def test_refused(actd_node): pass
+
+def test_closing(): clients[0].close()
+
+def test_leaving_one_open(actd_node):
+    assert "ETCDCTL_ENDPOINTS" not in os.environ
+    clients.append(Client())
+
+def test_later(actd_node): pass
+"""
 DOOMED_TEST = """
 import os, pathlib, signal, psutil
 
@@ -255,6 +272,12 @@ def test_unused_fixtures_import_nothing_and_failed_test_shows_the_log(server: En
     (tmp_path / "test_user.py").write_text(UNRELATED_TEST)
     report = server.pytest(tmp_path).stdout
     assert re.search(r"log of actd n1.*leader.*FAILED test_user.py::test_failing.*1 failed, 1 passed", report, re.S)
+
+
+def test_fixtures_keep_a_test_from_the_cluster_of_the_shell(server: Environment, tmp_path: Path) -> None:
+    (tmp_path / "test_user.py").write_text(TEST_WITH_EARLY_CLIENT)
+    report = server.pytest(tmp_path).stdout
+    assert re.search(r"would speak to http://production:2379.*3 passed, 1 error", report, re.S)
 
 
 def test_killed_pytest_leaves_no_process_and_no_file(server: Environment, tmp_path: Path) -> None:
