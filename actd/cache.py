@@ -6,7 +6,6 @@ Invariants: `pairs` is the state of the prefix at `revision`. `revision` never d
 """
 
 import os
-import threading
 import time
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
 from typing import Final, TypeVar, overload
@@ -159,8 +158,6 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
         self._state = CacheState(prefix, self._changed)
         self._closed = False
         self._subject = describe_range(*prefix_range(prefix))
-        self._listed = threading.local()
-        """The pairs whose keys `keys` has given to this thread, and that it has not read yet."""
         driver.open()
         driver.run_soon(self._state.start)
 
@@ -209,7 +206,6 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
         Raises:
             ActdError: the cache is no longer updated.
         """
-        self._listed.pairs = {}
         return await self._wait(lambda: self._state.revision >= revision, timeout_s)
 
     @overload
@@ -222,9 +218,7 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
             return self._pairs().get(as_bytes(key), default)
 
     def __getitem__(self, key: Key) -> KeyValue:
-        # `dict(cache)` reads each of `keys()`, and must not fail if the client's thread deletes one meanwhile.
-        listed = getattr(self._listed, "pairs", {}).pop(as_bytes(key), None)
-        if (pair := self.get(key, listed)) is None:
+        if (pair := self.get(key)) is None:
             raise KeyError(key)
         return pair
 
@@ -235,10 +229,8 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
         return iter(self.snapshot())
 
     def keys(self) -> KeysView[bytes]:
-        """Return the keys of `snapshot()`. This thread can read each of them once, also if it is deleted meanwhile."""
-        pairs = self.snapshot()
-        self._listed.pairs = dict(pairs)
-        return pairs.keys()
+        """Return the keys of `snapshot()`. One can be deleted before it is read, so `dict(cache)` can raise."""
+        return self.snapshot().keys()
 
     def values(self) -> ValuesView[KeyValue]:
         """Return the pairs of `snapshot()`."""

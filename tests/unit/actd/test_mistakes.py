@@ -97,18 +97,11 @@ def test_cache_is_a_mapping(client: Client) -> None:
         assert [pair.text for pair in cache.values()] == ["1", "2"]
         assert (cache.get("map/c", 0), 0 in cache, "map/a" in cache) == (0, False, True)
 
-        # What `dict(cache)` does if a key is deleted between its two steps.
-        keys = cache.keys()
+        first, _ = cache.keys()
         client.delete("map/a")
         wait_until(lambda: "map/a" not in cache, TIMEOUT_S)
-        assert [cache[key].text for key in keys] == ["1", "2"]
         with pytest.raises(KeyError):
-            cache["map/a"]
-
-        cache.keys()
-        assert cache.wait_for(client.delete("map/b").revision, TIMEOUT_S)
-        with pytest.raises(KeyError):
-            cache["map/b"]
+            cache[first]
 
 
 def test_repr_shows_subject_and_state(client: Client) -> None:
