@@ -677,6 +677,7 @@ class Session:
         self.calls.tick(now, self.endpoints.describe)
         if self.hello is None and self.endpoints.are_misspelled:
             self.calls.fail_all(lambda unknown: Unavailable(self.endpoints.describe(), outcome_unknown=unknown))
+            self.streams.fail_all(lambda: Unavailable(self.endpoints.describe()))
             self.endpoints.diagnoses = {each: str(text) for each, text in self.endpoints.diagnoses.items()}  # ask anew
         if not self.needs_endpoint:
             return

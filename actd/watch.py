@@ -11,7 +11,7 @@ from actd import protobuf
 from actd._driver import Driver, run, timed_out
 from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
 from actd.calls import Key, as_bytes, as_choice, as_int, describe_range, revision_at
-from actd.errors import ActdError, RequestRefused, WatchCompacted, code_of_text, error_of
+from actd.errors import ActdError, RequestRefused, Unavailable, WatchCompacted, code_of_text, error_of
 from actd.moments import Moment
 from actd.results import KeyValue, WatchEvent
 from protocol import rpcs
@@ -130,6 +130,8 @@ class _Watch(Reader[WatchEvent]):
         if not await self._wait(lambda: self._queue.started, timeout_s):
             await self._exit()
             raise timed_out(self._driver, "the watch did not start in time")
+        if isinstance(self._queue.error, Unavailable):
+            raise self._queue.error
 
     @property
     def revision(self) -> int:

@@ -205,8 +205,12 @@ def test_write_to_the_only_endpoint_outlasts_a_pause(servers: Servers, client: C
 def test_client_of_the_wrong_transport_is_told_so(servers: Servers) -> None:
     cluster = servers.cluster
     address = cluster.client_address("n1")
-    with Client(address, timeout_s=86_400) as bare, pytest.raises(actd.Unavailable, match=f"write http://{address}"):
-        bare.put("never")
+    for use in (Client.put, Client.watch, Client.cache):
+        with (
+            Client(address, timeout_s=86_400) as bare,
+            pytest.raises(actd.Unavailable, match=f"write http://{address}"),
+        ):
+            use(bare, "never")
     assert f"write http://{address}" in reason(f"https://{address}", "does not use TLS")
     if servers.kind == ZMQ:
         assert f"write {cluster.zmq('n1')}" in reason(cluster.zmq("n1").replace("tcp", "http"), "a port for ZeroMQ")
