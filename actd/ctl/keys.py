@@ -94,6 +94,8 @@ def put(
     if value is None and sys.stdin.isatty():
         note("type the value, and end it with Ctrl-D")
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
+    if value is None and not data:  # as when the command before the pipe has failed
+        raise Failure('standard input is empty; give "" for an empty value', Exit.USAGE)
     with connection.client() as client:
         done = client.put(os.fsencode(key), data, ttl_s=math.ceil(ttl) or None)
     print_json({"revision": done.revision}) if as_json else print_line(f"stored at revision {done.revision}")
