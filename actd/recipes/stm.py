@@ -1,7 +1,7 @@
 """Software transactional memory: all reads are of one revision, and all writes are sent in one transaction at the end.
 
 Invariant: an attempt is committed only if no key that it read has changed since the revision of its reads. With
-`serializable_snapshot` the same holds for the keys that it writes.
+`serializable_snapshot` no key that it writes has a later value either.
 """
 
 from collections.abc import Awaitable, Callable
