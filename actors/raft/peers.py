@@ -147,7 +147,8 @@ class PeerAddresses:
     def on_configuration(self, core: Raft) -> None:
         """Update the links for a new configuration; called before messages are sent under it."""
         members = core.configuration.members
-        for member, before in (self.configuration.members if self.configuration is not None else {}).items():
+        earlier = self.configuration.members if self.configuration is not None else {}
+        for member, before in earlier.items() if core.member in earlier else ():  # otherwise it has called none of them
             if member not in members:
                 self._leaving[member] = before
                 self._leaving_hook.plan()
@@ -234,9 +235,16 @@ class PeerAddresses:
         return set(connect_urls(self._confirmed.get(member, ()))).difference(listed)
 
     def addresses(self, core: Raft) -> Addresses:
-        """Return the URLs to try for each member."""
-        records = core.configuration.returning | self._leaving | core.configuration.members
-        urls = {member: connect_urls(record.peer_urls) for member, record in sorted(records.items())} | self._described
+        """Return the URLs to try for each member.
+
+        A new member first gets tables from before its time, whose addresses can be another cluster's, as after a fork.
+        """
+        table = core.configuration
+        records = table.returning | self._leaving | table.members
+        listed = {member: record.peer_urls for member, record in records.items()}
+        if core.member not in table.members and core.member not in table.removed:
+            listed = {each.member: each.peer_urls for each in self._actor.identity.initial_members}
+        urls = {member: connect_urls(each) for member, each in sorted(listed.items())} | self._described
         urls |= {member: each for member, each in self.planned.items() if member in core.configuration.members}
         taken = {url for each in urls.values() for url in each}
         for member, announced in self._announced.items():

@@ -195,6 +195,25 @@ def test_member_uses_the_leaders_addresses_until_its_log_has_newer_ones() -> Non
     assert driver.actor.addresses.address_of(core, seven) == {"peer_urls": ("http://m7:1",)}
 
 
+def test_new_member_calls_no_address_of_a_table_from_before_its_time() -> None:
+    """After a fork these are the original's, where the leader's id has a member too."""
+    driver = RaftDriver()
+    driver.open()
+    present = configuration_of(1, 2)
+    forked = present.with_member(N2, present.members[N2]._replace(peer_urls=("http://n2:2380",)))
+    for index, table in enumerate((configuration_of(2, 7), forked)):
+        entry = Entry(Term(2), Index(index + 1), EntryKind.CONFIGURATION, table.encode())
+        previous = LogPosition(Term(2 * index), Index(index))
+        append = peer.AppendEntries(
+            term=Term(2), previous=previous, entries=(entry,), commit=Index(0), commit_only=False
+        )
+        driver.turn(append, sender=N2, store=StoreId(0))
+        assert driver.actor.core is not None
+        assert driver.actor.core.configuration.voters == table.voters
+        urls = driver.actor.addresses.addresses(driver.actor.core)
+        assert (urls[N2], 7 in urls) == (("http://n2:2380",), False)
+
+
 def test_removed_member_is_refused_after_its_removal_is_committed() -> None:
     """Until then its vote may be needed. It is notified once."""
     for committed in (True, False):
