@@ -284,6 +284,9 @@ class Pipeline:
     def _send(self, call: Call[R]) -> "Future[R]":
         while len(self._futures) >= self._max_open_calls:
             self._wait_for_oldest()
+        if call.then is not None:  # or later writes would pass its second step
+            first = self._client.submit(Call(call.method, call.body, bytes, call.repeatable, call.timeout_s))
+            call = call.then(first.result())._replace(timeout_s=call.timeout_s)
         future = self._client.submit(call._replace(is_ordered=not call.repeatable))
         self._futures.append(future)
         return future

@@ -77,6 +77,13 @@ def test_put_takes_a_lease_or_a_ttl(client: Client) -> None:
     assert client.lease_keep_alive(pair.lease).ttl_s == 77
 
 
+def test_put_with_a_ttl_keeps_its_place_in_a_pipeline(client: Client) -> None:
+    with client.pipeline() as pipeline:
+        pipeline.put("order", "reserved", ttl_s=77)
+        pipeline.put("order", "paid")
+    assert (client.get("order").text, client.get("order").lease) == ("paid", 0)
+
+
 def test_json_is_the_parsed_value(client: Client) -> None:
     with client.watch("json") as watch:
         client.put("json", "[1]")
