@@ -51,7 +51,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} has writes that its backup lacks."}
       - alert: ActdBackupStopped
-        expr: count by (job) (actd_backup_info) unless on (job) actd_backup_lag_seconds
+        expr: count by (job) (max_over_time(actd_backup_info[1d])) unless on (job) actd_backup_lag_seconds
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "No member of {{ $labels.job }} writes its backup."}
