@@ -203,6 +203,8 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
     async def wait_for(self, revision: int = 1, timeout_s: float | None = None) -> bool:
         """Wait until the cache shows `revision` or a later one. Return False after `timeout_s`.
 
+        Give that of a change under the prefix: the cache hears of others only every few minutes.
+
         Raises:
             ActdError: the cache is no longer updated.
         """

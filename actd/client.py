@@ -1,11 +1,12 @@
-"""The blocking client: safe to share between threads and after a fork.
+"""The blocking client: safe to share between threads, and usable after a fork.
 
 `with Client() as client: client.put("k", "v")`
 
 With ZeroMQ, calls that several threads start at the same time are sent in one batch.
 
 After its first call a client has a thread, so since Python 3.12 `os.fork` gives a `DeprecationWarning`. The child makes
-a thread, a socket and locks of its own, and uses none of the parent's.
+a thread, a socket and locks of its own, and uses none of the parent's. grpcio can abort a child if the parent had a
+call, a cache or a watch open.
 """
 
 import contextlib
@@ -242,7 +243,10 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult, "Client"], 
         return self._driver.submit(call).result()
 
     def submit(self, call: Call[R], timeout_s: float | None = None) -> Future[R]:
-        """Start a call of `actd.calls` and return its future. Calls started together are sent in one batch."""
+        """Start a call of `actd.calls` and return its future. Calls started together are sent in one batch.
+
+        A cancelled call can still take effect.
+        """
         return self._driver.submit(call if timeout_s is None else call._replace(timeout_s=timeout_s))
 
     @contextlib.contextmanager

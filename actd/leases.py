@@ -93,8 +93,8 @@ class BaseLease(Resource, calls.LeaseHandle):
         return self.lost.is_set() or (bool(self.id) and self._plan.lost)
 
     def check(self) -> None:
-        """Raise `LeaseLost` if the lease has expired, or may have."""
-        if self._is_lost():
+        """Raise `LeaseLost` if the lease has expired, or may have; and outside of its block."""
+        if not self.id or self._is_left or self._is_lost():
             raise LeaseLost(f"lease {self.id:x} is lost")
 
     async def _enter(self) -> None:

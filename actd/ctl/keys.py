@@ -87,17 +87,19 @@ def put(
     connection: Connection,
     key: Key,
     value: Annotated[str | None, typer.Argument(help="without it, the value is read from standard input")] = None,
-    ttl: Annotated[float, duration_option(help="delete the key after this time", show_default=False)] = 0,
+    ttl: Annotated[float | None, duration_option(help="delete the key after this time", show_default=False)] = None,
     as_json: Json = False,
 ) -> None:
     """Store a key and its value."""
+    if ttl == 0:
+        raise typer.BadParameter("--ttl must be longer than 0")
     if value is None and sys.stdin.isatty():
         note("type the value, and end it with Ctrl-D")
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
     if value is None and not data:  # as when the command before the pipe has failed
         raise Failure('standard input is empty; give "" for an empty value', Exit.USAGE)
     with connection.client() as client:
-        done = client.put(os.fsencode(key), data, ttl_s=math.ceil(ttl) or None)
+        done = client.put(os.fsencode(key), data, ttl_s=math.ceil(ttl) if ttl else None)
     print_json({"revision": done.revision}) if as_json else print_line(f"stored at revision {done.revision}")
 
 

@@ -4,6 +4,7 @@ Invariant: an attempt is committed only if no key that it read has changed since
 `serializable_snapshot` no key that it writes has a later value either.
 """
 
+import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, Literal, TypeVar
 
@@ -107,6 +108,9 @@ def transact(
     Raises:
         ActdError: each attempt had a conflict (`retryable`), or the outcome is unknown (`outcome_unknown`).
     """
+
+    if inspect.iscoroutinefunction(function):
+        raise TypeError("an async function needs transact_async")
 
     async def attempt(memory: Memory) -> T:
         try:

@@ -45,6 +45,7 @@ def client(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
 def test_get_returns_exactly_the_bytes_that_put_has_read(client: Client) -> None:
     ctl("put", os.fsdecode(b"k\xff"), stdin=HOSTILE)
     ctl("put", os.fsdecode(b"k\xff"), stdin=b"", code=Exit.USAGE)
+    ctl("put", os.fsdecode(b"k\xff"), "for ever", "--ttl=0s", code=Exit.USAGE)
     assert client.get(b"k\xff").value == HOSTILE
     assert ctl("get", os.fsdecode(b"k\xff")).out == HOSTILE
     (revision,) = ctl("put", "a", "ä", "--ttl", 60, "--json").json

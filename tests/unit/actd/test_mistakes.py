@@ -8,7 +8,7 @@ import pytest
 from clusters import wait_until
 from zmq_node import TIMEOUT_S, SingleNode
 
-from actd import AsyncClient, Client, CurveKeys, Delete, Get, Put, value, version
+from actd import AsyncClient, Client, CurveKeys, Delete, Get, LeaseLost, Put, value, version
 from actd._methods import describe
 from actd.recipes import AsyncElection, Barrier, Election, Lock, Queue, transact
 
@@ -72,6 +72,8 @@ def test_put_takes_a_lease_or_a_ttl(client: Client) -> None:
         client.put("leased", lease=lease)
         assert client.get("leased").lease == lease.id
         put = pipeline.put("with ttl", "v", ttl_s=77, timeout_s=float("inf"))
+    with pytest.raises(LeaseLost):
+        lease.check()
     pair = client.get("with ttl")
     assert (pair.value, pair.mod_revision) == (b"v", put.result().revision)
     assert client.lease_keep_alive(pair.lease).ttl_s == 77
