@@ -50,9 +50,9 @@ class Recovery:
         self._store = store
         self._backup = backup
         self._plan: Moves = {}
-        self._is_uncounted = self._is_restart = self._is_scrubbed = self._has_scrub_failed = False
-        self._scrubs_for: int | None = None
-        """The number of the `ContinueAlone` that waits for a scrub."""
+        self._is_uncounted = self._is_restart = self._has_scrub_failed = False
+        self._is_scrubbed: dict[int, bool] = {}
+        """By the number of each `ContinueAlone`, because the command can run on several members at once."""
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
@@ -192,16 +192,17 @@ class Recovery:
         """
         if core.leader != NO_MEMBER or core.log.last != request.last or core.member not in core.configuration.members:
             return False
-        if request.number == self._scrubs_for:
-            return self._is_scrubbed
+        if request.number in self._is_scrubbed:
+            return self._is_scrubbed[request.number]
         if len(self._addresses.planned) < 2 or core.version < V0_4 or self._is_damaged():
             return True
-        self._scrubs_for, self._is_scrubbed = request.number, False
+        self._is_scrubbed[request.number] = False
         self._actor.emit(Send("applier", ScrubStore()))
         return False
 
     def _on_scrubbed(self, message: StoreScrubbed, _core: Raft, _now: Millis) -> None:
-        self._is_scrubbed, self._has_scrub_failed = not message.has_failed, message.has_failed
+        self._has_scrub_failed = message.has_failed
+        self._is_scrubbed = dict.fromkeys(self._is_scrubbed, not message.has_failed)
 
     def _is_damaged(self) -> bool:
         return self._store.damage is not None or self._has_scrub_failed

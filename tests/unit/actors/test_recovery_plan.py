@@ -119,17 +119,17 @@ def test_moved_member_elects_only_in_a_plain_move_also_when_that_is_half_done(ho
         core.configuration.members[N3] = core.configuration.members[N3]._replace(peer_urls=urls[N3])
 
 
-def test_survivor_whose_scrub_fails_does_not_continue_and_counts_as_damaged() -> None:
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_survivor_continues_after_one_scrub_for_two_commands_unless_that_fails(*, has_failed: bool) -> None:
     driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_4)
     entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
     driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
     plan = peer.RequestLogState(number=0, peer_urls=((N1, ("http://n1:2380",)), (N2, ("http://new2:2380",))))
     request = peer.ContinueAlone(number=1, last=entry.position)
-    driver.turn(plan, request, sender=N2)
-    driver.turn(StoreScrubbed(has_failed=True))
+    driver.turn(plan, request, peer.ContinueAlone(number=2, last=entry.position), sender=N2)
+    driver.turn(StoreScrubbed(has_failed=has_failed))
     driver.turn(request, sender=N2)
-    assert raft_of(driver).log.last == entry.position
-    assert driver.to_peers(peer.DamagedLogState)
+    assert (raft_of(driver).log.last == entry.position) == bool(driver.to_peers(peer.DamagedLogState)) == has_failed
 
 
 def moved_with_logs(*logs: tuple[int, int, int]) -> dict[MemberId, peer.LogState]:
