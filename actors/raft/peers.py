@@ -181,6 +181,7 @@ class PeerAddresses:
             if member in removed or member not in core.configuration.removed:
                 del leaving[member]
                 self._untold.discard(member)
+                self._replaced = {}  # or an earlier id takes over its address, and it gets no answer when it asks
                 self.update_peers(core)
         return bool(leaving)
 
