@@ -625,7 +625,7 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
         "Compare the keys, leases, users and roles of both sides with a backup, or with what you know. "
         "Let a member of the right side lead, "
         "after `member promote` if it is a learner. Then stop each of the others in turn, move its store away, and "
-        "start it:"
+        "start it. They become ready only after the last one:"
     )
     steps = (
         "actdctl --endpoints CLIENT_URL get '' --prefix --local",

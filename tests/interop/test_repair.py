@@ -277,6 +277,7 @@ def test_member_stops_after_repeated_repairs_and_one_that_was_removed_stays_out(
         member.start()
         member.await_refusal("was repaired 1 times within an hour")
         (member.data / "repairs.json").unlink()
+        members[0].await_line("member_down")  # the leader now looks for its earlier id at its address
         etcdctl(members[0].endpoint, "member", "remove", identity(member))
         member.start()
         member.await_refusal("was removed from the cluster")
@@ -427,7 +428,8 @@ def test_wrong_value_and_its_copy_do_not_outvote_the_right_member(tmp_path: Path
         for member in (source, wiped):
             member.stop()
             (member.data / "store").rename(member.data / "store.wrong")
-            start(member)
+            member.start()
+            member.await_line("repair_started")
         etcdctl(right.endpoint, "alarm", "disarm")
         await_repair(wiped, members, "store")
         assert all("balance=100" in etcdctl(each.endpoint, "get", "account") for each in members)
