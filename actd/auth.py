@@ -74,7 +74,7 @@ class _Auth:
     @shared
     async def user_add(self, name: str, password: str = "", *, no_password: bool = False) -> Result:
         """Add a user. A user without a password authenticates with a client certificate."""
-        options = protobuf.message(3, protobuf.integer(1, 1)) if no_password else b""
+        options = protobuf.message(3, protobuf.integer(1, 1)) if no_password or not password else b""  # or "" logs in
         return await self._call(_done(rpcs.USER_ADD, _text(1, name) + _text(2, password) + options))
 
     @shared
@@ -94,7 +94,9 @@ class _Auth:
 
     @shared
     async def user_change_password(self, name: str, password: str) -> Result:
-        """Change the password of a user. Its tokens become invalid."""
+        """Change the password of a user. Its tokens become invalid. Raise `ValueError` for an empty one."""
+        if not password:
+            raise ValueError("the password is empty, so everybody could log in")
         return await self._call(_done(rpcs.USER_CHANGE_PASSWORD, _text(1, name) + _text(2, password)))
 
     @shared

@@ -15,7 +15,7 @@ from client_servers import ETCD, ETCD_37, GRPC, TIMEOUT_S, Servers, kinds, runni
 from clusters import free_ports
 from test_client_transports import reason
 
-from actd import AsyncClient, AuthenticationFailed, CallTimedOut, Client, CurveKeys, PermissionDenied, Put
+from actd import ActdError, AsyncClient, AuthenticationFailed, CallTimedOut, Client, CurveKeys, PermissionDenied, Put
 from actd._diagnosis import diagnose
 from actd._tls import TlsFiles
 from actors.tls.x509 import issue
@@ -57,6 +57,15 @@ def secured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
             root.auth.role_grant_prefix("app", "readwrite", "app/")
             root.auth.enable()
         yield made
+
+
+def test_nobody_logs_in_with_an_empty_password(secured: Secured) -> None:
+    with secured.client() as root:
+        root.auth.user_add("bank")
+        with pytest.raises(ValueError, match="empty"):
+            root.auth.user_change_password("app", "")
+    with secured.client(user="bank", password="") as thief, pytest.raises(ActdError, match=r"password|authentication"):
+        thief.get("app/k")
 
 
 def test_user_has_its_own_rights_and_not_those_of_the_certificate(secured: Secured) -> None:
