@@ -17,6 +17,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} leads, and a member acknowledges nothing."}
+      - alert: ActdLinkBroken
+        expr: actd_peer_silence_seconds > 10 and on (job) min by (job) (up) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} does not hear a member, although all run."}
       - alert: ActdMemberRestarts
         expr: changes(process_start_time_seconds{job=~".*(actd|etcd).*"}[15m]) > 2
         labels: {severity: warning}

@@ -15,7 +15,7 @@ from actd.ctl.failure import Exit
 from actd.ctl.output import Json, note, print_json, print_line, print_table, progress
 from actd.doctor import ROOT_ONLY_KINDS, Doctor, Finding, MemberReading, Reading
 from actd.doctor.backup import backup_state, time_text
-from actd.doctor.findings import READ_ONLY, notes, scrub_text, tolerance_text
+from actd.doctor.findings import READ_ONLY, notes, passing, scrub_text, tolerance_text
 from actd.units import size_text
 from protocol.release import describe
 
@@ -126,6 +126,8 @@ def _summary(reading: Reading) -> dict[str, Any]:
 def status(connection: Connection, as_json: Json = False) -> None:
     """Show the members, and how many more failures the cluster tolerates."""
     (reading,), findings = asyncio.run(examine(connection, 1))
+    if any(each.kind in FAULTS for each in passing(reading)):  # only a second reading makes it a finding
+        (_, reading), findings = asyncio.run(examine(connection, 2))
     summary = _summary(reading)
     summary["faults"] = [each.title for each in findings if each.severity == "bad" and each.kind in FAULTS]
     if as_json:

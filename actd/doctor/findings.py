@@ -124,13 +124,13 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         reasons = [f"{each.name}: {each.error}" for each in now.members] or [str(now.error)]
         remedy = "Check the endpoints and the network, and start the members that do not run."
         return [Finding("unreachable", "bad", "No member answers", "; ".join(reasons), remedy)]
-    earlier = {finding.title for finding in _passing(before)} if before is not now else set()
+    earlier = {finding.title for finding in passing(before)} if before is not now else set()
     found = [
         *_absent(now),
         *_awaited(now),
         *_timelines(now),
         *_diverged(now),
-        *(finding for finding in _passing(now) if finding.title in earlier),
+        *(finding for finding in passing(now) if finding.title in earlier),
     ]
     found += [*_lost_disks(now), *_damage(now), *_feeders(now), *_retentions(now)]
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
@@ -172,7 +172,7 @@ def notes(reading: Reading) -> Iterator[Finding]:
         yield Finding("no_backup", "note", "No continuous backup", evidence, remedy)
 
 
-def _passing(reading: Reading) -> Iterator[Finding]:
+def passing(reading: Reading) -> Iterator[Finding]:
     """Yield the problems that a healthy cluster has for a moment. Their titles have no measured numbers."""
     yield from _leadership(reading)
     yield from _links(reading)

@@ -117,6 +117,8 @@ def test_faults_of_links_disks_and_clocks_are_named_while_they_last(three: ActdT
         )
         assert "the other direction works" in found["broken_link"].evidence
         assert three.peer_url(other) in found["broken_link"].remedy
+        status = ctl("status", "--endpoints", urls(three), code=Exit.NO)  # the package's upgrade asks it
+        assert f"BAD: {one} does not reach {other}" in status.out.decode()
         assert re.match(r"It is [23] s ahead", found["clock"].evidence)
         three.network.heal()
         three.switches[other].clear()

@@ -25,6 +25,7 @@ QUERIES = [each["targets"][0]["expr"] for each in json.loads((ROOT / "deploy" / 
 CASES = [
     ("MemberDown MostMembersDown", "up=1", "up=0"),
     ("MemberSilent", *(f"etcd_network_active_peers=0 etcd_server_is_leader={n}" for n in (0, 1))),
+    ("LinkBroken", "up=1 actd_peer_silence_seconds=1", "up=1 actd_peer_silence_seconds=20"),
     ("MemberRestarts", "process_start_time_seconds=1", "process_start_time_seconds=1+1"),
     ("NoLeader", "etcd_server_has_leader=1", "etcd_server_has_leader=0"),
     ("Alarm", "etcd_debugging_server_alarms=0", "etcd_debugging_server_alarms=1"),
