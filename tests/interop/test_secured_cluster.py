@@ -470,13 +470,13 @@ def test_thief_of_a_token_is_logged_gets_no_new_key_and_loses_its_connections(tm
         assert node.authorities() == stolen.authorities
         check = rotate.Rotation.check
 
-        def move_and_check(rotation: rotate.Rotation) -> None:
+        def move_and_check(rotation: rotate.Rotation, *, has_grace: bool) -> None:
             root.member_update(voter.id, places[1].peer_urls)
-            check(rotation)
+            check(rotation, has_grace=has_grace)
 
         with patch.object(rotate.Rotation, "check", move_and_check):
             said = command(rotate.app, "--grace=0s", machines.recipients(), directory, status=2)
-        assert all(rotate.address_of(each) in said.partition("no longer")[2] for each in places)
+        assert all(rotate.address_of(each) in said.partition("no longer")[2] for each in places), said
         assert select.select(listeners, [], [], 0)[0] == []
         assert {each.authorities().signer("clients").generation for each in machines.nodes} == {2}
         held.settimeout(30)  # an idle connection is closed after 75 s anyway
@@ -613,9 +613,9 @@ def test_rotation_fails_if_a_port_does_not_follow_its_files(tmp_path: Path, grac
         machines.wait_until_ready()
         begin = rotate.Rotation.begin
 
-        def replace_and_begin(rotation: rotate.Rotation) -> None:
+        def replace_and_begin(rotation: rotate.Rotation, users: list[str] | None) -> None:
             stale.rename(link)
-            begin(rotation)
+            begin(rotation, users)
 
         with patch.object(rotate.Rotation, "begin", replace_and_begin), patch.object(rotate, "CALL_S_MAX", 5):
             said = command(

@@ -225,8 +225,9 @@ def test_two_forced_members_report_each_other_and_one_command_chooses(running: R
     for member in (first, second):
         start(member)
         etcdctl(member.endpoint, "put", "side", member.name)
-    for member in (first, second):
-        wait_until(lambda member=member: "has 1 writes, and the second 1" in finding(member, "two_timelines"), 120)
+    for member in (first, second):  # the first key counts too if a member has stopped before it noted that commit
+        said = partial(finding, member, "two_timelines")
+        wait_until(lambda said=said: re.search(r"has [12] writes, and the second [12]", said()), 120, said)
     assert actd("timeline", "keep", timeline_of(first)["timeline"], second.data, "--yes")[0] == 0
     etcdctl(first.endpoint, "member", "add", second.name, f"--peer-urls={second.peer_url}")
     second.await_line("repair_finished")
