@@ -101,6 +101,7 @@ class CacheState:
             self._changed.notify_all()
         self._queue = WatchQueue(self._key, self._end, start_revision=self._listed_revision + 1)
         assert self._session is not None, "`start` has set the session"
+        self._queue.reader = self._session.login.title
         self._session.streams.add(self)
 
     def _fail(self, error: ActdError) -> None:

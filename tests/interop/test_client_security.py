@@ -128,7 +128,7 @@ def test_open_watch_ends_with_the_right_to_it(secured: Secured, loss: str) -> No
             "other permission": lambda: auth.role_revoke(loss, "other/", "other0"),
         }
         before = root.put("open/k").revision
-        with user.watch("open/k", start_revision=before) as watch:
+        with user.watch("open/k", start_revision=before) as watch, user.cache("open/") as cache:
             assert next(watch).revision == before
             losses[loss]()
             after = root.put("open/k").revision
@@ -137,6 +137,8 @@ def test_open_watch_ends_with_the_right_to_it(secured: Secured, loss: str) -> No
             else:
                 with pytest.raises((PermissionDenied, AuthenticationFailed)):
                     next(watch)
+                with pytest.raises((PermissionDenied, AuthenticationFailed), match=f"for user {loss}|authentication"):
+                    cache.wait_for(after, TIMEOUT_S)
 
 
 def test_watches_that_start_together_each_get_their_own_answer(secured: Secured) -> None:
