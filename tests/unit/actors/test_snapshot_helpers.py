@@ -58,7 +58,7 @@ class Transfer:
         arguments = {"to": FOLLOWER, "name": "s", "index": Index(70), "term": Term(4), "configuration": WHO}
         files = [f"{snapshot_path('s')}/{name}" for name in CONTENT]
         self.source, self.copy = (Mock(Engine, files=lambda: files, timings=Timings(lambda: 1.0)) for _ in range(2))
-        self.source.scan.return_value = self.copy.scan.return_value = ()
+        self.source.scan_for_damage.return_value = self.copy.scan_for_damage.return_value = ()
         self.sender = SnapshotSender(identity(LEADER), self.from_disk, lambda _path: self.source, dict(arguments))
         self.sender.start(self.now)
         self.receiver: SnapshotReceiver | None = None
@@ -279,8 +279,8 @@ def test_sender_ends_without_failure_when_its_snapshot_is_dropped() -> None:
 @pytest.mark.parametrize("is_at_source", [True, False])
 def test_damaged_block_is_not_staged_and_the_source_believes_only_its_own_files(is_at_source: bool) -> None:
     transfer = Transfer()
-    transfer.copy.scan.side_effect = StoreDamaged("bad block")
-    transfer.source.scan.side_effect = StoreDamaged("bad block") if is_at_source else None
+    transfer.copy.scan_for_damage.side_effect = StoreDamaged("bad block")
+    transfer.source.scan_for_damage.side_effect = StoreDamaged("bad block") if is_at_source else None
     transfer.answer(transfer.deliver(chunks_of(transfer)))
     assert (transfer.staged, transfer.to_disk.list("stage")) == ([], [])
     told = [type(each.message) for each in transfer.sender.wake(transfer.now) if isinstance(each, Send)]
@@ -291,7 +291,7 @@ def test_damaged_block_is_not_staged_and_the_source_believes_only_its_own_files(
 def test_source_that_meets_a_bad_sector_looks_for_damage(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     transfer, error = Transfer(), DiskFailed("read")
     error.__cause__ = OSError(number, "")
-    transfer.source.scan.side_effect = StoreDamaged("bad sector")
+    transfer.source.scan_for_damage.side_effect = StoreDamaged("bad sector")
     monkeypatch.setattr(transfer.from_disk, "open", Mock(side_effect=error))
     effects = transfer.sender.wake(transfer.now) + transfer.sender.wake(transfer.now)
     told = [type(each.message) for each in effects if isinstance(each, Send)]
@@ -300,7 +300,7 @@ def test_source_that_meets_a_bad_sector_looks_for_damage(number: int, monkeypatc
 
 def test_sender_waits_for_as_long_as_the_receiver_reads() -> None:
     transfer = Transfer()
-    transfer.copy.scan.return_value = [(b"k", bytes(1 << 20))] * 100
+    transfer.copy.scan_for_damage.return_value = [(b"k", bytes(1 << 20))] * 100
     transfer.answer(transfer.deliver(chunks_of(transfer)))
     for _ in range(200):
         transfer.now = Millis(transfer.now + 1000)
