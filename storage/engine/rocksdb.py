@@ -237,6 +237,9 @@ class RocksEngine:
         """Open the files once more. A damaged filter fails a whole table, but not one that was opened at the start."""
         try:
             options, families = Options.load_latest(str(_SCRUB_OPTIONS), cache=self._cache)
+        except Exception as error:  # it says nothing about the store
+            raise DiskFailed(f"{_SCRUB_OPTIONS}: cannot be read: {error}; install actd again") from error
+        try:
             options.set_use_direct_reads(self._is_direct)
             db = Rdict(str(self._root / self._path), options, families, access_type=AccessType.read_only(False))
         except Exception as error:

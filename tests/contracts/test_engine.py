@@ -265,6 +265,12 @@ def test_every_read_of_a_damaged_block_calls_for_a_repair(tmp_path: Path) -> Non
     store.close()
 
 
+def test_scrub_without_its_options_reports_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("storage.engine.rocksdb._SCRUB_OPTIONS", tmp_path / "missing")
+    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as store, pytest.raises(DiskFailed, match="install"):
+        store.scan_for_damage()
+
+
 def test_scrub_finds_a_flipped_bit_wherever_a_table_needs_it(tmp_path: Path) -> None:
     """RocksDB does without the footer's padding, and without the small list of the filter's parts."""
     keys = [b"k%06d" % number for number in range(4500)]
