@@ -1,5 +1,6 @@
 """The commands `member list`, `add`, `promote`, `update`, `lead` and `remove`."""
 
+import asyncio
 from contextlib import ExitStack, suppress
 from typing import Annotated
 
@@ -8,6 +9,7 @@ import typer
 from actd import ActdError, Client, Member
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure
+from actd.ctl.health import examine
 from actd.ctl.output import Yes, confirm, print_line, print_table
 
 app = typer.Typer(help="List, add, change and remove members.", no_args_is_help=True, rich_markup_mode=None)
@@ -95,11 +97,14 @@ def _awaited(client: Client, name: str) -> Member | None:
 @app.command()
 @with_connection
 def remove(connection: Connection, name: Name, yes: Yes = False) -> None:
-    """Remove a member for good."""
+    """Remove a member for good, unless the others need it for their quorum."""
     with connection.client() as client:
         member = _awaited(client, name) or find_member(client, name)
         voters = sum(not each.is_learner and each.id != member.id for each in client.members())
         place = f" at {member.peer_urls[0]}" if member.peer_urls else ", which has not returned"
         confirm(f"Remove {name}{place}? Voters that remain: {voters}.", yes)
+        (reading,), _ = asyncio.run(examine(connection, 1))  # the leader knows only its own links
+        if not reading.has_quorum_without(f"{member.id:x}"):
+            raise Failure(f"the other voters would reach no quorum without {name}; see `actdctl doctor`", Exit.REFUSED)
         client.member_remove(member.id)
     print_line(f"{name} is removed. Disable its node. Its keys stay valid until `actd rotate`, or new CAs.")

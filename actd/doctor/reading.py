@@ -70,6 +70,10 @@ class MemberReading:
         """Return what this member's pings show of `other`; nothing for etcd."""
         return next((each for each in self.state.links if each.member == other.id), Link(member=other.id))
 
+    def is_cut_from(self, other: "MemberReading") -> bool:
+        """Return whether one of the two is known to get no pings of the other."""
+        return max(self.link(other).silence_s or 0, other.link(self).silence_s or 0) >= SILENT_S
+
     def hears(self, other: "MemberReading") -> bool:
         return other.id in self.state.active_peers and (self.link(other).silence_s or 0) < SILENT_S
 
@@ -127,6 +131,12 @@ class Reading:
         working = self.working
         spare_stores = max(0, sum(not each.state.damage for each in working) - 1)
         return min(len(working) - (len(self.voters) // 2 + 1), spare_stores)
+
+    def has_quorum_without(self, member: str) -> bool:
+        """Return False if broken links let none of the other voters lead them. `member` is an id."""
+        others = [each for each in self.voters if each.id != member]
+        reached = [sum(one is other or not one.is_cut_from(other) for other in others) for one in others]
+        return not others or max(reached) > len(others) // 2
 
     def lag(self, member: MemberReading) -> int | None:
         """Return how many entries a member has applied fewer than the most advanced one."""

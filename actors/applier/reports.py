@@ -130,7 +130,7 @@ def _log_deletions(store: MvccStore) -> Log:
     deletions = store.take_large_deletions()
     commands = "; ".join([f"actdctl undo --revision {revision}" for revision in deletions])
     fields: dict[str, object] = {"keys": sum(deletions.values()), "remedy": f"if that was a mistake: {commands}"}
-    return Log("info", "large_deletion", fields)
+    return Log("warning", "large_deletion", fields)
 
 
 def last_deletion(store: MvccStore) -> Deletion | None:

@@ -119,6 +119,8 @@ def test_faults_of_links_disks_and_clocks_are_named_while_they_last(three: ActdT
         assert three.peer_url(other) in found["broken_link"].remedy
         status = ctl("status", "--endpoints", urls(three), code=Exit.NO)  # the package's upgrade asks it
         assert f"BAD: {one} does not reach {other}" in status.out.decode()
+        removal = ctl("member", "remove", leader, "--yes", "--endpoints", urls(three), code=Exit.REFUSED)
+        assert f"no quorum without {leader}" in removal.err
         assert re.match(r"It is [23] s ahead", found["clock"].evidence)
         three.network.heal()
         three.switches[other].clear()
