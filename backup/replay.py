@@ -32,7 +32,7 @@ from protocol.versions import NEWEST, V0_4, require_readable
 from storage.alarms import ALARM_END, ALARM_PREFIX
 from storage.dedup import window_key
 from storage.engine.disk import Disk
-from storage.engine.engine import SLICE_ROWS, Engine
+from storage.engine.engine import SLICE_ROWS, Engine, delete_rows
 from storage.hash import hash_slices, tables_hash_slices
 from storage.mvcc.records import (
     AUTH_KEY,
@@ -204,7 +204,7 @@ class Replay:
         with ExitStack() as on_failure:
             try:
                 engine = on_failure.enter_context(closing(self._open_engine(path)))
-                engine.delete_range(COUNTS_KEY, COUNTS_END)  # no hash covers them, so the store counts its keys anew
+                delete_rows(engine, COUNTS_KEY, COUNTS_END)  # no hash covers them, so the store counts its keys anew
                 store = MvccStore(engine, ClusterId(history.generation.cluster), NOBODY)
                 deque(engine.scan(b"", b"\xff"), maxlen=0)  # a block can have been damaged during the upload
             except Corruption as error:
@@ -393,9 +393,9 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None, now_ms:
         state = state._replace(revision=Revision(revision), compacted=Revision(revision), cursor=cursor)
     # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
     for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):
-        store.engine.write([(key, None) for key in store.engine.scan_keys(start, end)])
+        delete_rows(store.engine, start, end)
     if store.follows:  # the backup of a copy gives an ordinary cluster
-        store.engine.delete_range(SOURCE_PREFIX, SOURCE_END)
+        delete_rows(store.engine, SOURCE_PREFIX, SOURCE_END)
     store.engine.write([(STATE_KEY, pack_state(state))])
     return state
 

@@ -43,6 +43,7 @@ from protocol.protobuf.rpc_pb2 import AuthUserListResponse, MemberListResponse, 
 from protocol.timeline import Origin, branched, unpack_lineage
 from protocol.types import ClusterId, Term
 from raft.configuration import founding_configuration
+from storage.engine.engine import delete_rows
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import LINEAGE_KEY, ORIGIN_KEY, STATE_KEY, pack_state, unpack_state
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
@@ -248,7 +249,7 @@ def write_follower(target: Path, node: NewNode, position: Position, origin: Orig
         last, term = LogPosition(state.term, state.applied), Term(state.term + TERM_MARGIN)
         lineage = branched(parent, origin, last, last.index, secrets.randbits(64), time.time_ns() // 1_000_000)
         begin_following(engine, position.pack())
-        engine.delete_range(SKIP_PREFIX, SKIP_END)
+        delete_rows(engine, SKIP_PREFIX, SKIP_END)
         own = pack_state(state._replace(term=term))
         engine.write([(STATE_KEY, own), (LINEAGE_KEY, msgpack.packb(lineage)), (ORIGIN_KEY, None)])
         engine.flush()

@@ -9,7 +9,7 @@ from typing import Final
 from protocol.feed import Feed, SourceState
 from storage.alarms import ALARM_END, ALARM_PREFIX, AlarmStore
 from storage.dedup import AppliedBatches
-from storage.engine.engine import Engine
+from storage.engine.engine import Engine, delete_rows
 from storage.mvcc.records import META, WINDOW_END, WINDOW_PREFIX
 
 SOURCE_PREFIX: Final = META + b"source/"
@@ -56,7 +56,7 @@ class SourceStore:
 
 def begin_following(engine: Engine, position: bytes) -> None:
     """Make the closed copy of a source's store that of a cluster which follows it from `position`."""
-    engine.delete_range(SOURCE_PREFIX, SOURCE_END)
+    delete_rows(engine, SOURCE_PREFIX, SOURCE_END)
     for key, row in [*engine.scan(ALARM_PREFIX, ALARM_END), *engine.scan(WINDOW_PREFIX, WINDOW_END)]:
         engine.write([(key, None), (SOURCE_PREFIX + key, row)])
     engine.write([(SOURCE_PREFIX, SourceState(is_following=True, position=position).pack())])

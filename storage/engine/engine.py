@@ -143,10 +143,6 @@ class Engine(Protocol):
         """Apply all changes atomically (None deletes); visible immediately, durable after `flush`."""
         ...
 
-    def delete_range(self, start: bytes, end: bytes) -> None:
-        """Delete every key in `[start, end)`; visible immediately, durable after `flush`."""
-        ...
-
     def flush(self) -> None:
         """Make all earlier writes durable. Can be called from another thread."""
         ...
@@ -179,6 +175,13 @@ class Engine(Protocol):
     def close(self) -> None:
         """Flush and close. The engine cannot be used afterwards."""
         ...
+
+
+def delete_rows(engine: Engine, start: bytes, end: bytes) -> None:
+    """Delete every key in `[start, end)`, in several writes if there are many."""
+    keys = engine.scan_keys(start, end)
+    while changes := [(key, None) for key in islice(keys, SLICE_ROWS)]:
+        engine.write(changes)
 
 
 def row_cost(size_bytes: int) -> int:

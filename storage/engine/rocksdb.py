@@ -2,7 +2,8 @@
 
 Owns all RocksDB options. Invariants: there is only one column family, because `flush` and `close` of rocksdict flush
 only one, even with atomic flush, and the applied index must not become durable before its data. The status of iterators
-is always checked, because an unreadable block otherwise looks like the end of the data.
+is always checked, because an unreadable block otherwise looks like the end of the data. No range is deleted as
+such, because iterators skip the blocks below that, and a scrub must read them before a merge does.
 
 rocksdict holds the GIL in write, get and iteration, and releases it in flush, compact_range and close.
 """
@@ -281,12 +282,6 @@ class RocksEngine:
             self._db.write(batch, self._write_options)
         except Exception as error:
             raise _failure("write failed", error) from error
-
-    def delete_range(self, start: bytes, end: bytes) -> None:
-        try:
-            self._db.delete_range(start, end, self._write_options)
-        except Exception as error:
-            raise _failure("range deletion failed", error) from error
 
     def flush(self) -> None:
         """Write the memtable to a table file and sync it; releases the GIL."""

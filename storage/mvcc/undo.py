@@ -14,7 +14,7 @@ below the store's revision.
 from typing import Final
 
 from protocol.errors import Corruption
-from storage.engine.engine import Engine
+from storage.engine.engine import Engine, delete_rows
 from storage.mvcc.records import (
     ATTACHMENT,
     KV,
@@ -72,7 +72,7 @@ class EarlyWrites:
     def entry_completed(self) -> None:
         """Delete the replaced rows: the entry's last write is done."""
         self.has_replaced_rows = False
-        self._engine.delete_range(REPLACED_ROW, REPLACED_ROW_END)
+        delete_rows(self._engine, REPLACED_ROW, REPLACED_ROW_END)
 
 
 def _replaced_row_key(applied: int) -> bytes:

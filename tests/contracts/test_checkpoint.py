@@ -17,6 +17,7 @@ import pytest
 from config.cluster import StorageConfig
 from protocol.errors import DiskFailed
 from storage.engine import checkpoint, rocksdb
+from storage.engine.engine import delete_rows
 from storage.engine.rocksdb import RocksEngine
 
 CONFIG = StorageConfig(memtable_bytes=64 << 10)
@@ -36,7 +37,7 @@ def rows_of_files(root: Path) -> dict[bytes, bytes]:
 
 def change(engine: RocksEngine, rng: random.Random) -> None:
     if rng.random() < 0.02:
-        engine.delete_range(*sorted(rng.sample(KEYS, 2)))
+        delete_rows(engine, *sorted(rng.sample(KEYS, 2)))
     else:
         engine.write([(rng.choice(KEYS), rng.choice((None, rng.randbytes(500)))) for _ in range(rng.randrange(1, 4))])
 

@@ -14,7 +14,7 @@ import pytest
 from config.cluster import StorageConfig
 from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import PosixDisk
-from storage.engine.engine import PROGRESS_ROWS, Engine
+from storage.engine.engine import PROGRESS_ROWS, Engine, delete_rows
 from storage.engine.rocksdb import RocksEngine
 from storage.scrub import scrub_slices
 from testing.simulator.storage.memory_engine import SimEngine
@@ -102,7 +102,7 @@ def test_scan_does_not_see_later_writes(engine: Engine) -> None:
     started = engine.scan(b"a", b"z")
     first = next(started)
     engine.write([(b"a", b"new"), (b"b", None), (b"d", b"4")])
-    engine.delete_range(b"c", b"d")
+    delete_rows(engine, b"c", b"d")
     assert list(forward) == [(b"a", b"1"), (b"b", b"2"), (b"c", b"")]
     assert list(backward) == [(b"c", b""), (b"b", b"2"), (b"a", b"1")]
     assert list(keys) == [b"a", b"b", b"c"]
@@ -148,9 +148,9 @@ def test_scan_bounds_are_kept_while_memory_is_reused(engine: Engine) -> None:
     gc.collect()
 
 
-def test_delete_range_excludes_its_end(engine: Engine) -> None:
-    engine.delete_range(b"a", b"c")
-    engine.delete_range(b"x", b"x")
+def test_delete_rows_excludes_its_end(engine: Engine) -> None:
+    delete_rows(engine, b"a", b"c")
+    delete_rows(engine, b"x", b"x")
     assert list(engine.scan(b"", b"\xff")) == [(b"c", b"")]
     assert engine.get(b"a") is None
 
@@ -176,7 +176,7 @@ def test_checkpoint_has_the_store_as_of_its_beginning(engine: Engine, open_engin
     before = list(engine.scan(b"", b"\xff"))
     complete = engine.checkpoint("copy")
     engine.write([(b"a", b"3")])
-    engine.delete_range(b"b", b"z")
+    delete_rows(engine, b"b", b"z")
     assert complete()
     engine.compact_range(None, None)
     assert rows_of_checkpoint(open_engine) == before
@@ -196,7 +196,7 @@ def test_overtaken_checkpoint_is_begun_again(engine: Engine, open_engine: OpenEn
 
 def test_compact_range_changes_no_data(engine: Engine) -> None:
     engine.write([(bytes([65 + n % 26]), os.urandom(64)) for n in range(500)])
-    engine.delete_range(b"B", b"M")
+    delete_rows(engine, b"B", b"M")
     before = list(engine.scan(b"", b"\xff"))
     engine.compact_range(b"A", b"C")
     engine.compact_range(None, None)
@@ -217,7 +217,7 @@ def test_random_writes_match_a_dict(engine: Engine) -> None:
                 model[key] = value
         if rng.random() < 0.2:
             start, end = sorted((rng.randbytes(1), rng.randbytes(1)))
-            engine.delete_range(start, end)
+            delete_rows(engine, start, end)
             model = {key: value for key, value in model.items() if not start <= key < end}
         if rng.random() < 0.1:
             engine.flush()

@@ -124,9 +124,6 @@ class SimEngine:
                     insort(self._keys, key)
                 self._values[key] = value
 
-    def delete_range(self, start: bytes, end: bytes) -> None:
-        self.write([(key, None) for key in self.scan_keys(start, end)])
-
     def flush(self) -> None:
         """Write the durable image."""
         assert not self._closed, "the engine is closed"
