@@ -552,8 +552,10 @@ class ApplierActor:
             if message.result == "doubted":
                 self._damage.remember(UNAGREED_FILE, message.result)
             return []
-        if message.witnesses < 2 and not message.missing:
-            self._predecessor.note_only_witness()
+        verify = partial(self._on_confirmed, message, store)
+        return self._predecessor.confirm(verify) if message.witnesses < 2 and not message.missing else verify()
+
+    def _on_confirmed(self, message: StoreCompared, store: MvccStore) -> list[Effect]:
         if message.result == "verified":
             store.verified()
         log = Log("info", f"copy_{message.result}", {"check": message.number, "missing": len(message.missing)})

@@ -1,7 +1,8 @@
 """Compares a copy with the store that it has replaced, which can be the only witness against the copy's source.
 
-That is so with two voters, and after a recovery. Two stores do not show who is right, so a difference only marks the
-old one, and `actdctl doctor` tells a person. So does a failure to read it, if no other witness has seen the copy.
+That is so with two voters, and after a recovery. Two stores do not show who is right, so a difference marks the old
+one, and `actdctl doctor` tells a person. Until that is dismissed, a copy without another witness is not verified. A
+failure to read the old store only marks it, and only if no other witness has seen the copy.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -33,6 +34,7 @@ from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
 
 COMPARED_FILE: Final = "COMPARED"
+"""Empty, unless the two contradict each other."""
 ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
 KEY_BYTES_SHOWN: Final = 200
 
@@ -49,11 +51,12 @@ class Predecessor:
         self._unix_ms = unix_ms
         self._slices: Generator[list[Effect], None, None] | None = None
         self._is_only_witness = False
+        self._verify: Callable[[], list[Effect]] | None = None
 
     def cancel(self) -> None:
         if self._slices is not None:
             self._slices.close()
-        self._slices, self._is_only_witness = None, False
+        self._slices, self._is_only_witness, self._verify = None, False, None
 
     def store_opened(self, store: MvccStore) -> None:
         """Plan the comparison with `store`, unless it was made before."""
@@ -61,11 +64,20 @@ class Predecessor:
             self._slices = self._compare(folder, store.engine)
 
     def note_only_witness(self) -> None:
-        """Remember that no voter but its source can confirm the copy. Call it before the copy counts as verified."""
+        """Remember that no voter but its source can confirm the copy."""
         self._is_only_witness = True
         if (folder := self._folder()) and not self._disk.exists(f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}"):
             with suppress(DiskFailed):
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
+
+    def confirm(self, verify: Callable[[], list[Effect]]) -> list[Effect]:
+        """Call `verify` once the comparison has ended, unless it has found a contradiction that is still marked."""
+        self.note_only_witness()
+        if self._slices is not None:
+            self._verify = verify
+            return []
+        marked = unshared_folders(self._disk)
+        return [] if any(read_file(self._disk, f"{each}/{STORE_DIR}/{COMPARED_FILE}") for each in marked) else verify()
 
     def _folder(self) -> str:
         """Return the folder of the last repair if its store is not compared yet; otherwise ""."""
@@ -85,8 +97,8 @@ class Predecessor:
             pass
         except Exception as error:  # noqa: BLE001 - only the comparison fails, and the next start repeats it
             self._errors.report(error, "comparison with the old store")
-        self._slices = None
-        return []
+        self._slices, verify, self._verify = None, self._verify, None
+        return self.confirm(verify) if verify else []
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
@@ -107,7 +119,7 @@ class Predecessor:
             if reason:
                 mark = Unshared(0, mark.store if mark else 0, self._unix_ms() // 1000, reason)
                 replace_json(self._disk, folder, MARK_FILE, mark._asdict())
-            write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
+            write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", what.encode())
         if what:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:
@@ -193,8 +205,14 @@ def _is_missing(old: Engine, copy: Engine, row: bytes, revision: int, *, is_past
         return False  # a later change can have been compacted
     if is_past or ended > revision:
         return ended <= revision
-    own, copied = (stamp_of(each, ended or version[0]) for each in (old, copy))
-    return own is not None and copied is not None and own.unix_ms == copied.unix_ms  # so it is in their common past
+    own, copied = (_time_of(each, ended or version[0]) for each in (old, copy))
+    return own == copied != 0  # so it is in their common past
+
+
+def _time_of(engine: Engine, revision: int) -> int:
+    """Return the Unix time in ms; 0 if that is compacted, or a leap of the clock has put it in doubt."""
+    stamp = stamp_of(engine, revision)
+    return stamp.unix_ms if stamp else 0
 
 
 def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int) -> bool:
@@ -205,6 +223,6 @@ def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revi
         if row is None or main_and_sub(row) != main_and_sub(record):
             return revision <= past_revision
         if key_value_bytes(with_value(old, row)) != key_value_bytes(record):
-            times = {stamp.unix_ms for each in (old, copy) if (stamp := stamp_of(each, revision))}
+            times = {_time_of(each, revision) for each in (old, copy)} - {0}
             return past_revision > 0 or len(times) < 2  # two histories use a revision at different times
     return False

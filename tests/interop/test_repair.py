@@ -388,7 +388,7 @@ def lead_with_a_wrong_value(member: Member, members: list[Member]) -> None:
 
 
 @pytest.mark.long
-def test_stores_that_a_recovery_replaces_by_one_with_a_wrong_value_are_marked(tmp_path: Path) -> None:
+def test_copy_that_its_only_witness_contradicts_after_a_recovery_waits_for_a_person(tmp_path: Path) -> None:
     with cluster(tmp_path, *RARE_CHECKS) as members:
         survivor, *others = members
         lead_with_a_wrong_value(survivor, members)
@@ -396,10 +396,17 @@ def test_stores_that_a_recovery_replaces_by_one_with_a_wrong_value_are_marked(tm
             member.stop()
         recover = [ACTD, "recover", survivor.data, "--wait-s=1", "--yes"]
         wait_until(lambda: subprocess.run(recover, capture_output=True, check=False).returncode == 0, START_S)
-        for member in others:
-            member.start()
-            member.await_line("copy_contradicted")
-        wait_until(lambda: "unshared_writes" in findings(members), START_S)
+        first, second = others
+        first.start()
+        first.await_line("copy_contradicted")
+        second.start()
+        second.await_line("which is catching up")  # so the last right store stays where it is
+        assert "unshared_writes" in findings(members)
+        assert "etcd_server_is_learner 1" in metrics(first)
+        assert "copy_verified" not in first.log
+        subprocess.run([ACTD, "unshared", "dismiss", first.data / "damaged.1"], capture_output=True, check=True)
+        first.await_line("repair_finished")
+        second.await_line("copy_contradicted")
 
 
 @pytest.mark.long

@@ -40,6 +40,7 @@ QUORUM_STAYS: Final = "an established quorum never stops"
 COPY_STAYS_OUT: Final = "no copy takes a member's place"
 NOBODY_JOINS_A_COPY: Final = "no member joins a copy"
 NO_EMPTY_CLUSTER: Final = "no empty cluster beside an older one"
+NO_FALSE_ALARM: Final = "no right copy is contradicted"
 
 
 class TimelineWorld(World):
@@ -105,6 +106,8 @@ class TimelineWorld(World):
 
     def observe_log(self, process: Process, effect: Log) -> None:
         super().observe_log(process, effect)
+        if effect.event == "copy_contradicted":  # no store of this world has a wrong value
+            raise SimulationFailed(NO_FALSE_ALARM, f"{process!r} finds a difference from {effect.fields['kept']}")
         if effect.event != "serving_stopped" or self.is_newborn(site := self.site_of(process)):
             return
         if self.logs.has_had_leader(site.timeline):  # or it is a restore, and no quorum yet

@@ -149,6 +149,25 @@ def test_store_that_cannot_be_compared_is_marked_if_no_other_has_confirmed_the_c
         assert bool(compare(tmp_path, copy)) == is_only_witness
 
 
+@pytest.mark.parametrize("value", ["100", "900"])
+def test_only_witness_confirms_a_copy_after_the_comparison_or_a_dismissal(tmp_path: Path, value: str) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    copy, verify = store_with(tmp_path, "store", [put("last", value)]), Mock(return_value=[])
+    opener = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    with closing(copy.engine):
+        for starts in (1, 2):
+            predecessor = Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics()))
+            predecessor.store_opened(copy)
+            predecessor.confirm(verify)
+            assert starts == 2 or not verify.called
+            while predecessor.has_work(copy):
+                predecessor.advance(copy)
+            assert verify.call_count == starts * (value == "100")
+        (tmp_path / KEPT / MARK_FILE).unlink(missing_ok=True)
+        predecessor.confirm(verify)
+        assert verify.called
+
+
 def test_start_repeats_an_interrupted_comparison_but_not_a_dismissed_one(tmp_path: Path) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
     copy = store_with(tmp_path, "store", [put("last", "900")])
