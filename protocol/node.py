@@ -58,9 +58,9 @@ class Memory(NamedTuple):
     has_moved: bool = False
     """The node has other peer URLs than when it last had a leader. That is all that shows of the clone of a disk."""
     superseded_by: TimelineId = NO_TIMELINE
-    """The forced or restored timeline beside which this member does not vote, until it has a leader."""
+    """The later timeline beside which this member does not vote, until it has a leader."""
     former_urls: tuple[str, ...] = ()
-    """The peer URLs of the members that a force at this member's own address has removed."""
+    """The peer URLs of the members that this timeline has gone on without: awaited ones, or by a force in place."""
 
     @property
     def awaits_choice(self) -> bool:

@@ -63,7 +63,7 @@ _OWN_STATES: Final = {
     ),
     "superseded": (
         "does not vote beside a newer timeline",
-        "While it had no leader, it has met a cluster that was forced or restored from its own.",
+        "While it had no leader, it has met a cluster that was recovered, forced or restored from its own.",
         "Choose that one here; or if it was a mistake, stop it and choose this member's own:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
@@ -338,6 +338,7 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
         evidence = f"A repair has moved its old data to {each}. Those writes can be acknowledged ones."
         evidence += " If a hash check has outvoted that store, it is probably wrong: then only compare, and dismiss it."
         evidence += " If `actd unshared list` says that the copy may differ, either of the two can be wrong."
+        evidence += " Without a third witness the member is then not ready until you dismiss it, and gets no new vote."
         remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"
         steps = (
             f"actd unshared export {folder} unshared.jsonl",

@@ -154,6 +154,10 @@ class PeerProbes:
         link = self._links.get(member)
         return link is not None and not link.is_silent(now) and not link.is_damaged
 
+    def hears(self, member: MemberId, now: Millis) -> bool:
+        link = self._links.get(member)
+        return link is not None and link.has_replied and not link.is_silent(now)
+
     def is_unheard(self, member: MemberId) -> bool:
         link = self._links.get(member)
         return link is not None and not link.has_replied

@@ -1,8 +1,8 @@
 """This member's timeline, and its rivals: other timelines with its cluster id, or at one of its addresses.
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
-either may not know the other's ids. A member calls only the addresses in its member table, or in the one before a
-force, and answers a call on its connection. A healthy cluster sends none. `actors.raft.verdict` decides what follows.
+either may not know the other's ids. A member calls only the addresses in its member table, or in the one before its
+timeline, and answers a call on its connection. A healthy cluster sends none. `actors.raft.verdict` decides the rest.
 
 Anybody can send a report, so what it claims counts only with a proof: a hash of a secret together with the sender's
 timeline and URLs. One secret is the id of this data directory, which only members and their copies know. The other is a
@@ -73,7 +73,11 @@ NEWBORN_MS: Final = 10 * 60_000
 FORMER_MS: Final = 24 * 3_600_000
 """For so long a forced member reports to its former ones all the time."""
 FORMER_PAUSE_MS: Final = 10 * 60_000
-"""Later only at this interval, because no cluster with other CAs is founded at an address while it is called."""
+"""Otherwise only at this interval, because no cluster with other CAs is founded at an address while it is called."""
+GIVEN_UP_MS: Final = 30 * FORMER_MS
+"""For so long after a recovery or a restore, members are called that an operator has removed before they returned."""
+OPEN_TICKET: Final = 2
+"""It asks for an answer, and proves nothing: secret ones are odd."""
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
 RESTORED_LISTENS_MS: Final = 4000
@@ -98,7 +102,7 @@ class Rival:
         self.is_removed = False
         self.is_foreign = False
         self.is_former = False
-        """It names an address that a member had before a force. That is only shown."""
+        """It names an address that a member had before this timeline. That is only shown."""
         self.is_judged = False
         """Otherwise it is only shown: it has an address of this cluster, but can be a drill or a stranger."""
         self.is_rolled_back = False
@@ -248,6 +252,9 @@ class Timelines:
         if has_joined and not self.memory.has_caught_up:
             self.rivals = {}  # they were compared with a part of the lineage
         memory = self.memory._replace(timeline=own, has_caught_up=self.memory.has_caught_up or has_joined)
+        if is_member and timeline.id == own:
+            awaited = connect_urls(tuple([url for each in committed.awaited().values() for url in each.peer_urls]))
+            memory = memory._replace(former_urls=tuple(dict.fromkeys([*memory.former_urls, *awaited])))
         if self._leads_mutely(core) and not self.is_elsewhere(core):
             self.speak(core)
         is_in_place = self._has_had_leader and not self._actor.is_mute
@@ -374,18 +381,22 @@ class Timelines:
             call = report.model_copy(update={"ticket": self._ticket, "called": (name, url)})
             self._actor.emit(SendToUrl(url, codec.encode(call)))
         for url in former:  # it can be anybody's by now, so it gets no ticket with which to vouch for itself
-            self._actor.emit(SendToUrl(url, codec.encode(report)))
+            self._actor.emit(SendToUrl(url, codec.encode(report.model_copy(update={"ticket": OPEN_TICKET}))))
 
     def _former_urls(self, core: Raft, now: Millis) -> tuple[str, ...]:
-        """Return where another member can have been forced too. Then neither would have the other in its table."""
+        """Return where members can run that have removed this one too. Then neither has the other in its table."""
         if not self.memory.former_urls:
             return ()
-        listed = [url for urls in self._addresses.addresses(core).values() for url in urls]
-        former = tuple([url for url in self.memory.former_urls if url not in listed])
+        table, addresses = core.configuration, self._addresses.addresses(core)
+        listed = {url: member in table.members for member, urls in addresses.items() for url in urls}
+        former = tuple([url for url in self.memory.former_urls if not listed.get(url)])
         self._remember(self.memory._replace(former_urls=former))
-        is_recent = abs(self._unix_ms(core) - core.configuration.lineage[-1].unix_ms) < FORMER_MS
+        age_ms = abs(self._unix_ms(core) - table.lineage[-1].unix_ms)
         is_due = (now - self._started_at) % FORMER_PAUSE_MS < RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
-        return former if core.version >= V0_4 and (is_recent or is_due or self.rivals) else ()
+        is_forced = table.lineage[-1].origin == Origin.FORCE
+        is_due = (is_due or age_ms < FORMER_MS) if is_forced else (is_due and age_ms < GIVEN_UP_MS)
+        is_called = core.version >= V0_4 and (is_due or bool(self.rivals))
+        return tuple([url for url in former if is_called and url not in listed])
 
     def _can_report(self, core: Raft) -> bool:
         return core.log.last.index > 0 and (core.version >= V0_4 or self._reported(core)[0] == BEFORE_UPGRADE.id)
@@ -484,7 +495,8 @@ class Timelines:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
         # A restore gives its member a new directory, which the members of its parent cannot know.
-        may_know = is_proven or may_be_source or (is_relative and self._is_called(report))
+        is_meant = self._is_called(report) or report.ticket == OPEN_TICKET
+        may_know = is_proven or may_be_source or (is_relative and is_meant)
         if report.ticket and (may_know or self._age_ms(core, now) is not None) and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
@@ -591,7 +603,7 @@ class Timelines:
             is_removed=rival.is_removed and not rival.comparison.ours,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
-            has_gone_on=report.timeline in memory.met or has_written_since,
+            has_gone_on=report.timeline in (*memory.met, *memory.kept) or has_written_since,
             is_copy=self._actor.is_mute and memory.is_copy,
             is_newborn=is_younger and is_unrelated and (rival.is_vouched or claims_us),
             is_foreign=rival.is_foreign,
@@ -599,7 +611,12 @@ class Timelines:
             is_second=(rival.is_vouched or claims_us)
             and report.timeline not in memory.kept
             and _is_second(core, report),
+            is_of_majority=memory.superseded_by == report.timeline or self._hears_majority(core, now),
         )
+
+    def _hears_majority(self, core: Raft, now: Millis) -> bool:
+        heard = [each for each in core.configuration.members if each == core.member or self._probes.hears(each, now)]
+        return core.member not in self._addresses.planned and is_quorum(core.configuration, heard)
 
     def _judge(self, core: Raft, now: Millis) -> None:
         """Act on the verdict about each rival, and about a notice that this timeline has replaced this directory."""
@@ -613,7 +630,7 @@ class Timelines:
             evidence = self._evidence(core, rival, now)
             if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
-            is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is Verdict.LEAVE
+            is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is not Verdict.STAY
         self._judge_removal(core, now, has_quorum=has_quorum)
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
         if self._has_had_leader:
@@ -643,7 +660,7 @@ class Timelines:
 
     def _log_superseded(self) -> None:
         own, other = timeline_text(self.own), timeline_text(self.memory.superseded_by)
-        reason = f"timeline {other} was forced or restored, and has served without this member"
+        reason = f"timeline {other} was recovered, forced or restored, and has served without this member"
         rival = self.rivals.get(self.memory.superseded_by)
         joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
         remedy = f"{joining}; `actd timeline keep {own}` serves this one"

@@ -2,7 +2,7 @@
 
 docs/repair.md has it as a table, and a test runs that table. Invariants: a member of a working quorum is never stopped,
 unless its cluster was founded empty minutes ago, or it is an only voter that has just started on an older copy;
-between two timelines that have both gone on, only a person chooses.
+between two timelines that have both gone on, or against a majority with writes of its own, only a person chooses.
 """
 
 from enum import StrEnum
@@ -50,6 +50,8 @@ class Evidence(NamedTuple):
     """This member is restored and has never served. At its members' addresses, a relative serves or is restored too."""
     is_superseded: bool = False
     """This member returns, has had no leader since, and a force or restore of it serves at a member's address."""
+    is_of_majority: bool = False
+    """This member has no leader, but has heard enough voters to elect one. It is in no confirmed plan of a recovery."""
 
 
 def decide(evidence: Evidence) -> Verdict:
@@ -71,4 +73,6 @@ def decide(evidence: Evidence) -> Verdict:
         return Verdict.WITHDRAW if evidence.has_own_writes else Verdict.LEAVE
     if evidence.has_quorum or not (evidence.is_removed and evidence.is_vouched):
         return Verdict.STAY
-    return Verdict.STAY if evidence.has_own_writes and evidence.has_gone_on else Verdict.LEAVE
+    if evidence.has_own_writes and evidence.has_gone_on:
+        return Verdict.STAY
+    return Verdict.ABSTAIN if evidence.has_own_writes and evidence.is_of_majority else Verdict.LEAVE

@@ -234,6 +234,37 @@ def test_two_forced_members_report_each_other_and_one_command_chooses(running: R
     assert get(second, "side") == first.name.encode()
 
 
+@pytest.mark.long
+def test_sides_that_have_removed_each_other_after_a_recovery_both_say_so(running: Running) -> None:
+    alone, *majority = members = running(3, *QUICK)
+    table = json.loads(etcdctl(alone.endpoint, "member", "list", "-w", "json"))["members"]
+    ids = {each["name"]: f"{each['ID']:x}" for each in table}
+    for member in majority:
+        member.stop()
+    recover(alone)
+    for member in majority:
+        etcdctl(alone.endpoint, "member", "remove", ids[member.name])
+    etcdctl(alone.endpoint, "put", "side", "alone")
+    alone.stop()
+    for member in majority:
+        member.start()
+    assert get(majority[0], "side") is None
+    remove = ["etcdctl", f"--endpoints={majority[0].endpoint}", "member", "remove", ids[alone.name]]
+    wait_until(lambda: subprocess.run(remove, capture_output=True, check=False).returncode == 0, START_S)
+    etcdctl(majority[0].endpoint, "put", "side", "majority")
+    for member in majority:  # they forget their notices of the removal
+        member.stop()
+    for member in members:
+        member.start()
+    for member in members:
+        said = partial(finding, member, "two_timelines")
+        wait_until(lambda said=said: re.search(r"has [12] writes, and the second [12]", said()), 120, said)
+    assert actd("timeline", "keep", timeline_of(majority[0])["timeline"], alone.data, "--yes")[0] == 0
+    etcdctl(majority[0].endpoint, "member", "add", alone.name, f"--peer-urls={alone.peer_url}")
+    alone.await_line("repair_finished")
+    assert get(alone, "side") == b"majority"
+
+
 def _restore_alone(member: Member, name: str, directory: Path) -> None:
     """Make `directory / "new"` from a snapshot of `member`, as a cluster of only that one."""
     etcdctl(member.endpoint, "snapshot", "save", str(directory / "saved.db"))

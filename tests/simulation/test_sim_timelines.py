@@ -64,6 +64,34 @@ def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is
 
 
 @pytest.mark.slow
+def test_majority_that_returns_with_writes_from_before_a_recovery_waits_for_a_choice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def restart_the_majority(accidents: Accidents) -> Script:
+        world = accidents._world
+        alone, *majority = world.sites
+        cut, timeline = accidents._cut_off([alone], 0), alone.timeline
+        next(cut)
+        yield 6
+        if not (world.keys_of(majority[0]) & world.keys_of(majority[1])) - world.keys_of(alone):
+            return
+        for site in majority:
+            site.node.lose_power("script")
+        yield 2
+        yield from recover(world, alone)
+        next(cut, None)
+        for site in majority:
+            site.come_back()
+        yield 10
+        assert {site.timeline for site in majority} == {timeline}  # some have elected a leader before they met it
+        world.counts["waited"] += all(site.node.memory.superseded_by == alone.timeline for site in majority)
+
+    monkeypatch.setitem(ACCIDENTS, "story", restart_the_majority)
+    options = Options(nodes=3, faults=frozenset(), ticks=400)
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), waited=3)
+
+
+@pytest.mark.slow
 def test_write_that_a_recovery_has_committed_is_marked_when_that_side_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """It lies before the branch point, and yet the others have never had it."""
 
