@@ -552,8 +552,9 @@ class ApplierActor:
             if message.result == "doubted":
                 self._damage.remember(UNAGREED_FILE, message.result)
             return []
-        verify = partial(self._on_confirmed, message, store)
-        return self._predecessor.confirm(verify) if message.witnesses < 2 and not message.missing else verify()
+        if message.witnesses < 2 and not message.missing:
+            self._predecessor.note_only_witness()
+        return self._predecessor.confirm(partial(self._on_confirmed, message, store))
 
     def _on_confirmed(self, message: StoreCompared, store: MvccStore) -> list[Effect]:
         if message.result == "verified":

@@ -7,12 +7,14 @@ failure to read the old store only marks it, and only if no other witness has se
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
 from typing import Final
 
 from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.errors import Corruption, DiskFailed
+from protocol.timeline import Timeline, unpack_lineage
 from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
@@ -22,7 +24,9 @@ from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, repl
 from storage.mvcc.records import (
     KV,
     KV_END,
+    LINEAGE_KEY,
     STATE_KEY,
+    StoreState,
     key_value_bytes,
     main_and_sub,
     record_key,
@@ -71,13 +75,16 @@ class Predecessor:
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
 
     def confirm(self, verify: Callable[[], list[Effect]]) -> list[Effect]:
-        """Call `verify` once the comparison has ended, unless it has found a contradiction that is still marked."""
-        self.note_only_witness()
-        if self._slices is not None:
+        """Call `verify` unless an only witness is still being compared, or is marked for a contradiction.
+
+        Witnesses that come later do not end that, because they are copies of the same source.
+        """
+        if self._slices is not None and self._is_only_witness:
             self._verify = verify
             return []
-        marked = unshared_folders(self._disk)
-        return [] if any(read_file(self._disk, f"{each}/{STORE_DIR}/{COMPARED_FILE}") for each in marked) else verify()
+        stores = [f"{each}/{STORE_DIR}" for each in unshared_folders(self._disk)]
+        stores = [each for each in stores if self._disk.exists(f"{each}/{ONLY_WITNESS_FILE}")]
+        return [] if any(read_file(self._disk, f"{each}/{COMPARED_FILE}") for each in stores) else verify()
 
     def _folder(self) -> str:
         """Return the folder of the last repair if its store is not compared yet; otherwise ""."""
@@ -107,7 +114,7 @@ class Predecessor:
             try:
                 self._check_disk(folder)
                 with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
-                    what = yield from _first_contradiction(old, copy, has_parted=is_marked)
+                    what = yield from _first_contradiction(old, copy, is_marked=is_marked)
             except Exception as error:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
                     raise
@@ -142,13 +149,26 @@ def _past_wrong_checksums(old: Engine) -> Iterator[None]:
             raise
 
 
-def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Generator[list[Effect], None, str]:
-    """Return it in words. If the old store `has_parted` from the copy's history, it has revisions of its own.
+def _branch_from(old: Engine, copy: Engine) -> Timeline | None:
+    """Return the timeline with which the copy's history has left that of `old`."""
+    own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
+    return next((child for parent, child in pairwise(later) if own and parent.id == own[-1].id), None)
+
+
+def _is_at(state: StoreState, branch: Timeline) -> bool:
+    """Whether the store's last entry is one that `branch` has too, by its term (thesis, section 3.5)."""
+    return state.term == branch.branch.term and state.applied <= branch.branch.index
+
+
+def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
+    """Return it in words. The old store can have revisions of its own: if it `is_marked`, or by an expired lease.
 
     No iterator of the copy outlasts its slice, or a compaction could delete the values of its rows.
     """
     with classifying(old):
-        state = unpack_state(old.get(STATE_KEY))
+        state, branch = unpack_state(old.get(STATE_KEY)), _branch_from(old, copy)
+    has_parted = is_marked or (branch is not None and state.applied > branch.commit and not _is_at(state, branch))
+    shared_ms = branch.commit_ms if branch else 0
     revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:
@@ -160,7 +180,7 @@ def _first_contradiction(old: Engine, copy: Engine, *, has_parted: bool) -> Gene
     while True:
         for key, row in copy.scan(start, KV_END):
             record = with_value(copy, row)
-            if _contradicts(old, copy, key, record, revision if is_past else 0):
+            if _contradicts(old, copy, key, record, revision if is_past else 0, shared_ms):
                 return f"another value for {record_key(record)[:KEY_BYTES_SHOWN]!r}"
             if budget.is_spent_by(record, lookups=3):
                 start = key + b"\0"
@@ -215,14 +235,18 @@ def _time_of(engine: Engine, revision: int) -> int:
     return stamp.unix_ms if stamp else 0
 
 
-def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int) -> bool:
-    """Return whether `old` has other contents in this version of a key, or lacks a version up to `past_revision`."""
+def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int, shared_ms: int) -> bool:
+    """Return whether `old` has other contents in this version of a key, or lacks a version up to `past_revision`.
+
+    Two histories use a revision at different times. Up to `shared_ms` they are known to be one.
+    """
     revision = main_and_sub(record)[0]
     with _past_wrong_checksums(old):
         row = old.get(key)
         if row is None or main_and_sub(row) != main_and_sub(record):
             return revision <= past_revision
         if key_value_bytes(with_value(old, row)) != key_value_bytes(record):
-            times = {_time_of(each, revision) for each in (old, copy)} - {0}
-            return past_revision > 0 or len(times) < 2  # two histories use a revision at different times
+            own, copied = (_time_of(each, revision) for each in (old, copy))
+            is_shared = own == copied if own and copied else not 0 < shared_ms < max(own, copied)
+            return past_revision > 0 or is_shared
     return False

@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
+import msgpack
 import pytest
 
 from actors.applier.predecessor import Predecessor
@@ -12,12 +13,15 @@ from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
-from protocol.entries import Entry, EntryKind, with_time
+from protocol.entries import Entry, EntryKind, LogPosition, with_time
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.timeline import EMPTY_LINEAGE, Times, branched
+from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, Index, Term
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, Unshared, read_mark, replace_json
+from storage.mvcc.records import LINEAGE_KEY
 from storage.mvcc.store import MvccStore
 
 KEPT = "damaged.1"
@@ -119,6 +123,24 @@ def test_deletion_contradicts_a_parted_store_only_in_their_common_past(tmp_path:
         assert ("lost the key" in compare(tmp_path, copy)) == (not later_ms)
 
 
+@pytest.mark.parametrize(("commit", "is_contradiction"), [(300, False), (301, True)])
+def test_entries_after_the_branch_contradict_nothing_also_without_a_mark(
+    tmp_path: Path, commit: int, *, is_contradiction: bool
+) -> None:
+    """The expiry of a lease is no write of a client, so it leaves no mark."""
+    old = store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine
+    copy = store_with(tmp_path, "store", [put("last", "900"), put("more", ""), compact(303)])
+    while copy.compacting:
+        copy.compact_step(1000)
+    last = LogPosition(Term(1), Index(commit))
+    lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RECOVERY, last, last.index, 1, 1, Times(commit_ms=1000 + commit))
+    with closing(old):
+        old.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
+    with closing(copy.engine):
+        copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage))])
+        assert bool(compare(tmp_path, copy)) == is_contradiction
+
+
 @pytest.mark.parametrize("is_known", [False, True])
 def test_bad_sector_of_the_old_store_is_read_once_at_most(tmp_path: Path, *, is_known: bool) -> None:
     error, old = Exception("IO error: While pread offset 0 len 9"), store_with(tmp_path, f"{KEPT}/store", []).engine
@@ -158,6 +180,8 @@ def test_only_witness_confirms_a_copy_after_the_comparison_or_a_dismissal(tmp_pa
         for starts in (1, 2):
             predecessor = Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics()))
             predecessor.store_opened(copy)
+            if starts == 1:
+                predecessor.note_only_witness()
             predecessor.confirm(verify)
             assert starts == 2 or not verify.called
             while predecessor.has_work(copy):
