@@ -223,10 +223,9 @@ def recover(
     if isinstance(plan, Move):
         typer.echo("The member table has the new addresses.")
     else:
-        typer.echo(
-            f"{states[plan.survivor].name} serves again. Restart programs that remember revisions, such as "
-            "kube-apiserver. `actdctl doctor` names the members that have not returned yet."
-        )
+        typer.echo(f"{states[plan.survivor].name} serves again. `actdctl doctor` names those that have not returned.")
+        if table_of(states).version < V0_4:
+            typer.echo("Restart programs that remember revisions, such as kube-apiserver: lost ones are used again.")
 
 
 if __name__ == "__main__":

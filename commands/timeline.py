@@ -72,6 +72,7 @@ def keep(
         choose(node, TimelineId(int(timeline, 16)), states, is_leaving=rival is not None)
     if rival is not None:
         typer.echo("They are joining it; `actdctl doctor` follows them.")
+        typer.echo("Restart programs that remember revisions of this side, such as kube-apiserver.")
     elif table_of(states).version < V0_4:
         typer.echo("This member keeps its history. Repeat this on each member that `actdctl doctor` still names.")
     else:

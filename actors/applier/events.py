@@ -59,6 +59,7 @@ class EventPublisher:
         self._is_session_confirmed = False
         """Whether the gateway has received the session's first revision."""
         self._published_revision = 0
+        self._lost: tuple[tuple[int, int], ...] = ()
         self._records: list[bytes] = []
         self._record_bytes = 0
         self._overflowed = False
@@ -113,8 +114,8 @@ class EventPublisher:
         """Return the messages to the gateway at the end of a turn."""
         if not self.active:
             return []
-        if not self._is_session_confirmed:
-            self._is_session_confirmed = True
+        if not self._is_session_confirmed or self._lost != store.lost:
+            self._is_session_confirmed, self._lost = True, store.lost
             self._close_gap()
             self._discard_records()
             self._published_revision = store.revision
@@ -182,8 +183,9 @@ class EventPublisher:
         )
 
     def _subscribed(self) -> EventsSubscribed:
+        revision = Revision(self._published_revision)
         return EventsSubscribed(
-            session=self._session, previous=self._wants_previous, revision=Revision(self._published_revision)
+            session=self._session, previous=self._wants_previous, revision=revision, lost=self._lost
         )
 
     def _discard_records(self) -> None:

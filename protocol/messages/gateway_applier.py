@@ -157,11 +157,15 @@ class UnsubscribeEvents(LocalMessage):
 
 
 class EventsSubscribed(LocalMessage):
-    """All events after `revision` will be published; `previous` says whether with the replaced pairs."""
+    """All events after `revision` will be published; `previous` says whether with the replaced pairs.
+
+    `lost` is `storage.mvcc.store.MvccStore.lost`.
+    """
 
     session: int
     previous: bool
     revision: Revision
+    lost: tuple[tuple[int, int], ...] = ()
 
 
 class EventsApplied(LocalMessage):

@@ -72,6 +72,11 @@ KEY_BYTES_KEY: Final = META + b"key bytes"
 """The revision of the saved counts, with their `key_bytes` and `history_bytes`. Release 0.3 does not update it."""
 VERSION_KEY: Final = META + b"version"
 LINEAGE_KEY: Final = META + b"lineage"
+LOST_KEY: Final = META + b"lost"
+LOST: Final = Struct(">QQ")
+"""For each recovery, the revisions before and after those that it has skipped."""
+REVISION_MARGIN: Final = 1_000_000_000
+"""For the revisions that clients have seen and a backup or a survivor lacks. Kubernetes advises this for etcd."""
 ORIGIN_KEY: Final = META + b"origin"
 """Members differ in it; see `storage.mvcc.store.MvccStore.origin`."""
 LARGE_DELETION_KEY: Final = META + b"large deletion"

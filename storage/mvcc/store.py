@@ -27,8 +27,11 @@ from storage.mvcc.records import (
     LARGE_DELETION,
     LARGE_DELETION_KEY,
     LINEAGE_KEY,
+    LOST,
+    LOST_KEY,
     ORIGIN_FORMAT,
     ORIGIN_KEY,
+    REVISION_MARGIN,
     STATE_KEY,
     VERSION_KEY,
     StoreState,
@@ -90,6 +93,8 @@ class MvccStore(CommandHandlers):
         self._to_skip = rows_to_skip(engine)
         self.last_to_skip = last_index_of(self._to_skip)
         """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
+        self.lost: tuple[tuple[int, int], ...] = tuple(LOST.iter_unpack(engine.get(LOST_KEY) or b""))
+        """Between each of these pairs, clients can know revisions of writes that a recovery has lost."""
         self.timeline, self.has_branched = _last_timeline(engine.get(LINEAGE_KEY))
         """The id of the timeline that the applied entries are in; `NO_TIMELINE` before version 0.4."""
         writer.writes_stubs, self.auth.notes_passwords = self.version >= V0_3, self.version >= V0_4
@@ -243,12 +248,21 @@ class MvccStore(CommandHandlers):
         if lineage := packed_lineage_in(entry.data):
             is_new = lineage != self.engine.get(LINEAGE_KEY)
             self.auth.changed |= is_new  # the gateway must know `has_branched`
-            if is_new and unpack_lineage(lineage)[-1].origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
+            last = unpack_lineage(lineage)[-1]
+            if last.id != self.timeline and last.origin == TimelineOrigin.RECOVERY and not self.follows:
+                self._skip_lost_revisions()
+            if is_new and last.origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
                 self._stamps.begin_gap(self.revision)
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
             self.timeline, self.has_branched = _last_timeline(lineage)
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._with_origin(self._member))
+
+    def _skip_lost_revisions(self) -> None:
+        """Otherwise a watch would resume in another history, and a fencing token could be given out twice."""
+        self.lost = (*self.lost, (self.revision, self.revision + REVISION_MARGIN))
+        self.revision += REVISION_MARGIN
+        self._writer.unwritten.changes[LOST_KEY] = b"".join([LOST.pack(*each) for each in self.lost])
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:
         """Apply lease expiries only if a leader proposed them in its own term, because no other clock can end a

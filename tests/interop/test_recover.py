@@ -14,13 +14,14 @@ from command_line import ctl
 from flag_nodes import ACTD
 from test_never_empty import Member, start
 
-from actd import ActdError, Client
+from actd import ActdError, Client, Compacted, WatchCompacted
 from actors.supervisor.data_dir import DataDirectory, stopped_member
 from commands.restore import write_directory
 from config.loader import load_config
 from protocol.entries import LogMark
 from protocol.types import Index, Term
 from raft.configuration import founding_configuration
+from storage.mvcc.records import REVISION_MARGIN
 from storage.snapshot_file import StoreBuilder
 from testing.launcher.cluster import ActdCluster, EtcdCluster
 from testing.launcher.machine import free_ports
@@ -82,6 +83,27 @@ def test_newest_of_two_survivors_continues_and_all_others_return(tmp_path: Path)
         for name in cluster.names:
             with Client(cluster.zmq(name), discover=False, timeout_s=60) as client:
                 assert client.get("newest") is not None
+
+
+def test_client_that_has_seen_a_lost_write_must_list_again(tmp_path: Path) -> None:
+    with started(tmp_path, 3) as cluster, Client(cluster.zmq("n1"), discover=False, timeout_s=60) as client:
+        last = client.put("kept", "1").revision
+        assert client.get("kept") is not None
+        cluster.kill_node("n2")
+        cluster.kill_node("n3")
+        waiting, whole = (client.watch("kept", start_revision=last + ahead) for ahead in (2, 1))
+        await_plan(cluster.data / "n1", "--yes", "--wait-s=1", shows="serves again")
+        assert client.put("kept", "2").revision == last + REVISION_MARGIN + 1
+        for watch in (waiting, client.watch("kept", start_revision=last + 2)):
+            with pytest.raises(WatchCompacted):
+                watch.next(60)
+        for watch in (whole, client.watch("kept", start_revision=last + 1)):
+            assert (event := watch.next(60))
+            assert event.pair.value == b"2"
+        with pytest.raises(Compacted):
+            client.get("kept", revision=last + 1)
+        assert (pair := client.get("kept", revision=last))
+        assert pair.value == b"1"
 
 
 @pytest.mark.long

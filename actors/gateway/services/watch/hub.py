@@ -212,6 +212,7 @@ class WatchHub:
         """Slow watchers that were synced when events were not published. They can read them after a compaction."""
         self._has_gap = False
         """Whether the applier keeps events that it has not published, until `EventsCaughtUp`."""
+        self._lost: tuple[tuple[int, int], ...] = ()
         self._stalled = False
         """Whether the last slice was empty, so that the next job waits for new events."""
 
@@ -284,6 +285,12 @@ class WatchHub:
             self._enqueue(watcher)
         elif start > self.live + 1:
             watcher.owner.lagging[watcher] = None
+
+    def cancel_if_lost(self, watcher: Watcher) -> None:
+        """Have a client list again if it resumes after a write that a recovery has lost."""
+        for before, after in self._lost:
+            if before + 1 < watcher.next < after and watcher.state is not WatcherState.GONE:
+                watcher.owner.cancel_compacted(watcher, after)
 
     def remove(self, watcher: Watcher) -> None:
         """Remove a watcher; it gets no more events."""
@@ -413,6 +420,10 @@ class WatchHub:
             return
         self._confirmed_previous = message.previous
         self._stalled = False
+        is_news, self._lost = message.lost != self._lost, message.lost
+        for watcher in list(self.all_watchers()) if is_news else ():
+            self.cancel_if_lost(watcher)
+            yield
         yield from self._skip(message.revision)
         for owner in list(self._waiting):
             if owner in self._waiting:

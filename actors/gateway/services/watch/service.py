@@ -374,6 +374,7 @@ class WatchStream:
         self.stream.send(self._service.core.header(current) + watch_id_field(watch_id) + CREATED)
         if request.progress_notify:
             self._service.notifications.add(self.stream, self._watchers, self._service.core.scheduler.now)
+        hub.cancel_if_lost(watcher)
 
     def _check_permission(self, key: bytes, range_end: bytes) -> ErrorCode | None:
         """Return OK or an error code; None if the store is being asked, and `resume` follows."""
