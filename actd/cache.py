@@ -172,6 +172,8 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
         check_process(self._pid)
         if (error := self._state.error) and not self._closed and not isinstance(error, ClientClosed):
             raise error.with_traceback(None)
+        if not self._state.revision:
+            raise RuntimeError("the cache has no keys before its `async with` block begins, or `wait_for()` returns")
         return self._state.pairs
 
     async def _enter(self) -> None:

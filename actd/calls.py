@@ -433,6 +433,8 @@ def delete_prefix(prefix: Key, *, prev_kv: bool = False, timeout_s: float | None
 def compact(revision: Moment, *, physical: bool = False, timeout_s: float | None = None) -> Call[CompactResult]:
     """Delete the history before a revision or time. With `physical`, return after its space is free."""
     if isinstance(revision, datetime):
+        if revision.timestamp() > datetime.now(UTC).timestamp():
+            raise ValueError(f"{revision} is in the future, so all history would be deleted")
         return _at(revision, lambda number: compact(number, physical=physical, timeout_s=timeout_s))
     body = protobuf.integer(1, as_int(revision, "revision")) + protobuf.integer(2, physical)
     return Call(rpcs.COMPACT, body, _read_compact, False, timeout_s)

@@ -321,6 +321,18 @@ def test_async_cache_yields_snapshot_after_each_change_until_closed(node: Single
     assert asyncio.run(asyncio.wait_for(run(), TIMEOUT_S)) == [0, 1, 2]
 
 
+def test_async_cache_gives_no_answer_before_it_has_listed(node: SingleNode) -> None:
+    async def run() -> None:
+        async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
+            cache = client.cache("c/")
+            with pytest.raises(RuntimeError, match="async with"):
+                cache.get("c/a")
+            assert await cache.wait_for()
+            assert cache.get("c/a") is None
+
+    asyncio.run(run())
+
+
 def test_async_cache_lists_prefix_and_applies_events(node: SingleNode) -> None:
     async def run() -> dict[bytes, bytes]:
         async with AsyncClient(node.endpoint, timeout_s=TIMEOUT_S) as client:
