@@ -383,13 +383,16 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
         return self._range_stream_class(self._driver, queue, self._driver.timeout_s if timeout_s is None else timeout_s)
 
     @shared
-    async def snapshot(self, path: str | os.PathLike[str], *, timeout_s: float = SNAPSHOT_TIMEOUT_S) -> SavedSnapshot:
+    async def snapshot(
+        self, path: str | os.PathLike[str], *, serializable: bool = False, timeout_s: float = SNAPSHOT_TIMEOUT_S
+    ) -> SavedSnapshot:
         """Save a snapshot of the connected member's store as the file `path`.
 
         An existing file is replaced after the new one is complete.
 
         Args:
             path: the file. A temporary file is written to the same directory first, which needs room for both.
+            serializable: also from a member that is behind or has no quorum, so acknowledged writes can be missing.
             timeout_s: longest time without data, in seconds. The member writes its whole store to a file first.
 
         Raises:
@@ -397,4 +400,6 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             OSError: the file cannot be written.
         """
         await self._driver.call(calls.status())  # Fails early if there is no connection or no permission.
+        if not serializable:
+            await self._driver.call(calls.range_(b"\0", count_only=True))
         return await save_snapshot(self._driver, Path(path), timeout_s)

@@ -62,7 +62,7 @@ def _check_no_other_write(client: Client, name: str, ranges: list[tuple[bytes, b
 def main(
     name: Annotated[str, typer.Argument(help="the user's name")],
     prefix: Annotated[
-        list[str] | None, typer.Option(help="the user can read and write the keys below it; can be repeated")
+        list[str] | None, typer.Option(help="the user can read and write the keys that begin with it; can be repeated")
     ] = None,
     read_only: Annotated[bool, typer.Option("--read-only", help="the user can only read these keys")] = False,
     node_dir: console.Directory = None,
@@ -104,7 +104,7 @@ def main(
     node.remember(members)
     rights = "read" if read_only else "read and write"
     rights = rights if is_new else f"now {rights}"
-    granted = f"{name} can {rights} the keys below {', '.join(prefix)}. " if prefix else ""
+    granted = f"{name} can {rights} the keys that begin with {', '.join(prefix)}. " if prefix else ""
     typer.echo(f"{granted}To use actdctl or etcdctl as {name}:\n")
     typer.echo(f"    {console.login_line(node, credentials)}\n")
     typer.echo("For another machine, copy that directory, and run `actd renew DIRECTORY` there now and once a day.")

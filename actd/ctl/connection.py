@@ -113,7 +113,8 @@ def _connection(
         raise typer.BadParameter("--endpoints is empty")
     # An unset variable of a script must not mean root of this machine's cluster.
     is_empty = "" in (login, *map(os.environ.get, ("ETCDCTL_ENDPOINTS", "ETCDCTL_USER", "ETCDCTL_CERT", "ACTD_DIR")))
-    is_given = is_empty or cacert or cert or login or curve_key or ENDPOINTS_VARIABLE in os.environ
+    is_elsewhere = ENDPOINTS_VARIABLE in os.environ or "ETCDCTL_DISCOVERY_SRV" in os.environ
+    is_given = is_empty or cacert or cert or login or curve_key or is_elsewhere
     root = Path(os.environ.get("ACTD_DIR") or default_directory()) / "users" / "root"
     discover = True
     if not is_given and os.access(root / "env", os.R_OK):
@@ -127,7 +128,7 @@ def _connection(
         scheme = "https" if cacert or cert else "tcp"  # as for `Client`
     elif "ACTD_DIR" in os.environ or _has_node(root.parents[1]):  # another store can be on loopback
         cause = "this user cannot read" if _has_node(root.parents[1]) else "no node has written"
-        cause = "a flag or an empty variable rules out" if is_given else cause
+        cause = "a flag or a variable rules out" if is_given else cause
         raise typer.BadParameter(f"{cause} the credentials in {root}, so give --endpoints")
     else:
         endpoints, scheme = DEFAULT_ENDPOINT, "https" if cacert or cert else "http"

@@ -79,11 +79,11 @@ def _run(command: list[str], held: Lock, deletions: Watch) -> int:
     variables = {"ETCD_LOCK_KEY": os.fsdecode(held.key), "ETCD_LOCK_REV": str(held.token)}
     tethered = [sys.executable, "-I", "-S", tether.__file__, str(os.getpid()), *command]
     child = subprocess.Popen(tethered, env=os.environ | variables)
-    orphans: list[int] = []
+    orphans: dict[int, list[int]] = {}
     while not _has_ended(child, POLL_S):
         while received:
             number = received.pop(0)
-            orphans = _with_descendants(child.pid)[1:] if number == signal.SIGTERM else orphans
+            orphans[number] = _with_descendants(child.pid)[1:]
             if number not in (signal.SIGINT, signal.SIGQUIT) or not _is_in_foreground():
                 child.send_signal(number)
         if held.lost or _has_event(deletions):
@@ -92,8 +92,9 @@ def _run(command: list[str], held: Lock, deletions: Watch) -> int:
             still_running = [] if _has_ended(child, KILL_AFTER_S) else _with_descendants(child.pid)
             _kill(family + still_running, signal.SIGKILL)
             break
-    _kill(orphans, signal.SIGKILL)  # or they would run beside the next holder
-    return child.wait()
+    status = child.wait()
+    _kill(orphans.get(signal.SIGTERM, []) + orphans.get(-status, []), signal.SIGKILL)  # or they run beside the next one
+    return status
 
 
 def _has_event(watch: Watch) -> bool:

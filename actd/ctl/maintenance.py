@@ -7,11 +7,11 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from actd import CallTimedOut, Unavailable
+from actd import ActdError, CallTimedOut, Unavailable
 from actd.ctl.connection import Connection, with_connection
-from actd.ctl.failure import Exit, Failure
+from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.keys import moment_option
-from actd.ctl.output import Yes, confirm, print_line
+from actd.ctl.output import Yes, confirm, note, print_line
 from actd.units import size_text
 
 WORK_S: Final = 600
@@ -23,7 +23,14 @@ alarm = typer.Typer(help="Show and end the alarms that stop writes.", no_args_is
 
 
 @with_connection
-def snapshot(connection: Connection, file: Path, yes: Yes = False) -> None:
+def snapshot(
+    connection: Connection,
+    file: Path,
+    stale: Annotated[
+        bool, typer.Option("--stale", help="also without a quorum; the last writes can be missing")
+    ] = False,
+    yes: Yes = False,
+) -> None:
     """Save the whole store as a file, for `actd restore` or for etcd."""
     if str(file) in ("save", "status", "restore"):
         raise Failure("give only the file: `actdctl snapshot FILE` saves one, and `actd restore` reads it", Exit.USAGE)
@@ -32,7 +39,13 @@ def snapshot(connection: Connection, file: Path, yes: Yes = False) -> None:
             raise Failure(f"{file}: would be replaced, and is no plain file; give another name", Exit.USAGE)
         confirm(f"Replace {file}?", yes)
     with connection.client() as client:
-        print_line(f"saved {size_text(client.snapshot(file).size_bytes)} as {file}")
+        try:
+            saved = client.snapshot(file, serializable=stale)
+        except ActdError as error:
+            if not stale and failure_of(error).code is not Exit.DENIED:
+                note("a member that is behind or has no quorum saves what it has with --stale")
+            raise
+    print_line(f"saved {size_text(saved.size_bytes)} as {file}")
 
 
 @with_connection

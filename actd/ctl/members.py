@@ -104,7 +104,7 @@ def remove(connection: Connection, name: Name, yes: Yes = False) -> None:
         place = f" at {member.peer_urls[0]}" if member.peer_urls else ", which has not returned"
         confirm(f"Remove {name}{place}? Voters that remain: {voters}.", yes)
         (reading,), _ = asyncio.run(examine(connection, 1))  # the leader knows only its own links
-        if not reading.has_quorum_without(f"{member.id:x}"):
+        if reading.needs(f"{member.id:x}"):
             raise Failure(f"the other voters would reach no quorum without {name}; see `actdctl doctor`", Exit.REFUSED)
         client.member_remove(member.id)
     print_line(f"{name} is removed. Disable its node. Its keys stay valid until `actd rotate`, or new CAs.")

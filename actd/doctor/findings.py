@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 from actd.doctor import advice
 from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
-from actd.doctor.reading import SILENT_S, MemberReading, Reading
+from actd.doctor.reading import LOW_DISK_BYTES, SILENT_S, MemberReading, Reading, is_nearly_full
 from actd.errors import OTHER_CLUSTER
 from actd.units import duration_text, size_text
 from protocol.documents.status import Deletion, DisputedHash, OtherTimeline
@@ -29,9 +29,6 @@ LEADER_CHANGES_MAX: Final = 3
 CALLED_S: Final = 600
 CLOCK_SKEW_S: Final = 1.0
 FULL_SHARE: Final = 0.8
-LOW_DISK_SHARE: Final = 0.1
-LOW_DISK_BYTES: Final = 5 << 30
-"""A disk is nearly full if it has less free space than both."""
 HISTORY_REVISIONS: Final = 100_000
 HISTORY_SHARE: Final = 0.1
 """Of the quota. History matters above this or `HISTORY_REVISIONS`, if there are `REVISIONS_PER_KEY`."""
@@ -553,7 +550,7 @@ def _setup(reading: Reading) -> Iterator[Finding]:
         yield Finding("no_users", "warn", "Authentication is off", evidence, remedy, steps)
     if len({each.release for each in reading.answering}) > 1:
         evidence = ", ".join(f"{each.name} runs {each.release}" for each in reading.answering) + "."
-        remedy = "Finish the upgrade: restart the older members with the new release, one after the other."
+        remedy = "Finish the upgrade: restart the older members with the new release, each only while all work."
         yield Finding("mixed_versions", "warn", "Mixed versions", evidence, remedy, ("actdctl status",))
         return
     cluster, build = reading.newest.cluster_version, reading.newest.build
@@ -721,7 +718,7 @@ def _space(member: MemberReading, full_in_s: float | None) -> Iterator[Finding]:
         )
     for disk in member.state.disks:
         free, whole = disk.free_bytes, disk.size_bytes
-        if disk.usable_bytes < min(LOW_DISK_BYTES, LOW_DISK_SHARE * whole):
+        if is_nearly_full(disk):
             evidence = f"{disk.directory} has {size_text(free)} of {size_text(whole)} free."
             if disk.headroom_bytes:
                 evidence += f" Puts leave {size_text(disk.headroom_bytes)}, which it takes to delete the keys."

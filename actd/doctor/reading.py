@@ -7,12 +7,18 @@ from actd.errors import ActdError
 from actd.metrics import Metrics
 from actd.results import Member, StatusResult
 from protocol.documents.clients import ClientList
-from protocol.documents.status import Link, MemberStatus
+from protocol.documents.status import Disk, Link, MemberStatus
 from protocol.documents.usage import Top
 
+LOW_DISK_SHARE: Final = 0.1
+LOW_DISK_BYTES: Final = 5 << 30
 SILENT_S: Final = 5.0
 """A member that has missed this many pings is not heard."""
 _ALARMS: Final = ("NOSPACE", "CORRUPT")
+
+
+def is_nearly_full(disk: Disk) -> bool:
+    return disk.usable_bytes < min(LOW_DISK_BYTES, LOW_DISK_SHARE * disk.size_bytes)
 
 
 @dataclass(frozen=True)
@@ -132,11 +138,13 @@ class Reading:
         spare_stores = max(0, sum(not each.state.damage for each in working) - 1)
         return min(len(working) - (len(self.voters) // 2 + 1), spare_stores)
 
-    def has_quorum_without(self, member: str) -> bool:
-        """Return False if broken links let none of the other voters lead them. `member` is an id."""
+    def needs(self, member: str) -> bool:
+        """Return whether broken links or full disks leave the other voters no quorum without the one with this id."""
         others = [each for each in self.voters if each.id != member]
-        reached = [sum(one is other or not one.is_cut_from(other) for other in others) for one in others]
-        return not others or max(reached) > len(others) // 2
+        able = [each for each in others if not any(map(is_nearly_full, each.state.disks))]
+        reached = [sum(one is other or not one.is_cut_from(other) for other in able) for one in able]
+        is_of_use = any(each.id == member and not any(map(is_nearly_full, each.state.disks)) for each in self.working)
+        return is_of_use and bool(others) and max(reached, default=0) <= len(others) // 2
 
     def lag(self, member: MemberReading) -> int | None:
         """Return how many entries a member has applied fewer than the most advanced one."""

@@ -139,7 +139,6 @@ class Start:
         """Ask for one, and return its index. A replay of the whole log would serve with the users of the past."""
         typer.echo("Asking etcd for a snapshot...", err=True)
         client, path = self._etcd.client, directory / "fetched"
-        client.range(b"\0", keys_only=True)  # the member that answers has caught up
         client.snapshot(path)
         index = consistent_index(BoltFile(mapped(path)))
         path.rename(directory / snapshot_file(index))

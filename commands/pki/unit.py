@@ -19,6 +19,7 @@ from actors.feeder.settings import read_settings
 from actors.supervisor.ports import is_locked
 from commands.pki.directory import USER, NodeDirectory, write_if_changed
 from protocol.errors import ConfigError
+from storage.wal.reader import WAL_DIR
 
 TEXT: Final = Path(__file__).with_name("actd.service")
 PACKAGED_UNIT: Final = Path("/lib/systemd/system/actd.service")
@@ -99,6 +100,9 @@ def _prepare_packaged(node: NodeDirectory, line: str) -> None:
         subprocess.run(["chown", "-RP", f"{USER}:", *filter(Path.exists, own)], check=True)
         subprocess.run(["chown", f"{USER}:", node.path], check=True)
     if obstacle := _obstacle(node.data.resolve() if node.data.exists() else node.path):
+        raise ConfigError(obstacle)
+    log = node.data / WAL_DIR
+    if log.is_symlink() and log.exists() and (obstacle := _obstacle(log.resolve())):
         raise ConfigError(obstacle)
     if feeder := read_settings(node.data):
         for file in [*feeder.identities, *(Path(each) for _, each in feeder.peer_tls if each)]:

@@ -128,6 +128,14 @@ def test_faults_of_links_disks_and_clocks_are_named_while_they_last(three: ActdT
         await_findings(urls(three))
 
 
+def test_snapshot_without_a_quorum_is_saved_only_as_a_stale_one(three: ActdTarget, tmp_path: Path) -> None:
+    leader, one, other = roles(three)
+    three.network.shape([(one, leader), (leader, one), (one, other), (other, one)], mode="cut")
+    line = ("snapshot", tmp_path / "saved.db", "--endpoints", urls(three, one), *SOON)
+    assert "--stale" in ctl(*line, code=Exit.UNAVAILABLE).err
+    ctl(*line, "--stale")
+
+
 def test_lost_members_are_named_also_without_a_quorum(three: ActdTarget, tmp_path: Path) -> None:
     leader, one, other = roles(three)
     endpoints = ("--endpoints", urls(three), *SOON)
