@@ -38,8 +38,9 @@ from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
 
 COMPARED_FILE: Final = "COMPARED"
-"""Empty, unless the two contradict each other."""
 ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
+CONTRADICTED: Final = "the copy in its place has"
+"""The reason in a mark begins so after a contradiction."""
 KEY_BYTES_SHOWN: Final = 200
 
 
@@ -82,9 +83,10 @@ class Predecessor:
         if self._slices is not None and self._is_only_witness:
             self._verify = verify
             return []
-        stores = [f"{each}/{STORE_DIR}" for each in unshared_folders(self._disk)]
-        stores = [each for each in stores if self._disk.exists(f"{each}/{ONLY_WITNESS_FILE}")]
-        return [] if any(read_file(self._disk, f"{each}/{COMPARED_FILE}") for each in stores) else verify()
+        disk = self._disk
+        folders = [each for each in unshared_folders(disk) if disk.exists(f"{each}/{STORE_DIR}/{ONLY_WITNESS_FILE}")]
+        marks = [read_mark(disk, each) for each in folders]
+        return [] if any(mark and mark.reason.startswith(CONTRADICTED) for mark in marks) else verify()
 
     def _folder(self) -> str:
         """Return the folder of the last repair if its store is not compared yet; otherwise ""."""
@@ -119,14 +121,16 @@ class Predecessor:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
                     raise
                 failure = str(error)
-        reason = what and f"the copy in its place has {what}, and may differ in more"
+        reason = what and f"{CONTRADICTED} {what}, and may differ in more"
         if failure and self._disk.exists(f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}"):
             reason = f"the copy in its place may differ: no third store has confirmed it, and this one fails: {failure}"
         with suppress(DiskFailed):  # the next start tries again
             if reason:
-                mark = Unshared(0, mark.store if mark else 0, self._unix_ms() // 1000, reason)
+                after, store = (mark.after, mark.store) if mark else (0, 0)
+                reason += "; `export --all` has all its keys" * (after > 0)
+                mark = Unshared(after, store, self._unix_ms() // 1000, reason)
                 replace_json(self._disk, folder, MARK_FILE, mark._asdict())
-            write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", what.encode())
+            write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
         if what:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:
@@ -174,7 +178,8 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
     if not (has_parted or is_past) and state.applied <= copied.applied:
         return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"
     with _past_wrong_checksums(old):
-        if is_past and _has_other_rights(old, copy, is_applied=state.applied <= copied.applied):
+        is_applied = is_past and state.applied <= copied.applied
+        if (is_past or has_parted) and _has_other_rights(old, copy, is_applied=is_applied):
             return "other users or roles"
     budget, start = SliceBudget(copy.timings), KV
     while True:

@@ -114,6 +114,16 @@ def test_store_with_writes_of_its_own_is_compared_up_to_them(tmp_path: Path, val
     assert reason == "parted" if value == "100" else "b'account'" in reason
 
 
+def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [role("reader"), put("side", "old")]).engine.close()
+    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(301, 5, 0, "parted")._asdict())
+    copy = store_with(tmp_path, "store", [role("writer")])
+    with closing(copy.engine):
+        assert "other users or roles" in compare(tmp_path, copy)
+    assert (mark := read_mark(PosixDisk(tmp_path), KEPT))
+    assert mark.after == 301
+
+
 @pytest.mark.parametrize("later_ms", [0, 2000])
 def test_deletion_contradicts_a_parted_store_only_in_their_common_past(tmp_path: Path, later_ms: int) -> None:
     store_with(tmp_path, f"{KEPT}/store", [delete("key 7"), put("side", "old")]).engine.close()
