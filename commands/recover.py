@@ -75,6 +75,7 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         f"\nWrites that only {lost} had after entry {plan.last.index} are lost, even if they were acknowledged.\n"
         "If these members can be started again, do that instead: it loses nothing. If they have new addresses, use\n"
         "--peer-urls. If they run where this member cannot reach them, stop them first.\n"
+        "A majority that returns with such writes waits for `actd timeline keep`.\n"
         "If the cluster has a backup, see whether that ends with a later entry: `actd backup list URL`."
     )
     if moved:

@@ -87,10 +87,11 @@ def lead(connection: Connection, name: Name) -> None:
 
 
 def _awaited(client: Client, name: str) -> Member | None:
-    """Return the member with this id if a recovery has gone on without it: the member list does not have it."""
+    """Return the member with this id or name if a recovery has gone on without it: the member list does not have it."""
     with suppress(ActdError):
-        if any(each.member == name for each in client.member_status().awaited):
-            return Member(id=int(name, 16))
+        for each in client.member_status().awaited:
+            if name == each.member or (name == each.name and all(name != own.name for own in client.members())):
+                return Member(id=int(each.member, 16))
     return None
 
 

@@ -139,6 +139,12 @@ class Repairs:
         waits_for = _obstacle(core, member) if has_ticket else check
         if waits_for:
             return "wait", waits_for
+        if (
+            request.damage == Damage.REMOVED.value
+            and core.log.mark.index
+            and all(map(core.is_damaged, committed.voters))
+        ):
+            return "wait", "a person: no voter has a whole store to copy. Restore a backup, or force this member"
         disk = disk_verdict(committed, member, request, is_disposable=core.config.disposable_disks)
         if disk == "hold":
             return "wait", self._hold(core, member)

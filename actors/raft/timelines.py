@@ -63,7 +63,7 @@ from raft.recovery import is_quorum, moved_urls
 QUORUM_ELECTION_TIMEOUTS: Final = 3
 """For so long after its last leader, or its start, a member counts as one of a working quorum."""
 RIVAL_ELECTION_TIMEOUTS: Final = 10
-"""A rival that is silent for so long is no longer shown."""
+"""A rival that is silent for so long is no longer shown. And so long a member with own writes looks for the others."""
 SKIPPED_TERMS_BITS: Final = 12
 """Two copies of a cluster elect the same first term in one of 4,096 starts."""
 RIVALS_MAX: Final = 8
@@ -91,9 +91,9 @@ CLOSED: Final = -1
 class Rival:
     """The last report of another timeline, and what this member has found out about it."""
 
-    def __init__(self, report: peer.TimelineReport) -> None:
+    def __init__(self, report: peer.TimelineReport, now: Millis) -> None:
         self.report = report
-        self.heard_at = Millis(0)
+        self.met_at = self.heard_at = now
         self.comparison = Comparison(Relation.UNRELATED)
         self.writes = WriteCount(Index(0))
         """Ours, since the two have parted."""
@@ -538,7 +538,7 @@ class Timelines:
             if not (is_proven and doubtful):
                 return None
             del self.rivals[doubtful[0]]
-        rival = self.rivals[report.timeline] = Rival(report)
+        rival = self.rivals[report.timeline] = Rival(report, now)
         rival.writes = WriteCount(_shared_until(core, comparison))
         rival.writes.advance(core.log)
         fields: dict[str, object] = {"own": timeline_text(self.own), "other": timeline_text(report.timeline)}
@@ -598,8 +598,15 @@ class Timelines:
             has_written_since = self._unix_ms(core) - rival.writes.last_unix_ms < age_ms
         has_quorum = self.has_quorum(core, now)
         is_unrelated = parting is None or not (is_named(self.own) or has_quorum)  # a founding that has got stuck
+        heard = [each for each in core.configuration.members if each == core.member or self._probes.hears(each, now)]
+        is_unplanned = core.member not in self._addresses.planned
+        hears_majority = is_unplanned and is_quorum(core.configuration, heard)
+        # The links to the others can return later than that to the rival.
+        is_new = is_unplanned and now - rival.met_at < RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         return Evidence(
-            has_quorum=has_quorum,
+            has_quorum=has_quorum
+            or (is_new and rival.writes.may_have_some)
+            or (hears_majority and self._has_had_leader),
             is_removed=rival.is_removed and not rival.comparison.ours,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
@@ -611,12 +618,8 @@ class Timelines:
             is_second=(rival.is_vouched or claims_us)
             and report.timeline not in memory.kept
             and _is_second(core, report),
-            is_of_majority=memory.superseded_by == report.timeline or self._hears_majority(core, now),
+            is_of_majority=memory.superseded_by == report.timeline or hears_majority,
         )
-
-    def _hears_majority(self, core: Raft, now: Millis) -> bool:
-        heard = [each for each in core.configuration.members if each == core.member or self._probes.hears(each, now)]
-        return core.member not in self._addresses.planned and is_quorum(core.configuration, heard)
 
     def _judge(self, core: Raft, now: Millis) -> None:
         """Act on the verdict about each rival, and about a notice that this timeline has replaced this directory."""

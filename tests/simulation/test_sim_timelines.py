@@ -82,6 +82,7 @@ def test_majority_that_returns_with_writes_from_before_a_recovery_waits_for_a_ch
         next(cut, None)
         for site in majority:
             site.come_back()
+            yield 5  # the first one must not take itself for a single old member
         yield 10
         assert {site.timeline for site in majority} == {timeline}  # some have elected a leader before they met it
         world.counts["waited"] += all(site.node.memory.superseded_by == alone.timeline for site in majority)
