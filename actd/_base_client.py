@@ -399,7 +399,4 @@ class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream,
             ActdError: no endpoint answers, the transfer fails, or the digest does not match. `path` is unchanged.
             OSError: the file cannot be written.
         """
-        await self._driver.call(calls.status())  # Fails early if there is no connection or no permission.
-        if not serializable:
-            await self._driver.call(calls.range_(b"\0", count_only=True))
-        return await save_snapshot(self._driver, Path(path), timeout_s)
+        return await save_snapshot(self._driver, Path(path), timeout_s, serializable=serializable)

@@ -802,7 +802,7 @@ class Session:
         error = self.login.on_login_reply(token, error, self._last_received_at)
         if error is not None:
             code, text = error.code, str(error)
-            self.calls.fail_all(lambda _unknown: error_of(code, text))
+            self.calls.fail_all(lambda unknown: error_of(code, text, outcome_unknown=unknown))
             self.streams.fail_all(lambda: error_of(code, text))
 
     # --- received messages -------------------------------------------------------------------------

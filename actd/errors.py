@@ -137,13 +137,13 @@ def code_of_text(text: str) -> int:
     return _CODES_BY_TEXT.get(text.rpartition(" desc = ")[2], 0)
 
 
-def error_of(code: int, text: str) -> ActdError:
+def error_of(code: int, text: str, *, outcome_unknown: bool = False) -> ActdError:
     """Return the exception for a response with `code` and etcd's `text`."""
     known = WIRE_ERRORS.get(ErrorCode(code)) if code in ErrorCode.__members__.values() else None
     if known is None:
-        return ActdError(text, code=code)
+        return ActdError(text, code=code, outcome_unknown=outcome_unknown)
     kind = _CLASSES.get(code, Unavailable if known.retryable else RequestRefused)
-    return kind(text, code=code, retryable=known.retryable, outcome_unknown=known.outcome_unknown)
+    return kind(text, code=code, retryable=known.retryable, outcome_unknown=known.outcome_unknown or outcome_unknown)
 
 
 OTHER_CLUSTER: Final = "this is cluster"

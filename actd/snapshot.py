@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from actd import protobuf
+from actd import calls, protobuf
 from actd._driver import Driver
 from actd._streams import Reader, ReceiveQueue
 from actd.errors import ActdError, Unavailable
@@ -55,10 +55,10 @@ class SnapshotQueue(ReceiveQueue[bytes]):
         self._add((blob,) if blob else (), len(message))
 
     def on_end(self, error: ActdError | None) -> bool:
-        """Process the end of the stream. It is restarted at another endpoint only if no data has arrived."""
+        """Process the end of the stream. It is not resumed, because another member can be behind."""
         if error is None:
             self.ended = True
-        elif not self.is_finished and (self.size_bytes or self.epoch >= SNAPSHOT_ATTEMPTS_MAX):
+        elif not self.is_finished and (self.size_bytes or error.retryable):
             text = f"the snapshot failed after {self.size_bytes} bytes: {error}"
             self.error = Unavailable(text, code=error.code, retryable=True)
         return super().on_end(error)
@@ -108,9 +108,22 @@ class SnapshotFile:
         self._part.unlink(missing_ok=True)
 
 
-async def save_snapshot(driver: Driver, path: Path, timeout_s: float) -> SavedSnapshot:
+async def save_snapshot(driver: Driver, path: Path, timeout_s: float, *, serializable: bool) -> SavedSnapshot:
     """Save a snapshot as the file `path`. Raise `CallTimedOut` after `timeout_s` without data."""
-    queue = SnapshotQueue()
+    attempts = 0
+    while True:
+        await driver.call(calls.status())  # fails early if there is no connection or no permission
+        if not serializable:
+            await driver.call(calls.range_(b"\0", count_only=True))  # the member that answers has caught up
+        queue, attempts = SnapshotQueue(), attempts + 1
+        try:
+            return await _receive(driver, queue, path, timeout_s)
+        except Unavailable as error:
+            if error is not queue.error or queue.size_bytes or attempts >= SNAPSHOT_ATTEMPTS_MAX:
+                raise
+
+
+async def _receive(driver: Driver, queue: SnapshotQueue, path: Path, timeout_s: float) -> SavedSnapshot:
     reader = Reader(driver, queue, timeout_s)
     try:
         with SnapshotFile(path) as file:

@@ -141,10 +141,11 @@ class Reading:
     def needs(self, member: str) -> bool:
         """Return whether broken links or full disks leave the other voters no quorum without the one with this id."""
         others = [each for each in self.voters if each.id != member]
-        able = [each for each in others if not any(map(is_nearly_full, each.state.disks))]
+        full = {each.id for each in self.voters if any(map(is_nearly_full, each.state.disks))}
+        able = [each for each in others if each.id not in full or member in full]
         reached = [sum(one is other or not one.is_cut_from(other) for other in able) for one in able]
-        is_of_use = any(each.id == member and not any(map(is_nearly_full, each.state.disks)) for each in self.working)
-        return is_of_use and bool(others) and max(reached, default=0) <= len(others) // 2
+        works = any(each.id == member for each in self.working)
+        return works and bool(others) and max(reached, default=0) <= len(others) // 2
 
     def lag(self, member: MemberReading) -> int | None:
         """Return how many entries a member has applied fewer than the most advanced one."""

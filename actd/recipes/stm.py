@@ -6,7 +6,7 @@ Invariant: an attempt is committed only if no key that it read has changed since
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, get_args
 
 from actd import calls
 from actd._driver import Asyncio, Blocking, run, shared
@@ -29,6 +29,8 @@ class _Memory(Recipe[AnyClient]):
 
     def __init__(self, client: AnyClient, isolation: Isolation) -> None:
         super().__init__(client)
+        if isolation not in get_args(Isolation):
+            raise ValueError(f"isolation must be one of {', '.join(get_args(Isolation))}, not {isolation!r}")
         self._isolation = isolation
         self._revision = 0
         """The revision of all reads; 0 before the first read."""

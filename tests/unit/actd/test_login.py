@@ -125,6 +125,15 @@ def test_wrong_password_ends_waiting_calls() -> None:
     harness.login_call_id(harness.turn(LOGIN_RETRY_DELAY_S))
 
 
+def test_refused_login_leaves_the_outcome_of_a_sent_write_unknown() -> None:
+    harness = LoginHarness()
+    harness.ask(PUT)
+    read_id = harness.sent(harness.log_in())[0][0]
+    harness.answer(read_id, ErrorCode.INVALID_AUTH_TOKEN)
+    harness.answer(harness.login_call_id(harness.turn()), ErrorCode.AUTH_FAILED)
+    assert sorted(bool(error and error.outcome_unknown) for _, error in harness.ended) == [False, True]
+
+
 def test_unanswered_login_is_retried_after_pause() -> None:
     """Waiting calls end only at their own deadlines."""
     harness = LoginHarness()
