@@ -356,7 +356,8 @@ class RaftActor(ActorEffects):
         self.removal.check(core)
         self.timelines.check(core)
         self.health.check(core)
-        told = (core.term, core.leader, membership.committed_configuration(core), core.lacks_store, _is_unready(core))
+        committed = membership.committed_configuration(core)
+        told = (core.term, core.leader, committed, _is_stuck(core), _is_unready(core))
         assert self._last_leadership == told, "the gateway knows the leader and the committed members"
         assert not core.proposals.refused, "no refusal waits for another turn"
         assert self._stop_hook.is_planned or not self.backup.is_finishing, "peers are ignored only before a stop"
@@ -635,7 +636,7 @@ class RaftActor(ActorEffects):
         configuration = membership.committed_configuration(core)
         if (
             last_leadership is None
-            or last_leadership[3] != core.lacks_store
+            or last_leadership[3] != _is_stuck(core)
             or last_leadership[4] != _is_unready(core)
             or last_leadership[0] != core.term
             or last_leadership[1] != core.leader
@@ -658,7 +659,7 @@ class RaftActor(ActorEffects):
             peer_urls = tuple(sorted([url for record in others for url in record.peer_urls]))
             voters = tuple([voter for voter in configuration.all_voters() if voter != core.member])
             self.emit(SendOperator(lifecycle.MembersChanged(peer_urls=peer_urls, voters=voters)))
-        self._last_leadership = (core.term, core.leader, configuration, core.lacks_store, _is_unready(core))
+        self._last_leadership = (core.term, core.leader, configuration, _is_stuck(core), _is_unready(core))
         if core.leader not in (NO_MEMBER, self._previous_leader):
             self._previous_leader = core.leader
             self.metrics.count("etcd_server_leader_changes_seen_total")
@@ -670,7 +671,7 @@ class RaftActor(ActorEffects):
             is_sudden=core.leader == NO_MEMBER and core.elections.has_heard_leader(),
             is_joining=configuration.is_joining(core.member) or _is_unready(core),
             alone_from=core.log.last.index if core.changes.stays_alone() and self.fence is None else None,
-            lacks_store=core.lacks_store,
+            is_stuck=_is_stuck(core),
         )
         self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)
@@ -683,6 +684,10 @@ class RaftActor(ActorEffects):
             ended = gateway_raft.LeadershipTransferEnded(batch_number=self._transfer_batch_number, code=code)
             self.emit(Send("gateway", ended))
             self._transfer_batch_number = None
+
+
+def _is_stuck(core: Raft) -> bool:
+    return core.lacks_store or core.disk_stuck
 
 
 def _is_unready(core: Raft) -> bool:

@@ -142,7 +142,7 @@ class LeadershipChanged(LocalMessage):
     the election timeout, so the lack of one does not show that this member is cut off. `is_joining`: the change that
     makes this member a voter is not complete, although `members` shows it as one. `alone_from`: this is the
     only member, and stays so until this gateway asks to add one. No other has known an entry after that index.
-    `lacks_store`: it applies no entries until a copy has come.
+    `is_stuck`: it applies no entries until a copy has come, or its disk answers again.
     """
 
     term: Term
@@ -152,7 +152,7 @@ class LeadershipChanged(LocalMessage):
     is_sudden: bool = False
     is_joining: bool = False
     alone_from: Index | None = None
-    lacks_store: bool = False
+    is_stuck: bool = False
 
 
 class BatchCommitted(LocalMessage):

@@ -128,6 +128,18 @@ def test_faults_of_links_disks_and_clocks_are_named_while_they_last(three: ActdT
         await_findings(urls(three))
 
 
+@pytest.mark.long
+def test_cache_leaves_a_member_whose_disk_hangs(three: ActdTarget) -> None:
+    leader, one, _ = roles(three)
+    with Client(urls(three, leader)) as writer, Client([urls(three, one), urls(three, leader)]) as reader:
+        writer.put("allowed/ann", "yes")
+        with reader.cache("allowed/") as cache:
+            three.switches[one].set("fsync_delay_ms", 90_000)
+            writer.put("other", "its log waits for this")
+            assert cache.wait_for(writer.delete("allowed/ann").revision, 60)
+        three.switches[one].clear()
+
+
 def test_snapshot_without_a_quorum_is_saved_only_as_a_stale_one(three: ActdTarget, tmp_path: Path) -> None:
     leader, one, other = roles(three)
     three.network.shape([(one, leader), (leader, one), (one, other), (other, one)], mode="cut")

@@ -471,7 +471,7 @@ class Core:
         self._update_role()
         now = self.scheduler.now
         # Clients require a leader so that no watch falls silent.
-        followed = NO_MEMBER if message.lacks_store else message.leader
+        followed = NO_MEMBER if message.is_stuck else message.leader
         self.streams.require_leader.on_leader_changed(followed, now, is_sudden=message.is_sudden)
         if message.leader != NO_MEMBER:
             self._election_timer.set(None)

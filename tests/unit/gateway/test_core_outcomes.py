@@ -280,10 +280,10 @@ def test_member_fails_its_proposals_after_an_election_timeout_without_a_leader(
 
 
 def test_member_without_a_store_sends_away_those_who_require_a_leader(gateway: Gateway) -> None:
-    for lacks_store in (True, False):
-        tell(gateway, "raft", gateway_raft.LeadershipChanged(term=1, leader=OTHER, members=(), lacks_store=lacks_store))
+    for is_stuck in (True, False):
+        tell(gateway, "raft", gateway_raft.LeadershipChanged(term=1, leader=OTHER, members=(), is_stuck=is_stuck))
         required = gateway.streams.require_leader
-        assert (required.refuses_calls, required.streams_end_at is not None) == (lacks_store, lacks_store)
+        assert (required.refuses_calls, required.streams_end_at is not None) == (is_stuck, is_stuck)
 
 
 def test_member_that_does_not_vote_yet_fails_the_health_check_of_etcdctl(gateway: Gateway) -> None:
