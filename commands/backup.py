@@ -31,14 +31,12 @@ from protocol.errors import ConfigError
 from protocol.timeline import timeline_text
 from protocol.types import Index
 from protocol.versions import NEWEST, require_readable
-from storage.mvcc.records import LEASE, LEASE_END, REVISION_MARGIN, USER, USER_END
+from storage.mvcc.records import LEASE, LEASE_END, REVISION_MARGIN, REVISIONS_PER_S, USER, USER_END
 from storage.mvcc.store import MvccStore
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
 from storage.snapshot_file import RestoredStore
 
-REVISIONS_PER_S: Final = 20_000
-"""More than a cluster makes for long, and few enough that v2's indexes stay exact in JavaScript until 2040."""
 COPY_POLL_S: Final = 2
 END: Final = "end"
 """The default of --to. It is not empty, because so is the unset variable of a script."""

@@ -64,6 +64,8 @@ class Timeline(NamedTuple):
     """The time of the last entry up to `commit` that has one, which a rolled-back log cannot repeat; or 0."""
     parents_backup: Count = 0
     """Of a fork: `backup_digest` of its original's backup, if that has one."""
+    open_revisions: Count = 0
+    """Of a recovery: the most revisions that the entries after `commit` can make."""
 
     @property
     def is_named(self) -> bool:

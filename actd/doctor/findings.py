@@ -47,7 +47,7 @@ READ_ONLY: Final = "The cluster is a read-only copy"
 _SOURCE_COMMANDS: Final = ("actd migrate status", "actd standby status")
 _TWO_CLUSTERS: Final = "Clients can see two stores. Correct their endpoints, or see docs/timelines.md."
 _CAUSES: Final = frozenset({"two_timelines", "diverged"})
-_SPLIT_KINDS: Final = frozenset({"down", "not_returned", "behind", "cut_off", "broken_link", "no_leader"})
+_SPLIT_KINDS: Final = frozenset({"down", "no_quorum", "not_returned", "behind", "cut_off", "broken_link", "no_leader"})
 """What a member of another timeline looks like."""
 _NO_LEADER: Final = "Check the members' logs, that their disks answer, and that they reach each other's peer URLs."
 _IF_SPLIT: Final = "If the two histories are the cause, only the choice between them helps. If not: "
@@ -737,7 +737,8 @@ def _history(reading: Reading) -> Iterator[Finding]:
     state = member.state
     compacted, keys, in_use = max(0, state.compacted), state.key_count, state.in_use_bytes
     revisions = state.revision - compacted
-    is_large = revisions > HISTORY_REVISIONS or in_use > HISTORY_SHARE * member.quota_bytes > 0
+    # With more revisions than bytes, most are those that a recovery has skipped.
+    is_large = in_use > revisions > HISTORY_REVISIONS or in_use > HISTORY_SHARE * member.quota_bytes > 0
     # A client such as Kubernetes may compact, and etcd does not tell whether it will: so they get a day.
     is_automatic = member.state.has_auto_compaction
     is_old = reading.time - max(state.compacted_time, state.start_time) > DAY_S

@@ -13,6 +13,7 @@ from typing import Final
 from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
+from protocol.damage import Damage
 from protocol.errors import Corruption, DiskFailed
 from protocol.timeline import Timeline, unpack_lineage
 from storage.auth.store import auth_state_of
@@ -20,7 +21,7 @@ from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import classifying, is_of_disk
 from storage.hash import state_crc, superseded_by
-from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, replace_json, unshared_folders
+from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, read_stories, replace_json, unshared_folders
 from storage.mvcc.records import (
     KV,
     KV_END,
@@ -67,6 +68,8 @@ class Predecessor:
         """Plan the comparison with `store`, unless it was made before."""
         if folder := self._folder():
             self._slices = self._compare(folder, store.engine)
+            if (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
+                self.note_only_witness()  # after a recovery all other stores are copies of one
 
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""

@@ -79,7 +79,12 @@ class V2Waits:
         main, sub = divmod(first_index, INDEXES_PER_REVISION)
         # Some changes of this revision share the index before this one, and the client got only the first of them.
         has_missed_changes = sub > SUB_MAX and store.engine.get(log_key(main, sub)) is not None
-        if main < store.compacted or has_missed_changes or first_index <= raised_index(store.engine):
+        if (
+            main < store.compacted
+            or store.is_lost(main)
+            or has_missed_changes
+            or first_index <= raised_index(store.engine)
+        ):
             return self._cleared(message.wait_number, main, store)
         self._searching[message.wait_number] = _Wait(message.path, message.recursive, main, sub)
         return _answer((message.wait_number,), V2Response(200, newest, store.applied, store.term, b""))
@@ -128,7 +133,7 @@ class V2Waits:
         for main, sub, number in self._later_order[:reached]:
             wait = self._later.pop(number)
             try:
-                if main * INDEXES_PER_REVISION + sub <= raised_index(store.engine):
+                if main * INDEXES_PER_REVISION + sub <= raised_index(store.engine) or store.is_lost(main):
                     effects.append(self._cleared(number, main, store))
                 else:
                     self._searching[number] = wait

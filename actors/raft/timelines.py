@@ -13,6 +13,7 @@ Invariant: the state is bounded, whatever strangers send.
 
 import hashlib
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from actors.raft.echo import Echo
@@ -21,7 +22,7 @@ from actors.raft.lost_data import halt_for_loss
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
 from actors.raft.verdict import Evidence, Verdict, decide
-from actors.raft.writes import WriteCount
+from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Answer, Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
@@ -265,7 +266,9 @@ class Timelines:
         """Return the configuration with which this member goes on alone, with the timeline of a recovery."""
         bits, unix_ms = self._random_bits(64), self._unix_ms(core)
         times = Times(core.log.time_at(core.log.last.index), highest_ms, core.log.time_at(core.commit))
-        return configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, times)
+        branched = configuration.branched(Origin.RECOVERY, core.log.last, core.commit, bits, unix_ms, times)
+        own = [each._replace(open_revisions=open_revisions(core.log, core.commit)) for each in branched.timelines[-1:]]
+        return replace(branched, timelines=(*branched.timelines[:-1], *own))
 
     def _unix_ms(self, core: Raft) -> int:
         return max(0, self._probes.agreed_time(core, core.now) or self._probes.unix_ms())

@@ -3,7 +3,7 @@
 from typing import Final
 
 from protocol.commands import CommandKind, decode_kinds_and_bodies
-from protocol.entries import Entry, EntryKind, LogPosition, time_of
+from protocol.entries import Entry, EntryKind, LogPosition, decode_upkeep, time_of
 from protocol.types import Index
 from raft.log import Log
 
@@ -44,6 +44,14 @@ class WriteCount:
         self.is_exact = counted >= log.last.index and not self._has_gap
         if not self.is_exact:
             self.last_unix_ms = log.unix_ms
+
+
+def open_revisions(log: Log, commit: Index) -> int:
+    """Return the most revisions that the entries after `commit` can make: one for each command and expiry."""
+    entries = log.between(Index(commit + 1), log.last.index) if commit < log.last.index else ()
+    expiries = [decode_upkeep(each.data).expired for each in entries if each.kind == EntryKind.LEASE_UPKEEP]
+    commands = [decode_kinds_and_bodies(each.data)[1] for each in entries if each.kind == EntryKind.COMMANDS]
+    return sum(map(len, expiries)) + sum(map(len, commands)) // 2
 
 
 def _writes_in(entry: Entry) -> int:

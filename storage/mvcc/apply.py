@@ -99,6 +99,8 @@ class CommandHandlers:
         self.applied: Index = state.applied
         self.revision: int = state.revision
         self.compacted: int = state.compacted
+        self.lost: tuple[tuple[int, int], ...] = ()
+        """Between each of these pairs, clients can know revisions of writes that a recovery has lost."""
         self.finished: int = state.finished
         self.cursor: int = state.cursor
         self.version: Version = unpack_cluster_version(engine.get(VERSION_KEY)).number
@@ -340,6 +342,9 @@ class CommandHandlers:
             )
             return _PENDING
         return _OK, answer
+
+    def is_lost(self, revision: int) -> bool:
+        return any(before < revision < after for before, after in self.lost)
 
     def _compact_to(self, revision: int) -> None:
         if not self.compacting:

@@ -336,7 +336,7 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
         return lease_key_slices(store.engine, LeaseTimeToLiveResponse.FromString(body), header), _ANY_COMPACTION
     if kind in (ReadKind.RANGE, ReadKind.RANGE_PAGE):
         request = RangeRequest.FromString(body)
-        if request.revision and any(before < request.revision < after for before, after in store.lost):
+        if request.revision and store.is_lost(request.revision):
             raise ClientError(ErrorCode.COMPACTED)
         read = range_slices if kind == ReadKind.RANGE else page_slices
         view = View(store.engine, store.keys, store.revision, store.compacted, store.listings, store.sorted_bytes_max)

@@ -74,9 +74,11 @@ VERSION_KEY: Final = META + b"version"
 LINEAGE_KEY: Final = META + b"lineage"
 LOST_KEY: Final = META + b"lost"
 LOST: Final = Struct(">QQ")
-"""For each recovery, the revisions before and after those that it has skipped."""
+"""For each recovery, the last revision that is sure to be the same on both sides, and the one at which it goes on."""
 REVISION_MARGIN: Final = 1_000_000_000
 """For the revisions that clients have seen and a backup or a survivor lacks. Kubernetes advises this for etcd."""
+REVISIONS_PER_S: Final = 20_000
+"""More than a cluster makes for long, and few enough that v2's indexes stay exact in JavaScript until 2040."""
 ORIGIN_KEY: Final = META + b"origin"
 """Members differ in it; see `storage.mvcc.store.MvccStore.origin`."""
 LARGE_DELETION_KEY: Final = META + b"large deletion"

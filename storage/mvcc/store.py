@@ -7,12 +7,12 @@ it are undone if the store opens without that write (`storage.mvcc.undo`).
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption
-from protocol.timeline import NO_TIMELINE, packed_lineage_in, unpack_lineage
+from protocol.timeline import NO_TIMELINE, Timeline, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision, Term
 from protocol.versions import V0_3, V0_4, cluster_version_of
@@ -32,6 +32,7 @@ from storage.mvcc.records import (
     ORIGIN_FORMAT,
     ORIGIN_KEY,
     REVISION_MARGIN,
+    REVISIONS_PER_S,
     STATE_KEY,
     VERSION_KEY,
     StoreState,
@@ -42,6 +43,9 @@ from storage.mvcc.records import (
 from storage.mvcc.undo import EarlyWrites, undo_unfinished_entry
 from storage.mvcc.writer import PENDING_BYTES_MAX, KeyWriter
 from storage.skipped_entries import apply_error, last_index_of, origin_of, rows_to_skip, skip_row
+
+AGE_MS_MAX: Final = 10 * 365 * 86_400_000
+"""A timeline that seems older shows a wrong clock."""
 
 
 class BatchResults(NamedTuple):
@@ -93,8 +97,7 @@ class MvccStore(CommandHandlers):
         self._to_skip = rows_to_skip(engine)
         self.last_to_skip = last_index_of(self._to_skip)
         """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
-        self.lost: tuple[tuple[int, int], ...] = tuple(LOST.iter_unpack(engine.get(LOST_KEY) or b""))
-        """Between each of these pairs, clients can know revisions of writes that a recovery has lost."""
+        self.lost = tuple(LOST.iter_unpack(engine.get(LOST_KEY) or b""))
         self.timeline, self.has_branched = _last_timeline(engine.get(LINEAGE_KEY))
         """The id of the timeline that the applied entries are in; `NO_TIMELINE` before version 0.4."""
         writer.writes_stubs, self.auth.notes_passwords = self.version >= V0_3, self.version >= V0_4
@@ -248,9 +251,9 @@ class MvccStore(CommandHandlers):
         if lineage := packed_lineage_in(entry.data):
             is_new = lineage != self.engine.get(LINEAGE_KEY)
             self.auth.changed |= is_new  # the gateway must know `has_branched`
-            last = unpack_lineage(lineage)[-1]
+            *parents, last = unpack_lineage(lineage)
             if last.id != self.timeline and last.origin == TimelineOrigin.RECOVERY and not self.follows:
-                self._skip_lost_revisions()
+                self._skip_lost_revisions(last, parents[-1].unix_ms)
             if is_new and last.origin in (TimelineOrigin.RECOVERY, TimelineOrigin.FORCE):
                 self._stamps.begin_gap(self.revision)
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
@@ -258,10 +261,15 @@ class MvccStore(CommandHandlers):
         if self.version >= V0_4 and self.origin == NO_MEMBER:
             self._writer.unwritten.changes.update(self._with_origin(self._member))
 
-    def _skip_lost_revisions(self) -> None:
-        """Otherwise a watch would resume in another history, and a fencing token could be given out twice."""
-        self.lost = (*self.lost, (self.revision, self.revision + REVISION_MARGIN))
-        self.revision += REVISION_MARGIN
+    def _skip_lost_revisions(self, recovery: Timeline, parent_ms: int) -> None:
+        """Otherwise a watch would resume in another history, and a fencing token could be given out twice.
+
+        The step grows with the parent's age, so that it also passes an earlier recovery from the same one.
+        """
+        age_ms = min(max(recovery.unix_ms - parent_ms, 0), AGE_MS_MAX) if parent_ms else 0
+        shared = max(self.revision - recovery.open_revisions, 1)
+        self.revision += REVISION_MARGIN + age_ms * REVISIONS_PER_S // 1000
+        self.lost = (*self.lost, (shared, self.revision))
         self._writer.unwritten.changes[LOST_KEY] = b"".join([LOST.pack(*each) for each in self.lost])
 
     def _apply_lease_upkeep(self, entry: Entry) -> None:

@@ -60,6 +60,8 @@ class StoreView(Protocol):
     compacted: int
     sorted_bytes_max: int
 
+    def is_lost(self, revision: int) -> bool: ...
+
 
 def choose(request: TxnRequest, reader: Reader, keys: KeyCount) -> TxnPath:
     """Evaluate all compares and return the chosen branches, including those of nested txns (etcd-semantics, rule
@@ -105,6 +107,8 @@ def check_path(path: TxnPath, writer: KeyWriter, store: StoreView) -> None:
     for operation in operations:
         if isinstance(operation, RangeRequest):
             check_revision_in_txn(operation.revision, store.revision, store.compacted)
+            if operation.revision and store.is_lost(operation.revision):
+                raise ClientError(ErrorCode.COMPACTED)
 
 
 class TxnRun:

@@ -32,6 +32,7 @@ process_start_time_seconds {NOW - 100 * DAY_S}
 etcd_server_leader_changes_seen_total 500
 """
 HISTORY = "etcd_debugging_mvcc_current_revision 900000;etcd_debugging_mvcc_compact_revision 5"
+HISTORY += ";etcd_mvcc_db_total_size_in_use_in_bytes 90000000"
 CERTIFICATE = 'actd_tls_certificate_expiry_timestamp_seconds{{use="certificate",file="f",renews="{}"}} {}'.format
 EXPOSED = 'actd_exposed_port_info{{port="{}",address="a:1",security="{}"}} 1'.format
 

@@ -14,7 +14,7 @@ from command_line import ctl
 from flag_nodes import ACTD
 from test_never_empty import Member, start
 
-from actd import ActdError, Client, Compacted, WatchCompacted
+from actd import ActdError, Client, Compacted, Get, WatchCompacted
 from actors.supervisor.data_dir import DataDirectory, stopped_member
 from commands.restore import write_directory
 from config.loader import load_config
@@ -93,7 +93,7 @@ def test_client_that_has_seen_a_lost_write_must_list_again(tmp_path: Path) -> No
         cluster.kill_node("n3")
         waiting, whole = (client.watch("kept", start_revision=last + ahead) for ahead in (2, 1))
         await_plan(cluster.data / "n1", "--yes", "--wait-s=1", shows="serves again")
-        assert client.put("kept", "2").revision == last + REVISION_MARGIN + 1
+        assert client.put("kept", "2").revision > last + REVISION_MARGIN + 1
         for watch in (waiting, client.watch("kept", start_revision=last + 2)):
             with pytest.raises(WatchCompacted):
                 watch.next(60)
@@ -102,8 +102,28 @@ def test_client_that_has_seen_a_lost_write_must_list_again(tmp_path: Path) -> No
             assert event.pair.value == b"2"
         with pytest.raises(Compacted):
             client.get("kept", revision=last + 1)
+        with pytest.raises(Compacted):
+            client.txn().then(Get("kept", revision=last + 1)).commit()
         assert (pair := client.get("kept", revision=last))
         assert pair.value == b"1"
+
+
+@pytest.mark.long
+def test_revision_of_an_unanswered_write_at_the_survivor_counts_as_lost(tmp_path: Path) -> None:
+    """The others can have used it for a write that a watcher has seen."""
+    with started(tmp_path, 3) as cluster, Client(cluster.zmq("n1"), discover=False, timeout_s=60) as client:
+        ids = {each.id: each.name for each in client.members()}
+        survivor = ids[client.status().leader]
+        with Client(cluster.zmq(survivor), discover=False, timeout_s=60) as leader:
+            last = leader.put("kept", "1").revision
+            for name in set(cluster.names) - {survivor}:
+                cluster.kill_node(name)
+            with pytest.raises(ActdError):
+                leader.put("open", "1", timeout_s=1)
+            await_plan(cluster.data / survivor, "--yes", "--wait-s=1", shows="serves again")
+            assert leader.get("open") is not None
+            with pytest.raises(WatchCompacted):
+                leader.watch("kept", start_revision=last + 2).next(60)
 
 
 @pytest.mark.long
