@@ -123,8 +123,8 @@ def as_int(value: int, name: str) -> int:
 
 def as_ttl(seconds: int, name: str) -> int:
     """Return the time to live of a lease."""
-    if as_int(seconds, name) < 1:
-        raise ValueError(f"{name} must be at least 1 second, not {seconds}")
+    if not 1 <= as_int(seconds, name) < 1 << 63:
+        raise ValueError(f"{name} must be at least 1 second, and have at most 63 bits, not {seconds}")
     return seconds
 
 
