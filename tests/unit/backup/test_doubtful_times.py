@@ -170,13 +170,14 @@ def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin
         world.apply(EntryKind.CONFIGURATION, Configuration((1,)).branched(origin, LOG_START, 0, 1, 1).encode())
     world.unix_ms = None
     world.apply(EntryKind.NOOP, b"")
-    assert revisions_at(world.store.engine, world.store.state(), story.made_ms[4] + 500) == (4, 5), "before a write too"
+    gap, engine = world.store.revision, world.store.engine  # a recovery skips revisions
+    assert revisions_at(engine, world.store.state(), story.made_ms[4] + 500) == (gap, gap + 1), "before a write too"
     world.unix_ms = story.true_ms = story.true_ms + 60_000
     world.apply(EntryKind.NOOP, b"")
     story.write(1)
-    times = (story.made_ms[3] + 500, story.made_ms[4] + 500, story.made_ms[5] - 500, story.made_ms[5])
+    times = (story.made_ms[3] + 500, story.made_ms[4] + 500, story.made_ms[gap + 1] - 500, story.made_ms[gap + 1])
     found = [revisions_at(world.store.engine, world.store.state(), each) for each in times]
-    assert found == [(3, 3), (4, 5), (4, 4), (5, 5)]
+    assert found == [(3, 3), (gap, gap + 1), (gap, gap), (gap + 1, gap + 1)]
 
 
 def test_a_restore_of_cluster_version_0_3_has_its_gap_too() -> None:
