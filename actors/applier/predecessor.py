@@ -15,7 +15,7 @@ from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
 from protocol.errors import Corruption, DiskFailed
-from protocol.timeline import Timeline, unpack_lineage
+from protocol.timeline import may_be_same, unpack_lineage
 from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
@@ -27,7 +27,6 @@ from storage.mvcc.records import (
     KV_END,
     LINEAGE_KEY,
     STATE_KEY,
-    StoreState,
     key_value_bytes,
     main_and_sub,
     record_key,
@@ -156,15 +155,15 @@ def _past_wrong_checksums(old: Engine) -> Iterator[None]:
             raise
 
 
-def _branch_from(old: Engine, copy: Engine) -> Timeline | None:
-    """Return the timeline with which the copy's history has left that of `old`."""
+def _parting(old: Engine, copy: Engine) -> tuple[bool, int]:
+    """Return whether `old` can have entries that the copy's history lacks, and a time up to which it has none, or 0."""
+    state = unpack_state(old.get(STATE_KEY))
     own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
-    return next((child for parent, child in pairwise(later) if own and parent.id == own[-1].id), None)
-
-
-def _is_at(state: StoreState, branch: Timeline) -> bool:
-    """Whether the store's last entry is one that `branch` has too, by its term (thesis, section 3.5)."""
-    return state.term == branch.branch.term and state.applied <= branch.branch.index
+    for parent, child in pairwise(later) if own else ():
+        if parent.id == own[-1].id:
+            is_inherited = state.term == child.branch.term and state.applied <= child.branch.index  # thesis, 3.5
+            return state.applied > child.commit and not is_inherited, child.commit_ms
+    return bool(own and later) and not may_be_same(own[-1].id, later[-1].id), 0
 
 
 def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
@@ -173,9 +172,8 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
     No iterator of the copy outlasts its slice, or a compaction could delete the values of its rows.
     """
     with classifying(old):
-        state, branch = unpack_state(old.get(STATE_KEY)), _branch_from(old, copy)
-    has_parted = is_marked or (branch is not None and state.applied > branch.commit and not _is_at(state, branch))
-    shared_ms = branch.commit_ms if branch else 0
+        state, (has_parted, shared_ms) = unpack_state(old.get(STATE_KEY)), _parting(old, copy)
+    has_parted |= is_marked
     revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:

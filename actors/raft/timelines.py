@@ -604,12 +604,12 @@ class Timelines:
         heard = [each for each in core.configuration.members if each == core.member or self._probes.hears(each, now)]
         is_unplanned = core.member not in self._addresses.planned
         hears_majority = is_unplanned and is_quorum(core.configuration, heard)
-        # The links to the others can return later than that to the rival.
+        # The links to the others can return later than that to the rival. Of more than three voters, one without
+        # writes of its own can be what those with some need for a majority.
         is_new = is_unplanned and now - rival.met_at < RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        is_looking = not hears_majority if rival.writes.may_have_some else len(core.configuration.voters) > 3
         return Evidence(
-            has_quorum=has_quorum
-            or (is_new and rival.writes.may_have_some)
-            or (hears_majority and self._has_had_leader),
+            has_quorum=has_quorum or (is_new and is_looking) or (hears_majority and self._has_had_leader),
             is_removed=rival.is_removed and not rival.comparison.ours,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,

@@ -64,31 +64,36 @@ def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("nodes", [3, 5])
 def test_majority_that_returns_with_writes_from_before_a_recovery_waits_for_a_choice(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, nodes: int
 ) -> None:
+    """Of five, one that was behind too is part of that majority."""
+
     def restart_the_majority(accidents: Accidents) -> Script:
         world = accidents._world
-        alone, *majority = world.sites
-        cut, timeline = accidents._cut_off([alone], 0), alone.timeline
+        alone, *others = world.sites
+        behind, majority = others[: nodes // 5], others[-2:]
+        cut, timeline = accidents._cut_off([alone, *behind], 0), alone.timeline
         next(cut)
         yield 6
         if not (world.keys_of(majority[0]) & world.keys_of(majority[1])) - world.keys_of(alone):
             return
-        for site in majority:
+        for site in others:
+            site.is_away = True
             site.node.lose_power("script")
         yield 2
         yield from recover(world, alone)
         next(cut, None)
-        for site in majority:
+        for site in (*behind, *majority):
             site.come_back()
-            yield 5  # the first one must not take itself for a single old member
+            yield 5 if nodes == 3 else 3  # the first one must not take itself for a single old member
         yield 10
         assert {site.timeline for site in majority} == {timeline}  # some have elected a leader before they met it
         world.counts["waited"] += all(site.node.memory.superseded_by == alone.timeline for site in majority)
 
     monkeypatch.setitem(ACCIDENTS, "story", restart_the_majority)
-    options = Options(nodes=3, faults=frozenset(), ticks=400)
+    options = Options(nodes=nodes, faults=frozenset(), ticks=400)
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), waited=3)
 
 

@@ -151,6 +151,16 @@ def test_entries_after_the_branch_contradict_nothing_also_without_a_mark(
         assert bool(compare(tmp_path, copy)) == is_contradiction
 
 
+def test_store_of_a_recovery_that_is_taken_back_contradicts_nothing(tmp_path: Path) -> None:
+    lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RECOVERY, LogPosition(Term(1), Index(300)), Index(300), 1, 1)
+    with closing(store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine) as old:
+        old.write([(LINEAGE_KEY, msgpack.packb(lineage))])
+    copy = store_with(tmp_path, "store", [delete("no such key")])
+    with closing(copy.engine):
+        copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
+        assert not compare(tmp_path, copy)
+
+
 @pytest.mark.parametrize("is_known", [False, True])
 def test_bad_sector_of_the_old_store_is_read_once_at_most(tmp_path: Path, *, is_known: bool) -> None:
     error, old = Exception("IO error: While pread offset 0 len 9"), store_with(tmp_path, f"{KEPT}/store", []).engine
