@@ -338,7 +338,9 @@ def test_forced_timeline_is_given_up_with_the_machines_that_it_has_got(running: 
         status, output = keep("--yes")
         assert status == 0, output
         new.await_line("has no place")
-        etcdctl(majority[0].endpoint, "member", "add", "new", f"--peer-urls={peers['new']}")
+        add = ["etcdctl", f"--endpoints={majority[0].endpoint}", "member", "add", "new", f"--peer-urls={peers['new']}"]
+        # It is refused as unhealthy until the forced member is back.
+        wait_until(lambda: subprocess.run(add, capture_output=True, check=False).returncode == 0, START_S)
         new.await_line("repair_finished")
         assert timeline_of(new)["timeline"] == timeline_of(majority[0])["timeline"]
 
