@@ -262,7 +262,7 @@ class MvccStore(CommandHandlers):
             self._writer.unwritten.changes.update(self._with_origin(self._member))
 
     def _skip_lost_revisions(self, recovery: Timeline, parent_ms: int) -> None:
-        """Otherwise a watch would resume in another history, and a fencing token could be given out twice.
+        """Otherwise a watch would resume in another history, and new locks would get the tokens of lost ones.
 
         The step grows with the parent's age, so that it also passes an earlier recovery from the same one.
         """

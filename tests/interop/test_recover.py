@@ -120,7 +120,9 @@ def test_revision_of_an_unanswered_write_at_the_survivor_counts_as_lost(tmp_path
                 cluster.kill_node(name)
             with pytest.raises(ActdError):
                 leader.put("open", "1", timeout_s=1)
-            await_plan(cluster.data / survivor, "--yes", "--wait-s=1", shows="serves again")
+            assert "restart programs" in await_plan(
+                cluster.data / survivor, "--yes", "--wait-s=1", shows="serves again"
+            )
             assert leader.get("open") is not None
             with pytest.raises(WatchCompacted):
                 leader.watch("kept", start_revision=last + 2).next(60)
