@@ -347,7 +347,7 @@ def test_only_a_recovery_takes_an_awaited_voter_for_behind_without_a_look(origin
 
 def test_nothing_counts_as_shared_while_the_parent_serves_without_the_branch() -> None:
     """Its majority is an old image; or this is a slow follower, and the next report knows better."""
-    core, rival = raft_of(with_two_entries(N1)), Rival(_blank_report(0))
+    core, rival = raft_of(with_two_entries(N1)), Rival(_blank_report(0), Millis(0))
     rival.comparison, doubts = Comparison(Relation.CONTINUES, (child_at(2),)), []
     for last, has_leader in ((1, True), (2, False), (2, True)):
         update = {"last": LogPosition(Term(1), Index(last)), "has_leader": has_leader, "addresses": ("a", "b")}
