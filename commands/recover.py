@@ -225,11 +225,10 @@ def recover(
         typer.echo("The member table has the new addresses.")
     else:
         typer.echo(f"{states[plan.survivor].name} serves again. `actdctl doctor` names those that have not returned.")
+        typer.echo("Restart programs that hold locks: one that was taken by a lost write can be taken again.")
         # Entries that were not known to be committed keep their revisions, since they can have been acknowledged.
         if table_of(states).version < V0_4 or states[plan.survivor].commit < plan.last.index:
-            typer.echo(
-                "Revisions of lost writes can be in use again: restart programs that hold locks or remember them."
-            )
+            typer.echo("Revisions of lost writes can be in use again: restart programs that remember them.")
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import Divergence, halt_for_loss
-from actors.raft.members import RECONNECT_MS, MembershipRequests, OwnRemoval
+from actors.raft.members import RECONNECT_MS, MembershipRequests, OwnRemoval, others_with_data
 from actors.raft.peers import CHECKS, PeerAddresses, PeerAdmission, Trust
 from actors.raft.probes import PeerProbes
 from actors.raft.recovery import Recovery, RecoveryMessage
@@ -237,7 +237,7 @@ class PeerGate:
 
     def after_absence(self, core: Raft, now: Millis, *, was_paused: bool) -> None:
         """Listen for a recovery as after a start: this member was paused or cut off, perhaps with most others."""
-        if len(core.configuration.voters) > 1 and core.configuration.is_voter(core.member):
+        if core.configuration.is_voter(core.member) and others_with_data(core):
             if core.leading is not None:
                 core.elections.become_follower(core.term, NO_MEMBER, Cause.STEPPED_DOWN)
             core.elections.lose_leader()

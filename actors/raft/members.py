@@ -184,8 +184,7 @@ class OwnRemoval:
         Members that `actd recover` has removed can be a quorum of their old configuration. They must not elect a leader
         before a survivor has told them. And the leader can tell a member that runs on an older copy of its directory.
         """
-        with_data = [member for member, record in core.configuration.members.items() if record.store != NO_STORE]
-        self._unheard = {*core.configuration.all_voters(), *with_data} - {core.member}  # a learner can survive too
+        self._unheard = others_with_data(core)
         core.elections.abstains = bool(self._unheard) and core.log.last.index > 0 and _is_bound(core)
         self._abstains_until = Millis(now + wait_ms)
         self._ask_timer.set(now if core.elections.abstains else None)
@@ -265,6 +264,12 @@ class OwnRemoval:
             "add it as a new member (`actdctl member add`) and start it with a new data directory"
         )
         self._actor.halt(Halt(reason, fatal=True))
+
+
+def others_with_data(core: Raft) -> set[MemberId]:
+    """Return the members on which `actd recover` can go on without this one: a learner can survive too."""
+    with_data = [member for member, record in core.configuration.members.items() if record.store != NO_STORE]
+    return {*core.configuration.all_voters(), *with_data} - {core.member}
 
 
 def _is_led(core: Raft) -> bool:

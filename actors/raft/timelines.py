@@ -590,15 +590,12 @@ class Timelines:
         report, parting, memory = rival.report, rival.comparison.parting, self.memory
         is_younger, claims_us = self._is_younger(core, report, now), self._claims_us(core, report)
         rival.writes.advance(core.log)
-        # The parting has a time of the other clock, which can be ahead of ours, or have been set back since.
-        ahead_ms = max(0, report.unix_ms - self._unix_ms(core))
-        has_written_since = parting is not None and (
-            rival.writes.last_unix_ms > parting.unix_ms - ahead_ms or parting.unix_ms > report.unix_ms + OLDER_BY_MS
-        )
         successor = rival.successor(self.own)
-        if successor is not None and parting is None:  # under another cluster id; each age is by one clock
-            age_ms = report.unix_ms - successor.unix_ms + now - rival.heard_at
-            has_written_since = self._unix_ms(core) - rival.writes.last_unix_ms < age_ms
+        began = parting or successor  # under another cluster id there is no parting
+        # Two clocks can differ all the time, or only since a restart. So only both readings together are sure.
+        ahead_ms = report.unix_ms + now - rival.heard_at - self._unix_ms(core)
+        is_later = [began is not None and rival.writes.last_unix_ms + each > began.unix_ms for each in (0, ahead_ms)]
+        is_set_back = began is not None and began.unix_ms > report.unix_ms + OLDER_BY_MS
         has_quorum = self.has_quorum(core, now)
         is_unrelated = parting is None or not (is_named(self.own) or has_quorum)  # a founding that has got stuck
         heard = [each for each in core.configuration.members if each == core.member or self._probes.hears(each, now)]
@@ -613,7 +610,8 @@ class Timelines:
             is_removed=rival.is_removed and not rival.comparison.ours,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
-            has_gone_on=report.timeline in (*memory.met, *memory.kept) or has_written_since,
+            has_gone_on=report.timeline in (*memory.met, *memory.kept) or all(is_later),
+            may_have_gone_on=any(is_later) or is_set_back,
             is_copy=self._actor.is_mute and memory.is_copy,
             is_newborn=is_younger and is_unrelated and (rival.is_vouched or claims_us),
             is_foreign=rival.is_foreign,

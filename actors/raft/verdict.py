@@ -38,6 +38,8 @@ class Evidence(NamedTuple):
     """This log has writes that the other one lacks."""
     has_gone_on: bool = False
     """This cluster has served beside the other one: with a leader when it met it, or with writes after it began."""
+    may_have_gone_on: bool = False
+    """Its last write is later than the beginning of the other one if one of the two clocks is wrong."""
     is_copy: bool = False
     """This directory is a copy at another address, to which no member has spoken. Its original may still return."""
     is_newborn: bool = False
@@ -75,4 +77,5 @@ def decide(evidence: Evidence) -> Verdict:
         return Verdict.STAY
     if evidence.has_own_writes and evidence.has_gone_on:
         return Verdict.STAY
-    return Verdict.ABSTAIN if evidence.has_own_writes and evidence.is_of_majority else Verdict.LEAVE
+    needs_person = evidence.has_own_writes and (evidence.is_of_majority or evidence.may_have_gone_on)
+    return Verdict.ABSTAIN if needs_person else Verdict.LEAVE

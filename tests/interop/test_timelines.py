@@ -30,8 +30,8 @@ def actd(*arguments: str | Path) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def recover(member: Member) -> None:
-    wait_until(lambda: actd("recover", member.data, "--wait-s=1", "--yes")[0] == 0, 120)
+def recover(member: Member, wait_s: int = 1) -> None:
+    wait_until(lambda: actd("recover", member.data, f"--wait-s={wait_s}", "--yes")[0] == 0, 120)
 
 
 def timeline_of(member: Member) -> dict[str, str]:
@@ -595,17 +595,20 @@ def test_only_voter_moves_while_its_learner_is_down(running: Running, tmp_path: 
         assert get(moved, "precious") == b"data"
 
 
-def test_only_voter_that_returns_after_a_recovery_at_its_learner_joins_that(running: Running, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_frozen", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_only_voter_that_returns_after_a_recovery_at_its_learner_joins_that(
+    running: Running, tmp_path: Path, *, is_frozen: bool
+) -> None:
     (voter,) = running(1, "--heartbeat-interval=100", "--election-timeout=1000")
     peers = {voter.name: voter.peer_url, "learner": f"http://127.0.0.1:{free_ports(1)[0]}"}
     etcdctl(voter.endpoint, "member", "add", "learner", "--learner", f"--peer-urls={peers['learner']}")
     with closing(Member(tmp_path, "learner", peers, "--initial-cluster-state=existing")) as learner:
         learner.start()
         wait_until(lambda: "unstarted" not in etcdctl(voter.endpoint, "member", "list"), 120)
-        voter.stop()
-        recover(learner)
+        voter.process.pause() if is_frozen else voter.stop()
+        recover(learner, wait_s=8 if is_frozen else 1)  # a shorter pause is not noticed
         etcdctl(learner.endpoint, "put", "side", "learner")
-        voter.start()
+        voter.process.resume() if is_frozen else voter.start()
         voter.await_line("repair_finished")
         assert get(voter, "side") == b"learner"
 

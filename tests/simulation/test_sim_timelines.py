@@ -64,9 +64,9 @@ def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize(("nodes", "clock_error_ms"), [(3, 0), (5, 0), (3, -3_600_000)])
 def test_majority_that_returns_with_writes_from_before_a_recovery_waits_for_a_choice(
-    monkeypatch: pytest.MonkeyPatch, nodes: int
+    monkeypatch: pytest.MonkeyPatch, nodes: int, clock_error_ms: int
 ) -> None:
     """Of five, one that was behind too is part of that majority."""
 
@@ -86,6 +86,7 @@ def test_majority_that_returns_with_writes_from_before_a_recovery_waits_for_a_ch
         yield from recover(world, alone)
         next(cut, None)
         for site in (*behind, *majority):
+            site.node.wall_clock_error_ms = clock_error_ms
             site.come_back()
             yield 5 if nodes == 3 else 3  # the first one must not take itself for a single old member
         yield 10
