@@ -58,7 +58,15 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
 from storage.kept_data import KEPT_DIR
-from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, VERSION_KEY, pack_state, unpack_cluster_version, unpack_state
+from storage.mvcc.records import (
+    LINEAGE_KEY,
+    REVISIONS_PER_S,
+    STATE_KEY,
+    VERSION_KEY,
+    pack_state,
+    unpack_cluster_version,
+    unpack_state,
+)
 from storage.mvcc.stamps import highest_ms
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
@@ -79,6 +87,8 @@ from storage.volumes import RESERVE_FILE
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import Wal, WalOwner
 
+SAME_BUMP_S: Final = 3600
+"""For so long a number that the command has named is given to further members without a warning."""
 FIRST_POSITION: Final = (Term(1), Index(1))
 """The position of the only entry in the log of a restored cluster: the snapshot."""
 DIGEST_BYTES: Final = 32
@@ -430,10 +440,15 @@ def restore_from_file(
         # The map is not closed: that fails as long as an exception refers to a view of it.
         data = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     file = BoltFile(check_digest(data, skip=skip))
-    if bump is None:
-        inherited = compacted_in(file)  # an earlier restore has added the clock already
-        began_ms = sum(each.unix_ms for each in history_in(file).lineage[-1:])
-        bump = revision_by_clock(inherited, began_ms) - inherited
+    inherited = compacted_in(file)  # an earlier restore has added the clock already
+    began_ms = sum(each.unix_ms for each in history_in(file).lineage[-1:])
+    by_clock = revision_by_clock(inherited, began_ms) - inherited
+    if bump is None and len(nodes) < len(nodes[0].founding.initial_members):
+        raise ConfigError(f"all members need the same revision; give each of them --bump-revision {by_clock}")
+    if bump and bump < by_clock - SAME_BUMP_S * REVISIONS_PER_S:
+        doubt = "after a later recovery or restore, clients have seen higher revisions"
+        typer.echo(f"warning: {doubt}; --bump-revision {by_clock} is above those too", err=True)
+    bump = by_clock if bump is None else bump
     for node in nodes:
         with restoring(node.data_dir) as target:
             directory = DataDirectory(target, node.config, node.name, node.founding)
@@ -487,7 +502,7 @@ def main(
         ),
     ] = None,
     mark_compacted: Annotated[
-        bool, typer.Option(help="with a file and --bump-revision: end the watches that started before the restore")
+        bool, typer.Option(help="with a file: end old watches; without --bump-revision, revisions follow the clock")
     ] = False,
     skip_hash_check: Annotated[
         bool, typer.Option(help="accept a file without a SHA-256 digest, or a backup whose leader had other revisions")
@@ -510,7 +525,7 @@ def main(
     if not cluster_file and not snapshot:
         nodes = [node_of_flags(flags | {"data-dir": data_dir})]
     if not is_url:
-        bump = bump_revision or 0
+        bump = 0 if bump_revision is None and not mark_compacted else bump_revision
         return restore_from_file(Path(source), nodes, bump, mark_compacted=mark_compacted, skip=skip_hash_check)
     if node and len(nodes) > 1:
         raise ConfigError("from a URL, restore one --node; the others join it")

@@ -226,6 +226,14 @@ def test_cluster_starts_with_a_snapshot_of_real_etcd(tmp_path: Path) -> None:
         endpoint.channel.close()
 
 
+def test_members_that_are_restored_apart_get_one_number_for_their_revision(saved: Saved, tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path / "restored", nodes=3)
+    refusal = restore(saved.snapshot, cluster, "--node=n1", "--mark-compacted")
+    assert "give each of them --bump-revision" in refusal
+    assert int(bump := refusal.split()[-1]) > 10**11
+    assert "hash" in restore(saved.snapshot, cluster, "--node=n1", "--mark-compacted", f"--bump-revision={bump}")
+
+
 @pytest.mark.long
 def test_damaged_or_invalid_snapshot_is_refused(saved: Saved, tmp_path: Path) -> None:
     """One byte is wrong, the end is missing, or the format is another one: there is an error and no data directory."""
