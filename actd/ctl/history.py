@@ -3,8 +3,9 @@
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -19,6 +20,7 @@ from actd.ctl.keys import counted, moment_option
 from actd.ctl.output import Json, Yes, confirm, json_field, note, print_json, print_line, progress
 from actd.ctl.server import server_module
 from actd.doctor import Doctor
+from actd.doctor.reading import clock_ahead_s
 from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
 from actd.units import duration_text
@@ -103,6 +105,8 @@ def undo(
         raise Failure("give either a PREFIX and --to TIME_OR_REVISION, or --revision NUMBER", Exit.USAGE)
 
     async def make_plan(plan: Undo) -> None:
+        if isinstance(to, datetime):
+            await _check_clocks(client, to)
         with progress("compared") as plan.on_progress:
             await (plan.plan_return(to) if to else plan.plan_revert(revision))
 
@@ -131,6 +135,23 @@ def undo(
             raise Failure(f"{error}: give a PREFIX that you may read and write", Exit.DENIED) from error
         finally:
             runner.run(client.close())
+
+
+async def _check_clocks(client: AsyncClient, moment: datetime) -> None:
+    """Refuse a time that means another revision by this machine's clock than by the member's."""
+    asked_time, ahead_s = time.time(), 0.0
+    with contextlib.suppress(ActdError):
+        ahead_s = clock_ahead_s(await client.member_status(), asked_time)
+    if not ahead_s:
+        return
+    revisions = "a revision"
+    with contextlib.suppress(Compacted):
+        own, theirs = [await client.revision_at(moment + timedelta(seconds=each)) for each in (ahead_s, 0)]
+        if own == theirs:
+            return
+        revisions = f"revision {own} if the time is of this machine, or {theirs} if it is of the cluster"
+    differs = f"{duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
+    raise Failure(f"the member's clock is {differs} this machine's; give {revisions}", Exit.REFUSED)
 
 
 async def _read_backup(

@@ -15,7 +15,7 @@ from typing import Final, Self
 from actd import usage
 from actd.aio import AsyncClient
 from actd.doctor.findings import Finding, diagnose
-from actd.doctor.reading import MemberReading, Reading
+from actd.doctor.reading import MemberReading, Reading, clock_ahead_s
 from actd.errors import ActdError, CallTimedOut
 from actd.metrics import Metrics
 from actd.results import Member
@@ -121,7 +121,9 @@ class Doctor:
         if client is None:
             return MemberReading(member, error="no endpoint of it answers" if member.name else "it was never started")
         try:
-            found = MemberReading(member, *await self._read_state(client))
+            asked_time = time.time()
+            state, metrics = await self._read_state(client)
+            found = MemberReading(member, state, metrics, ahead_s=clock_ahead_s(state, asked_time))
         except ActdError as error:
             return MemberReading(member, error=str(error))
         if found.state.id != found.id:

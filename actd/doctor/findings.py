@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 from actd.doctor import advice
 from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
-from actd.doctor.reading import LOW_DISK_BYTES, SILENT_S, MemberReading, Reading, is_nearly_full
+from actd.doctor.reading import CLOCK_SKEW_S, LOW_DISK_BYTES, SILENT_S, MemberReading, Reading, is_nearly_full
 from actd.errors import OTHER_CLUSTER
 from actd.units import duration_text, size_text
 from protocol.documents.status import Deletion, DisputedHash, OtherTimeline
@@ -27,7 +27,6 @@ ROUND_TRIPS_PER_ELECTION_TIMEOUT: Final = 10
 """As etcd's guide "Tuning" demands."""
 LEADER_CHANGES_MAX: Final = 3
 CALLED_S: Final = 600
-CLOCK_SKEW_S: Final = 1.0
 FULL_SHARE: Final = 0.8
 HISTORY_REVISIONS: Final = 100_000
 HISTORY_SHARE: Final = 0.1
@@ -518,6 +517,11 @@ def _clocks(reading: Reading) -> Iterator[Finding]:
         evidence = f"It is {duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} other members."
         remedy = "Certificates, tokens and the times in logs depend on it. On its machine:"
         yield Finding("clock", "warn", f"The clock of {name} differs", evidence, remedy, ("timedatectl set-ntp true",))
+    if all(each.ahead_s for each in reading.answering):
+        ahead_s = statistics.median(each.ahead_s for each in reading.answering)
+        evidence = f"It is {duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} this machine."
+        remedy = "A time for `undo` or `restore` is one of the cluster's clock. On the machines whose clock is wrong:"
+        yield Finding("clock", "warn", "The cluster's clock differs", evidence, remedy, ("timedatectl set-ntp true",))
     member = reading.leader or reading.answering[0]
     doubt, jumped = member.state.doubt, member.state.jumped_time
     if doubt and 0 < doubt.first <= doubt.last and (not (until := doubt.until_time) or reading.time - until < DAY_S):

@@ -1,5 +1,6 @@
 """What the members of a cluster have reported at one time, and which of them work."""
 
+import time
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -12,6 +13,7 @@ from protocol.documents.usage import Top
 
 LOW_DISK_SHARE: Final = 0.1
 LOW_DISK_BYTES: Final = 5 << 30
+CLOCK_SKEW_S: Final = 1.0
 SILENT_S: Final = 5.0
 """A member that has missed this many pings is not heard."""
 _ALARMS: Final = ("NOSPACE", "CORRUPT")
@@ -19,6 +21,14 @@ _ALARMS: Final = ("NOSPACE", "CORRUPT")
 
 def is_nearly_full(disk: Disk) -> bool:
     return disk.usable_bytes < min(LOW_DISK_BYTES, LOW_DISK_SHARE * disk.size_bytes)
+
+
+def clock_ahead_s(state: MemberStatus, asked_time: float) -> float:
+    """Return how far a member that has just answered is surely ahead of this machine; 0 if that is negligible."""
+    if state.time is None:
+        return 0
+    ahead_s = state.time - min(max(state.time, asked_time), time.time())
+    return ahead_s if abs(ahead_s) > CLOCK_SKEW_S else 0
 
 
 @dataclass(frozen=True)
@@ -37,6 +47,8 @@ class MemberReading:
     error: str = ""
     is_late: bool = False
     """It has told its state, but its store has not answered in time."""
+    ahead_s: float = 0
+    """As `clock_ahead_s`."""
 
     @property
     def id(self) -> str:

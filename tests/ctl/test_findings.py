@@ -157,6 +157,10 @@ def test_clock_is_not_blamed_for_a_long_round_trip() -> None:
     assert kinds(member(1, measured.format(0.01)), member(2), member(3)) == ["clock"]
 
 
+def test_clocks_that_agree_are_compared_with_that_of_the_asker() -> None:
+    assert kinds(*[replace(member(number), ahead_s=-600) for number in (1, 2, 3)]) == ["clock"]
+
+
 def test_etcd_is_judged_by_its_urls_and_by_the_syncs_between_the_readings() -> None:
     def etcd(syncs: int, total_s: float) -> tuple[MemberReading]:
         lines = f"etcd_disk_wal_fsync_duration_seconds_count {syncs};etcd_disk_wal_fsync_duration_seconds_sum {total_s}"

@@ -141,6 +141,20 @@ def test_time_stands_for_a_revision(client: Client, node: Cluster) -> None:
         client.get("d/a", revision=then)
 
 
+def test_undo_refuses_a_time_that_is_another_revision_by_the_members_clock(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = client.put("p/a", "old").revision
+    earlier = moment()
+    client.put("p/a", "good")
+    then = moment()
+    last = client.put("p/a", "wrong").revision
+    behind = earlier - then
+    monkeypatch.setattr(history, "clock_ahead_s", lambda *_: behind.total_seconds())
+    refused = ctl("undo", "p/", "--to", then, "--yes", code=Exit.REFUSED)
+    assert f"revision {first} if the time is of this machine, or {last - 1} if" in refused.err
+
+
 def test_undo_to_a_time_asks_and_spares_later_work(client: Client) -> None:
     living, ended = client.lease_grant(600).lease, client.lease_grant(600).lease
     for key in ("same", "deleted", "wrong", "recreated", "twice"):

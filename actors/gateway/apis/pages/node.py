@@ -232,7 +232,7 @@ class NodeView:
         status, processes = await self._collect()
         reported = [(*parse_key(key), value) for key, value in self._page.gauges().items()]
         of_etcd = gauges.from_gauges(EtcdStatus, [*reported, *processes, *self._identity_samples()])
-        return encode(status.model_copy(update=dict(of_etcd)))
+        return encode(status.model_copy(update=dict(of_etcd, time=time.time())))
 
     async def metrics(self) -> bytes:
         status, processes = await self._collect()
