@@ -123,8 +123,8 @@ class BackupActor:
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._successor, self._skipped = False, 0, 0
-        self._hold = self._checked = 0
-        """raft's present hold, and the last one after which no successor was found."""
+        self._hold = self._checked = self._beaten_at = 0
+        """raft's present hold; the last one after which no successor was found; as `BackupReported.beaten_at`."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
@@ -394,18 +394,16 @@ class BackupActor:
 
     def _beat(self) -> Task[None]:
         beat = partial(self._archive.write_note, self._generation, "seen", 0)
-        beaten_at = self._now - PAUSE_MS
         for number in cycle(range(1, BEAT_NAMES + 1)):
             began, hold = self._now, self._hold
             has_beaten = yield from self._attempt("beat", _call(beat))
             if self._config.url.startswith("file:"):  # a mount can cache the times of files, so a name changes too
                 with suppress(NodeError):
                     yield partial(self._archive.move_note, self._generation, number - 1 or BEAT_NAMES, number)
-            has_lapsed = hold > self._checked or self._now - beaten_at >= PAUSE_MS
-            if has_beaten and has_lapsed and self._about.voters in ((), (self._member,)) and "place" not in self._tasks:
+            if has_beaten and hold > self._checked and "place" not in self._tasks:
                 self._tasks["place"], self._wake_at["place"] = self._confirm_place(hold), self._now
-            beaten_at = began if has_beaten else beaten_at
-            yield self._pace.log_ms if self._is_held else max(0, began + BEAT_MS - self._now)
+            self._beaten_at = began if has_beaten else self._beaten_at
+            yield max(0, began + BEAT_MS - self._now) if has_beaten and not self._is_held else self._pace.log_ms
 
     def _confirm_place(self, hold: int) -> Task[None]:
         """End a hold after a beat. No beat waits for this listing."""
@@ -457,7 +455,7 @@ class BackupActor:
             self._archive.find_encrypted, seen, self._generation._replace(began_ms=read.generation)
         )
         if not self._archive.recipients and (folder := (yield find_encrypted)):
-            if has_begun and self._config.restore_at_start:  # it serves, so nobody may take it for dead
+            if has_begun and self._config.restore_at_start:  # it runs, so nobody may take it for dead
                 yield partial(self._archive.write_note, self._generation._replace(began_ms=read.generation), "seen", 0)
             raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
         for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
@@ -970,6 +968,7 @@ class BackupActor:
             progress=dict(progress),
             has_met_clone=self._has_met_clone,
             successor=self._successor,
+            beaten_at=self._beaten_at,
             checked=self._checked,
             has_noted_late=self._has_noted_late,
         )

@@ -378,7 +378,7 @@ class Directory:
                 _inherit_owner(folder)
                 PosixDisk(folder.parent).sync_dir(".")
             usage = shutil.disk_usage(path.parent)
-            if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX):
+            if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX) and not path.exists():  # beats go on
                 raise DiskFailed(f"{self.root}: its file system is nearly full; make room")
             descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:

@@ -390,7 +390,10 @@ class History:
             raise self.refusal_of(target, self.reach(earlier[-1].point))
         problem = self._first_damage() or f"generation {self.generation.began_ms} has no copy of the store that old"
         if not self.copies:
-            raise ArchiveError(f"{problem}. Nothing of this generation can be restored; see `actd backup list`")
+            raise ArchiveError(
+                f"{problem}. Nothing of this generation can be restored; `actd backup list` shows whether an earlier "
+                "--generation can"
+            )
         raise ArchiveError(
             f"{problem}. The earliest moment that can be restored is {point_text(start_of(self.copies[0]))}"
         )
@@ -625,6 +628,15 @@ class Catalog:
             for other in self.of_timeline(ancestor.id):
                 return other, child
         return None, None
+
+    def replaced_by_hand(self, history: History) -> History | None:
+        """Return the last ancestor after which a person has begun a timeline, and not a restore at the start."""
+        for _ in self.histories:  # forged notes can form a circle
+            parent = self.parent(history)[0]
+            if parent is None or not (history.about and history.about.is_successor):
+                return parent
+            history = parent
+        return None
 
     def tree(self) -> list[tuple[int, History]]:
         """Return the generations with data, each after its parent and with its depth."""

@@ -11,6 +11,7 @@ import random
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from backup.archive import Archive
@@ -161,6 +162,16 @@ class Directory(NamedTuple):
         is_relative = not set(self.lineage).isdisjoint(theirs)
         return is_named or (is_relative and _last_restore(theirs) == _last_restore(self.lineage))
 
+    def is_left_by(self, history: History) -> bool:
+        """Return whether a member has gone on there without this one."""
+        known, theirs = [each.id for each in self.lineage], history.about.lineage if history.about else ()
+        return any(each.origin in (Origin.RECOVERY, Origin.FORCE) and each.id not in known for each in theirs)
+
+    def has_given_up(self, history: History) -> bool:
+        """Return whether an operator has recovered it without the rest of that generation."""
+        theirs = [each.id for each in history.about.lineage[-1:]] if history.about else []
+        return any(parent.id in theirs and child.origin == Origin.RECOVERY for parent, child in pairwise(self.lineage))
+
 
 def _last_restore(lineage: Lineage) -> Timeline | None:
     return next((each for each in reversed(lineage) if each.origin == Origin.RESTORE), None)
@@ -169,7 +180,8 @@ def _last_restore(lineage: Lineage) -> Timeline | None:
 def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     """Return a generation that can have later writes: any but its own, and those that it continues.
 
-    To a cluster that has hung, its successor looks like a drill. So to have seen one excuses nothing.
+    A descendant that it has run beside is a drill, unless that has restored at its start: to a cluster that has hung,
+    this one looks the same.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
@@ -244,12 +256,17 @@ def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], 
 
 
 def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
-    own, timeline = list(filter(directory.owns, catalog.histories.values())), directory.lineage[-1]
-    others = [
-        each
-        for each in catalog.beside(directory.lineage)
-        if not (each.about and has_fork(each.about.lineage, directory.lineage))
-    ]
+    own = [each for each in catalog.histories.values() if directory.owns(each) and not directory.is_left_by(each)]
+    timeline = directory.lineage[-1]
+
+    def is_excused(other: History) -> bool:
+        if other.about is None:
+            return False
+        is_drill = any(other.timelines_after(each) and each.has_run_beside(other) for each in own)
+        is_drill &= not other.about.is_successor
+        return is_drill or has_fork(other.about.lineage, directory.lineage) or directory.has_given_up(other)
+
+    others = [each for each in catalog.beside(directory.lineage) if not is_excused(each)]
     for history in reversed(others):
         if history not in own and not history.unread_about:
             return history.generation

@@ -75,7 +75,7 @@ class Source:
         self._ends = [each.end for each in catalog.histories.values()]
         self._ends += [end for end in named if max(end.revision, end.term) < BEGIN_MAX // 2]  # anybody can add a name
         self._title = catalog.title(self._history)
-        self._passed_over = catalog.parent(self._history)[0] if generation is None else None
+        self._passed_over = catalog.replaced_by_hand(self._history) if generation is None and cluster is None else None
         self.lineage = self._history.about.lineage if self._history.about else ()
         """That of the generation. Its first copy can still have that of its parent."""
         self.highest_revision = max(end.revision for end in self._ends)
@@ -113,17 +113,19 @@ class Source:
         return sum(piece.size for piece in pieces) + sum(log.size for log in logs)
 
     def print_plan(self) -> None:
+        """Raise `ArchiveError` if the generation can be a drill: a cluster that is lost at once never notes one."""
+        if parent := self._passed_over:
+            raise ArchiveError(
+                f"the latest is {self._title}.\nNothing shows whether that was a drill. If it was production, use "
+                f"--generation {self._history.generation.began_ms}; otherwise --generation "
+                f"{parent.generation.began_ms}, which ends with {point_text(parent.end)}"
+            )
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
             f"{point_text(start_of(self._copy))}, and the log up to "
             f"{'that end' if self._target.is_end else 'the moment of --to'}."
         )
-        if parent := self._passed_over:  # one that ends before it has listed says nothing about a drill
-            typer.echo(
-                f"That generation counts as the successor of one that ends with {point_text(parent.end)}. "
-                f"If it was a drill, use --generation {parent.generation.began_ms}."
-            )
 
     @contextmanager
     def _replaying(self, directory: Path, total_bytes: int) -> Iterator[Replay]:

@@ -260,8 +260,7 @@ class BackupFeed:
 
     def _on_report(self, message: BackupReported, core: Raft, now: Millis) -> None:
         if self.fence is not None:
-            self.fence.checked, self.fence.successor = max(self.fence.checked, message.checked), message.successor
-            self.fence.is_closed(core, now)
+            self.fence.on_report(message, core, now)
         if self._is_check == (self._term is None):  # otherwise it is of the role that has ended
             self._report = message
             is_failing = "log" in BackupProgress.model_validate(message.progress).failing

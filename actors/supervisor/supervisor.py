@@ -148,7 +148,7 @@ class Supervisor:
         """Is called, also in a child process, before the node ends because an operator has removed its member."""
         self.restore: Callable[[ClusterConfig, str, InitialCluster, Path], None] | None = None
         """Makes the directory of the named node from the backup. The owner sets it, because that is a tool's work."""
-        self._cluster_of_flags = self._directory.founding.cluster
+        self._founding_of_flags = self._directory.founding
         self._failure = ""
         self._signal_read, self._signal_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
@@ -241,7 +241,9 @@ class Supervisor:
         backup, directory = self._config.backup, self._directory
         if backup is None or not backup.restore_at_start:
             return
-        if self._restores and directory.founding.cluster != self._cluster_of_flags:
+        flags, stored = self._founding_of_flags, directory.founding
+        is_cut = len(flags.initial_members) == 1 < len(stored.initial_members)  # with data, the others are not read
+        if self._restores and stored.cluster != flags.cluster and not is_cut:
             reason = "the initial flags of this node have not founded its cluster"
             self._log.error("no_restore_at_start", reason=reason, remedy="keep its disk, or restore it by hand")
         if reason := self._ask_backup(partial(reason_not_to_serve, backup, directory, self._config.storage)):

@@ -81,6 +81,8 @@ class BackupReported(LocalMessage):
     """Another process has written files of this leader's term, so the next actor must not take them for its own."""
     successor: int = 0
     """The generation of a node that has restored at its start, while this only voter was silent."""
+    beaten_at: int = 0
+    """When the last beat that has reached the bucket began, on the monotonic clock of this machine."""
     checked: int = 0
     """The last `LogRead.hold` after which none was found."""
     has_noted_late: bool = False

@@ -140,9 +140,7 @@ def test_files_of_one_moment_with_other_revisions_begin_different_timelines(save
 
 
 @pytest.mark.parametrize("version", [V0_3, V0_4])
-def test_restore_of_a_successor_names_its_parent_and_gives_the_store_its_lineage(
-    tmp_path: Path, version: Version
-) -> None:
+def test_restore_of_a_possible_drill_asks_and_gives_the_store_its_lineage(tmp_path: Path, version: Version) -> None:
     """The copy of a restore that has never served has an older lineage than its generation."""
     url = f"file://{tmp_path}/bucket"
     store = Recorder(
@@ -156,8 +154,8 @@ def test_restore_of_a_successor_names_its_parent_and_gives_the_store_its_lineage
         parent = store.generation.began_ms
         store.branch(Origin.RESTORE, BILLION)
     flags = ("--name=n1", f"--data-dir={tmp_path / 'n1'}", "--initial-cluster=n1=http://127.0.0.1:1")
-    assert "drill" not in run(restore.app, url, *flags, "--dry-run", f"--generation={store.generation.began_ms}")
-    assert f"If it was a drill, use --generation {parent}." in run(restore.app, url, *flags)
+    assert f"otherwise --generation {parent}," in run(restore.app, url, *flags, status=2)
+    assert "drill" not in run(restore.app, url, *flags, f"--generation={store.generation.began_ms}")
     with contextlib.closing(RocksEngine(tmp_path / "n1", "store", StorageConfig())) as engine:
         assert unpack_lineage(engine.get(LINEAGE_KEY)) == (store.lineage if version == V0_4 else ())
 

@@ -4,7 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.raft.fence import HOLD_MS_MAX, TICK_MS, Fence
+from actors.raft.fence import LEASE_MS, Fence
+from backup.succession import BEAT_MS, SILENT_BEATS
 from protocol.types import Millis
 
 DAY_MS = 86_400_000
@@ -14,21 +15,36 @@ def voter_of(*voters: int) -> Mock:
     return Mock(member=1, configuration=Mock(all_voters=lambda: voters))
 
 
-@pytest.mark.parametrize(("paused_ms", "suspended_ms"), [(0, 0), (15_000, 0), (0, 15_000)])
-def test_it_is_closed_after_the_start_and_each_pause_until_that_is_checked(paused_ms: int, suspended_ms: int) -> None:
+def report(fence: Fence, core: Mock, now: int, *, has_looked: bool = False, successor: int = 0) -> None:
+    """Tell of a beat that has begun and ended at `now`."""
+    checked = fence.hold(core, Millis(now)) if has_looked else 0
+    fence.on_report(Mock(beaten_at=now, checked=checked, successor=successor), core, Millis(now))
+
+
+def test_lease_ends_before_a_successor_can_begin() -> None:
+    assert 2 * BEAT_MS < LEASE_MS < SILENT_BEATS * BEAT_MS
+
+
+@pytest.mark.parametrize(("silent_ms", "suspended_ms"), [(LEASE_MS, 0), (LEASE_MS + 1, 0), (0, LEASE_MS + 1)])
+def test_it_is_open_only_during_the_lease_of_a_beat(silent_ms: int, suspended_ms: int) -> None:
     clock, core = Mock(return_value=DAY_MS), voter_of(1)
     fence = Fence(Mock(), clock)
-    assert fence.is_closed(core, Millis(0))
-    fence.checked = fence.hold(core, Millis(0))
+    report(fence, core, 1)
+    assert fence.is_closed(core, Millis(1))
+    report(fence, core, 2, has_looked=True)
     clock.return_value += suspended_ms
-    assert fence.is_closed(core, Millis(TICK_MS + paused_ms)) == bool(paused_ms or suspended_ms)
-    assert not fence.is_closed(voter_of(1, 2, 3), Millis(TICK_MS + paused_ms))
+    assert fence.is_closed(core, Millis(2 + silent_ms)) == (silent_ms + suspended_ms > LEASE_MS)
+    assert not fence.is_closed(voter_of(1, 2, 3), Millis(2 + silent_ms))
 
 
-def test_only_a_successor_closes_it_for_good() -> None:
+def test_late_beat_opens_it_only_with_a_look_and_a_successor_closes_it_for_good() -> None:
     fence, core = Fence(Mock(), lambda: DAY_MS), voter_of(1)
-    assert all(fence.is_closed(core, Millis(now)) for now in range(0, HOLD_MS_MAX, TICK_MS))
-    assert not fence.is_closed(core, Millis(HOLD_MS_MAX))
+    report(fence, core, 1, has_looked=True)
+    report(fence, core, DAY_MS)
+    assert fence.is_closed(core, Millis(DAY_MS))
+    core.propose_here.reset_mock()
+    report(fence, core, DAY_MS + 1, has_looked=True)
+    assert not fence.is_closed(core, Millis(DAY_MS + 1))
     core.propose_here.assert_called_once()  # with which the leases begin anew
-    fence.successor = 7
-    assert fence.is_closed(core, Millis(HOLD_MS_MAX))
+    report(fence, core, DAY_MS + 2, has_looked=True, successor=7)
+    assert fence.is_closed(core, Millis(DAY_MS + 2))

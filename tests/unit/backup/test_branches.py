@@ -285,11 +285,13 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
 def test_only_a_leader_of_its_own_lets_a_member_start_beside_another_generation(
     event: str, monkeypatch: pytest.MonkeyPatch, *, is_only_voter: bool
 ) -> None:
-    """What its cluster has seen or written says nothing: it can be a predecessor that has woken up, or a stand-in."""
+    """To have seen a restore at the start excuses nothing: it can be a predecessor that has woken up."""
     production, drill = production_and_child(Origin.RESTORE)
     production.unix_ms = drill.unix_ms
     production.seconds(1)
     production.describe(5 * HOUR_MS, branches=(drill.generation.began_ms,))
+    assert succession.successor_of(production.archive, directory_of(production)) is None, "a drill stops nothing"
+    drill.describe(HOUR_MS, is_successor=True)
     notes = {"its leader beats": (GENERATION, 0), "the other beats": (drill.generation, 0)}
     notes["a member starts"] = GENERATION, 99
 
@@ -317,9 +319,17 @@ def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
     production, child = production_and_child(Origin.RECOVERY)
     assert succession.successor_of(production.archive, directory_of(production)) == child.generation
     find = partial(succession.successor_of, production.archive, directory_of(production, is_only_voter=False))
-    assert find() is None, "the recovered cluster repairs it"
+    assert find() == child.generation
+    beat = partial(child.seconds, 1), partial(production.archive.write_note, child.generation, "seen", 0)
+    member = directory_of(production, is_only_voter=False)
+    assert succession.has_leader(production.archive, member, lambda _s: [each() for each in beat]), "it is repaired"
     child.branch(Origin.RESTORE, HOUR_MS)
     assert find() == child.generation
+
+
+def test_a_survivor_starts_beside_the_writes_that_its_recovery_has_given_up() -> None:
+    production, survivor = production_and_child(Origin.RECOVERY, lost=3)
+    assert succession.successor_of(production.archive, directory_of(survivor)) is None
 
 
 @pytest.mark.parametrize("generations", ["kept", "moved away"])
