@@ -32,7 +32,7 @@ from storage.mvcc.records import (
     record_key,
     unpack_state,
 )
-from storage.mvcc.stamps import stamp_of
+from storage.mvcc.stamps import doubt_of, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
@@ -231,12 +231,16 @@ def _is_missing(old: Engine, copy: Engine, row: bytes, revision: int, *, is_past
         return False  # a later change can have been compacted
     if is_past or ended > revision:
         return ended <= revision
-    own, copied = (_time_of(each, ended or version[0]) for each in (old, copy))
-    return own == copied != 0  # so it is in their common past
+    return _is_common(old, copy, ended or version[0])
+
+
+def _is_common(old: Engine, copy: Engine, revision: int) -> bool:
+    """Two histories use a revision at different times. But a doubtful time stands still, also across their parting."""
+    return _time_of(old, revision) == _time_of(copy, revision) != 0 and doubt_of(old, revision) is None
 
 
 def _time_of(engine: Engine, revision: int) -> int:
-    """Return the Unix time in ms; 0 if that is compacted, or a leap of the clock has put it in doubt."""
+    """Return the Unix time in ms; 0 if that is compacted."""
     stamp = stamp_of(engine, revision)
     return stamp.unix_ms if stamp else 0
 
@@ -244,7 +248,7 @@ def _time_of(engine: Engine, revision: int) -> int:
 def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int, shared_ms: int) -> bool:
     """Return whether `old` has other contents in this version of a key, or lacks a version up to `past_revision`.
 
-    Two histories use a revision at different times. Up to `shared_ms` they are known to be one.
+    Up to `shared_ms` the two histories are known to be one.
     """
     revision = main_and_sub(record)[0]
     with _past_wrong_checksums(old):
@@ -253,6 +257,6 @@ def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revi
             return revision <= past_revision
         if key_value_bytes(with_value(old, row)) != key_value_bytes(record):
             own, copied = (_time_of(each, revision) for each in (old, copy))
-            is_shared = own == copied if own and copied else not 0 < shared_ms < max(own, copied)
+            is_shared = _is_common(old, copy, revision) if own and copied else not 0 < shared_ms < max(own, copied)
             return past_revision > 0 or is_shared
     return False

@@ -18,6 +18,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.timeline import EMPTY_LINEAGE, Times, branched
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, Index, Term
+from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, Unshared, read_mark, replace_json
@@ -48,6 +49,7 @@ def store_with(root: Path, path: str, commands: list[list[int | bytes]], last_ms
     """Return an open store with many keys, which need several slices, and then `commands`; the last `last_ms` later."""
     (root / path).mkdir(parents=True)
     store = MvccStore(RocksEngine(root, path, StorageConfig()), ClusterId(1), NO_MEMBER)
+    store.version = V0_4
     for index, command in enumerate([*(put(f"key {at}", "") for at in range(300)), *commands], 1):
         unix_ms = 1000 + index + last_ms * (index == 300 + len(commands))
         data = with_time(encode_batch(Origin(1, 1, index), command), unix_ms)
@@ -122,6 +124,14 @@ def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp
         assert "other users or roles" in compare(tmp_path, copy)
     assert (mark := read_mark(PosixDisk(tmp_path), KEPT))
     assert mark.after == 301
+
+
+def test_times_that_stand_still_show_no_common_past(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("side", "old")], last_ms=-100).engine.close()
+    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(300, 5, 0, "parted")._asdict())
+    copy = store_with(tmp_path, "store", [put("other side", "")], last_ms=-100)
+    with closing(copy.engine):
+        assert compare(tmp_path, copy) == "parted"
 
 
 @pytest.mark.parametrize("later_ms", [0, 2000])
