@@ -838,7 +838,10 @@ def _backup(reading: Reading) -> Iterator[Finding]:
         severity: Literal["bad", "warn"] = "bad" if state.lag_s is None and reading.leader else "warn"
         yield Finding("backup_differs", severity, "The members differ in their backup", evidence, remedy)
     in_log = "The leader's log has the reason, as"
-    if state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
+    if state.pauses_serving:
+        remedy = f"{in_log} backup_failed. It serves again by itself, or after a start without restore_at_start."
+        yield Finding("backup_pauses", "bad", "The only voter waits for its bucket", state.text, remedy)
+    elif state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
         remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."
         yield Finding("backup_late", "bad", "The backup is late", state.text, remedy)
     elif set(state.failing) - {"log", "check"} or ("log" in state.failing and state.to_revision is None):

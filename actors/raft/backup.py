@@ -275,7 +275,8 @@ class BackupFeed:
             while awaited and awaited[0][0] <= self._report.restorable:
                 awaited.popleft()
             lag_s = (core.now - awaited[0][1]) // 1000 if awaited else 0
-        self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | {"lag_s": lag_s})
+        own = {"lag_s": lag_s, "pauses_serving": self.fence.was_closed if self.fence else None}
+        self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | own)
 
 
 def _is_too_much(log: RaftLog, after: Index, last: Index) -> bool:

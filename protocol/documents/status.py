@@ -171,6 +171,7 @@ class BackupProgress(Document):
     vanished_time: Annotated[float | None, Gauge("actd_backup_vanished_timestamp_seconds")] = None
     branches: Annotated[int | None, Gauge("actd_backup_branches")] = None
     generation: Annotated[int | None, Gauge("actd_backup_generation")] = None
+    pauses_serving: Annotated[bool | None, Gauge("actd_backup_pauses_serving")] = None
 
 
 class Disk(Document):

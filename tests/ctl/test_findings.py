@@ -73,6 +73,7 @@ RESTORABLE = (
         (f"{RESTORABLE(NOW - 60)};actd_backup_gap_timestamp_seconds 5", "backup_gap"),
         (f"{RESTORABLE(NOW - 2 * DAY_S)};actd_backup_gap_timestamp_seconds 5", ""),
         ("actd_backup_verification_failed 1", "backup_damaged"),
+        ("actd_backup_pauses_serving 1", "backup_pauses"),
         ('actd_backup_info{url="s3://other"} 1', "backup_differs"),
     ],
 )
