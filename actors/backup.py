@@ -117,14 +117,14 @@ class BackupActor:
         self._archive, self._disk, self._open_engine = archive, disk, open_engine
         self._checkpoint, self._member = str(arguments["name"]), member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
-        self._revision_to_see = int(str(arguments.get("revision", 0)))
+        self._revision_to_see, self._is_overdue = int(str(arguments.get("revision", 0))), arguments.get("is_overdue")
         self._term = int(str(arguments.get("term", 0)))
         self._known_index = int(str(arguments.get("inherited", 0)))
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._successor, self._skipped = False, 0, 0
-        self._hold = self._checked = self._beaten_at = 0
-        """raft's present hold; the last one after which no successor was found; as `BackupReported.beaten_at`."""
+        self._hold = self._checked = self._beaten_at = self._writing_since = 0
+        """raft's present hold, and the fields of `BackupReported` with these names."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
@@ -290,12 +290,11 @@ class BackupActor:
             raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
         is_current = history.end.revision >= self._revision_to_see and history.end.term >= self._term
         is_late = not is_current and waited_ms >= self._config.interval_ms + self._pace.upload_ms
-        if is_late or (waited_ms and history.end.term < self._term):  # a leader uploads its first entry at once
+        lacks_first = waited_ms and history.end.term < self._term  # a leader uploads its first entry at once
+        if is_late or lacks_first or (self._is_overdue and not is_current):
             read = yield from self._read(NOWHERE)
             if read.has_leader and read.generation == self._generation.began_ms:  # else nobody could have written them
-                yield partial(
-                    self._archive.write_note, self._generation, "late", history.end.index + 1, may_be_old=True
-                )
+                yield partial(self._note_late, history.end.index + 1)
                 self._has_noted_late = is_late
         if is_late:
             raise ArchiveError(
@@ -304,6 +303,9 @@ class BackupActor:
             )
         yield partial(self._archive.write_note, self._generation, "seen", self._member)
         return is_current
+
+    def _note_late(self, index: int) -> None:
+        self._archive.write_note(self._generation, "late", index, may_be_old=True)
 
     # --- the log ---------------------------------------------------------------------------------
 
@@ -376,13 +378,18 @@ class BackupActor:
             return False
         self._sent.add(last)
         write = partial(self._archive.write_log, self._generation, entries, last)
+        self._writing_since = self._now
         while (yield from self._attempt("log", _call(write))) is None:
+            if self._now - self._writing_since >= self._pace.upload_ms:  # a small file may still pass
+                with suppress(NodeError):
+                    yield partial(self._note_late, entries[0].index)
             yield self._pace.log_ms
             if self._config.restore_at_start:
                 yield from self._read(self._end)
                 yield from self._read_after_hold(self._end)
             if self._is_held:
                 return False
+        self._writing_since = 0
         return True
 
     def _is_overtaken(self) -> Task[bool]:
@@ -412,7 +419,7 @@ class BackupActor:
                 self._checked = max(self._checked, hold)
 
     def _has_its_place(self, catalog: Catalog) -> bool:
-        """Stop if a listing shows a successor. What was acknowledged since is still uploaded, and makes a branch."""
+        """Stop if a listing shows a successor."""
         if not self._config.restore_at_start or self._about.voters != (self._member,):
             return True
         if successor := replacement_of(catalog, self._history(catalog), self._about.lineage, self._last.revision):
@@ -455,8 +462,6 @@ class BackupActor:
             self._archive.find_encrypted, seen, self._generation._replace(began_ms=read.generation)
         )
         if not self._archive.recipients and (folder := (yield find_encrypted)):
-            if has_begun and self._config.restore_at_start:  # it runs, so nobody may take it for dead
-                yield partial(self._archive.write_note, self._generation._replace(began_ms=read.generation), "seen", 0)
             raise ArchiveError(f"{folder} is encrypted, but this member has no recipients; set them, or another URL")
         for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
             yield from self._look_for_clone(history.ends)
@@ -731,7 +736,8 @@ class BackupActor:
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
         self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
         self._rivals += len({*catalog.lost_after(history), *catalog.unread_beside(history)})
-        self._rivals += len(catalog.strangers) * self._config.restore_at_start
+        if self._config.restore_at_start:
+            self._rivals = (self._rivals or int(bool(catalog.replaced_by_hand(history)))) + len(catalog.strangers)
         self._about = with_keep(self._about, history, self._config.keep_ms)
         noted = self._about if self._has_compared else history.about or self._about
         is_lossy, self._about = find_losses(
@@ -969,6 +975,7 @@ class BackupActor:
             has_met_clone=self._has_met_clone,
             successor=self._successor,
             beaten_at=self._beaten_at,
+            writing_since=self._writing_since,
             checked=self._checked,
             has_noted_late=self._has_noted_late,
         )

@@ -36,7 +36,7 @@ from backup.catalog import (
     Manifest,
     StoreFile,
 )
-from backup.names import FILE_BYTES_MAX, Copy, File, Generation, LogFile, Note, Piece, Point
+from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, Note, Piece, Point
 from protocol.entries import Entry, check_checksums
 from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
@@ -53,7 +53,6 @@ TABLE_TAIL_BYTES: Final = 64 << 10
 """The end of a table file of RocksDB has its properties, with the random id of the session that has written it."""
 JSON_BYTES_MAX: Final = 4 << 20
 """Enough for the manifest of 200 GB. Parsed, it can take twenty times as much."""
-NOTE: Final = b"{}"
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
 WITNESSES_MAX: Final = 12

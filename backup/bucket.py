@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from urllib.parse import unquote
 
-from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, NEXT_FORMAT_DIR, PROBE, parse
+from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, NEXT_FORMAT_DIR, NOTE, PROBE, parse
 from config.backup import url_problem
 from protocol.errors import ConfigError, DiskFailed, NodeError
 from protocol.files import publish
@@ -295,10 +295,13 @@ class Directory:
                 self._must_exist = True
             elif self._must_exist:
                 raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
-            if self._is_pinned:
-                self._first = self._first or self.root.stat()
-                if not os.path.samestat(self._first, self.root.stat()):
-                    raise DiskFailed(f"{self.root}: was replaced or mounted over; if it is the right one, restart")
+            if not self._must_exist:
+                return
+            found = self.root.stat()
+            self._first = self._first or found
+            is_unmounted = found.st_dev != self._first.st_dev and not (self.root / FORMAT_DIR).exists()
+            if is_unmounted or (self._is_pinned and not os.path.samestat(self._first, found)):
+                raise DiskFailed(f"{self.root}: was replaced, unmounted or mounted over; if that is right, restart")
 
     def _call(self, call: Callable[[], Result], size: int = 0) -> Result:
         with _failing(self.root, passes=(BucketFailed, FileNotFoundError)):
@@ -378,7 +381,7 @@ class Directory:
                 _inherit_owner(folder)
                 PosixDisk(folder.parent).sync_dir(".")
             usage = shutil.disk_usage(path.parent)
-            if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX) and not path.exists():  # beats go on
+            if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX) and data != NOTE:  # beats go on
                 raise DiskFailed(f"{self.root}: its file system is nearly full; make room")
             descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:

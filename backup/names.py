@@ -14,6 +14,8 @@ from storage.mvcc.records import StoreState
 FORMAT_DIR: Final = "v1"
 NEXT_FORMAT_DIR: Final = "v2"
 PROBE: Final = f"{FORMAT_DIR}/probe"
+NOTE: Final = b"{}"
+"""The content of a file whose news is its name or its time."""
 FOUNDING: Final = f"{FORMAT_DIR}/founding-"
 PLAIN: Final = ".zst"
 ENCRYPTED: Final = ".zst.age"

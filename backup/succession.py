@@ -26,6 +26,8 @@ from protocol.types import Index
 BEAT_MS: Final = 5000
 BEAT_NAMES: Final = 16
 """Beats are the notes up to this number, which no member has. On a mount they take the names in turn."""
+WAITING: Final = BEAT_NAMES + 1
+"""The note with which a waiting node shows itself that a beat could have arrived. It breaks no silence."""
 SILENT_BEATS: Final = 3
 FOUNDING_MS: Final = 30_000
 """A founder has uploaded data within this time after its claim."""
@@ -51,7 +53,17 @@ def _latest(archive: Archive, cluster: int, asked: Collection[str]) -> tuple[His
             f"the backup also has {other.folder}, which can be later. If that is the right one, give this node the "
             "initial flags of that cluster; move the folder of the other one to another URL"
         )
-    return history, {name: unix_ms for each in catalog.histories.values() for name, unix_ms in each.stored_ms.items()}
+    if parent := catalog.replaced_by_hand(history):
+        raise ArchiveError(
+            f"a person has begun a timeline after {parent.generation.folder}, and nothing shows whether that was a "
+            "drill. See `actd backup list`, and move the folders of the wrong side to another URL"
+        )
+    return history, {name: unix_ms for each in catalog.histories.values() for name, unix_ms in _stored(each).items()}
+
+
+def _stored(history: History) -> dict[str, int]:
+    probes = [note.name for note in history.notes("seen") if note.number == WAITING]
+    return {name: unix_ms for name, unix_ms in history.stored_ms.items() if name not in probes}
 
 
 class Claim:
@@ -73,7 +85,7 @@ class Claim:
         """Return whether nobody else has written to the generation since it was listed."""
         generation = self._history.generation
         now = self._archive.catalog(generation.cluster).histories.get(generation)
-        before, after = self._history.stored_ms, now.stored_ms if now and now.points else {}
+        before, after = _stored(self._history), _stored(now) if now and now.points else {}
         return self.note in after and all(before.get(name) == at for name, at in after.items() if name != self.note)
 
 
@@ -93,7 +105,9 @@ def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: C
     """
     number = random.SystemRandom().getrandbits(62)
     history, before = _latest(archive, cluster, asked)
-    pause((SILENT_BEATS + random.SystemRandom().random()) * BEAT_MS / 1000)
+    for beats in [1] * SILENT_BEATS + [random.SystemRandom().random()]:
+        archive.write_note(history.generation, "seen", WAITING)
+        pause(beats * BEAT_MS / 1000)
     if _latest(archive, cluster, asked)[1] != before:
         return None
     claim = Claim(archive, history, number)

@@ -839,7 +839,7 @@ def _backup(reading: Reading) -> Iterator[Finding]:
         yield Finding("backup_differs", severity, "The members differ in their backup", evidence, remedy)
     in_log = "The leader's log has the reason, as"
     if state.pauses_serving:
-        remedy = f"{in_log} backup_failed. It serves again by itself, or after a start without restore_at_start."
+        remedy = f"{in_log} backup_failed. It serves again by itself. Keep its data until then."
         yield Finding("backup_pauses", "bad", "The only voter waits for its bucket", state.text, remedy)
     elif state.is_late and (state.failing or state.to_revision is not None or (state.lag_s or 0) > FIRST_COPY_S):
         remedy = f"Check the bucket and its credentials. {in_log} backup_failed. It catches up by itself."

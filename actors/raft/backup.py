@@ -66,7 +66,7 @@ class BackupFeed:
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.fence: Fence | None = None
         self.settings = Fitness()
-        self._is_outvoted = False
+        self._is_outvoted = self._leader_fails = False
         self._failing_since: Millis | None = None
         self.is_finishing = False
         """The node is to stop, and waits only for the last upload."""
@@ -136,7 +136,8 @@ class BackupFeed:
             point = self.points[-1]
             if generation and (generation != self._checked or point[1] != self._checked_term or now >= self._check_at):
                 self._checked, self._checked_term = generation, point[1]
-                self._spawn(now, {"check": generation, "term": point[1], "revision": point[2]})
+                wanted = {"check": generation, "term": point[1], "revision": point[2]}
+                self._spawn(now, {**wanted, "is_overdue": self._leader_fails})
         elif term == self.points[-1][1] and now >= self._spawn_at and not self._is_outvoted:
             self._spawn(now, {})
 
@@ -147,7 +148,8 @@ class BackupFeed:
     def on_fitness(self, core: Raft, others: dict[MemberId, Fitness], now: Millis) -> None:
         """Take what the other voters have said last."""
         self._is_outvoted = is_outvoted(core, self.fitness(now), others)
-        if others.get(core.leader, Fitness()).fails_backup:
+        self._leader_fails = others.get(core.leader, Fitness()).fails_backup
+        if self._leader_fails:
             self._check_at = min(self._check_at, Millis(self._spawned_at + FAILING_MS))
 
     def finish(self, now: Millis) -> bool:
@@ -264,7 +266,7 @@ class BackupFeed:
         if self._is_check == (self._term is None):  # otherwise it is of the role that has ended
             self._report = message
             is_failing = "log" in BackupProgress.model_validate(message.progress).failing
-            self._failing_since = self._failing_since or now if is_failing else None
+            self._failing_since = self._failing_since or Millis(message.writing_since or now) if is_failing else None
 
     def measure(self, core: Raft) -> None:
         lag_s = None

@@ -16,6 +16,8 @@ from raft.core import Raft
 
 LEASE_MS: Final = 14_000
 """From the beginning of a beat. It is less than the silence for which a successor waits."""
+UPLOAD_MS: Final = 2000
+"""While an upload of the log takes longer, requests wait. That bounds what a successor can lack."""
 TICK_MS: Final = 1000
 
 
@@ -30,7 +32,7 @@ class Fence:
         """The last answer of `is_closed`. Meanwhile no lease runs out, as without a leader."""
         self._actor, self._unix_ms = actor, unix_ms
         self._holds, self._checked = 1, 0
-        self._beaten_at = self._beaten_unix_ms = 0
+        self._beaten_at = self._beaten_unix_ms = self._writing_since = 0
         self._timer = actor.timer("backup", self._on_timer)
 
     def on_report(self, report: BackupReported, core: Raft, now: Millis) -> None:
@@ -38,6 +40,7 @@ class Fence:
         if report.beaten_at > self._beaten_at:
             self._beaten_at, self._beaten_unix_ms = report.beaten_at, self._unix_ms() - (now - report.beaten_at)
         self._checked, self.successor = max(self._checked, report.checked), report.successor
+        self._writing_since = report.writing_since
         self.is_closed(core, now)
 
     def hold(self, core: Raft, now: Millis) -> int:
@@ -50,12 +53,13 @@ class Fence:
             self._holds += 1
             if is_alone:
                 reason = "its beats have not reached the backup, so another node can have restored in its place"
-                remedy = "it serves again when it reaches the bucket, or after a start without restore_at_start"
+                remedy = "it serves again when it reaches the bucket; keep its data until then"
                 self._actor.emit(Log("error", "serving_paused", {"reason": reason, "remedy": remedy}))
         return self._holds if is_alone and self._checked != self._holds else 0
 
     def is_closed(self, core: Raft, now: Millis) -> bool:
-        is_closed = bool(self.successor or self.hold(core, now))
+        is_stuck = 0 < self._writing_since < now - UPLOAD_MS and core.configuration.all_voters() == (core.member,)
+        is_closed = bool(self.successor or self.hold(core, now) or is_stuck)
         if self.was_closed and not is_closed and core.leading is not None:
             core.propose_here(EMPTY_BATCH, now)  # the timers of the leases start with an entry
         self.was_closed = is_closed

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.raft.fence import LEASE_MS, Fence
+from actors.raft.fence import LEASE_MS, UPLOAD_MS, Fence
 from backup.succession import BEAT_MS, SILENT_BEATS
 from protocol.types import Millis
 
@@ -15,10 +15,12 @@ def voter_of(*voters: int) -> Mock:
     return Mock(member=1, configuration=Mock(all_voters=lambda: voters))
 
 
-def report(fence: Fence, core: Mock, now: int, *, has_looked: bool = False, successor: int = 0) -> None:
+def report(
+    fence: Fence, core: Mock, now: int, *, has_looked: bool = False, successor: int = 0, writing: int = 0
+) -> None:
     """Tell of a beat that has begun and ended at `now`."""
     checked = fence.hold(core, Millis(now)) if has_looked else 0
-    fence.on_report(Mock(beaten_at=now, checked=checked, successor=successor), core, Millis(now))
+    fence.on_report(Mock(beaten_at=now, checked=checked, successor=successor, writing_since=writing), core, Millis(now))
 
 
 def test_lease_ends_before_a_successor_can_begin() -> None:
@@ -35,6 +37,14 @@ def test_it_is_open_only_during_the_lease_of_a_beat(silent_ms: int, suspended_ms
     clock.return_value += suspended_ms
     assert fence.is_closed(core, Millis(2 + silent_ms)) == (silent_ms + suspended_ms > LEASE_MS)
     assert not fence.is_closed(voter_of(1, 2, 3), Millis(2 + silent_ms))
+
+
+def test_beats_do_not_keep_it_open_while_an_upload_is_stuck() -> None:
+    fence, core = Fence(Mock(), lambda: DAY_MS), voter_of(1)
+    report(fence, core, 1, has_looked=True)
+    for now, writing, is_closed in ((UPLOAD_MS, 1, False), (2 * UPLOAD_MS, 1, True), (3 * UPLOAD_MS, 0, False)):
+        report(fence, core, now, writing=writing)
+        assert fence.is_closed(core, Millis(now)) == is_closed
 
 
 def test_late_beat_opens_it_only_with_a_look_and_a_successor_closes_it_for_good() -> None:

@@ -668,6 +668,16 @@ def test_an_encrypted_drill_does_not_end_the_backup_of_its_parent() -> None:
     assert [bool(world.archive.find_encrypted(catalog, own)) for own in (GENERATION, world.generation)] == [False, True]
 
 
+def test_folder_below_a_mount_that_has_gone_gets_no_write(tmp_path: Path) -> None:
+    (root := tmp_path / "backup").symlink_to(tmp_path)
+    bucket = open_bucket(root.as_uri())
+    bucket.put("v1/file", b"")
+    root.unlink()
+    root.symlink_to("/proc")  # another file system
+    with pytest.raises(BucketFailed, match="unmounted"):
+        bucket.put("v1/file", b"")
+
+
 def test_pinned_directory_that_is_mounted_over_gets_no_write_and_no_deletion(tmp_path: Path) -> None:
     (root := tmp_path / "backup").mkdir()
     bucket = open_bucket(root.as_uri(), is_pinned=True)

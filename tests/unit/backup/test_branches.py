@@ -198,23 +198,23 @@ def test_one_wrong_clock_makes_no_file_old(wrong: str) -> None:
 
 @pytest.mark.parametrize("other", ["predecessor", "successor"])
 def test_a_node_claims_a_backup_only_when_nobody_else_writes(other: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    world, pauses = World(), []
+    world, claims = World(), []
     world.describe(HOUR_MS, beats=True)
     write_note = world.archive.write_note
 
     def beat() -> None:
         world.unix_ms += 5000
-        if len(pauses) < 3:
+        if len(claims) < 2:
             write_note(world.generation, "seen", 1)
 
-    def pause(seconds: float) -> None:
-        pauses.append(seconds)
+    def pause(_seconds: float) -> None:
         if other == "predecessor":
             beat()
 
     if other == "successor":  # it claims at the same moment
         monkeypatch.setattr(world.archive, "write_note", lambda *arguments: beat() or write_note(*arguments))
-    claims = [succession.await_claim(world.archive, world.generation.cluster, ["http://n1"], pause) for _ in range(3)]
+    while len(claims) < 3:
+        claims.append(succession.await_claim(world.archive, world.generation.cluster, ["http://n1"], pause))
     assert [claim is None for claim in claims] == [True, True, False]
 
 
@@ -263,6 +263,22 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
     world.branch(Origin.FOUNDING, HOUR_MS)
     for timeline, generation in ((parent, GENERATION), (world.lineage[-1].id, world.generation)):
         assert world.archive.catalog().choose_for(timeline, Target(revision=4)).generation == generation
+
+
+def test_silence_counts_only_while_the_bucket_takes_writes() -> None:
+    world = World()
+    world.describe(HOUR_MS, beats=True)
+    paused: list[float] = []
+    with mock.patch.object(world.bucket, "put", side_effect=BucketFailed("outage")), pytest.raises(BucketFailed):
+        succession.await_claim(world.archive, GENERATION.cluster, ["http://n1"], paused.append)
+    assert not paused
+
+
+def test_a_possible_drill_is_not_restored_at_a_start() -> None:
+    _, drill = production_and_child(Origin.RESTORE)
+    drill.describe(HOUR_MS, beats=True)
+    with pytest.raises(ArchiveError, match="whether that was a drill"):
+        succession.await_claim(drill.archive, GENERATION.cluster, ["http://n1"], lambda _seconds: None)
 
 
 def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way() -> None:
