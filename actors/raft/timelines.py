@@ -165,6 +165,8 @@ class Timelines:
         self.echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
         self._started_at = self._eager_until = Millis(0)
+        self._founded_at: Millis | None = None
+        """When its timeline was founded, if this process has seen that. No step of the time of day changes it."""
         self._quorum_until = Millis(0)
         self._has_had_leader = self._is_at_member = self._has_met_old_release = False
         self._removed_at: Millis | None = None
@@ -243,6 +245,8 @@ class Timelines:
             own = timeline.id
         if own != self.own:
             self.own, self.rivals = own, {}  # where they have parted was found for the former timeline
+            age_ms = self._unix_ms(core) - timeline.unix_ms
+            self._founded_at = Millis(core.now - age_ms) if -OLDER_BY_MS < age_ms < NEWBORN_MS else None
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
@@ -423,7 +427,7 @@ class Timelines:
         secrets = [*self._tickets, *[record.store for record in records]]
         # One that has given way claims no age, or after a jump of its clock the other one would give way too.
         has_age = timeline.is_named and self.memory.withdrawn_for == NO_TIMELINE
-        age_ms = (self._unix_ms(core) - timeline.unix_ms) * has_age
+        age_ms = self._since_founding(timeline, self._unix_ms(core), core.now) * has_age
         is_age_known = timeline.origin == Origin.FOUNDING and age_ms > -OLDER_BY_MS
         return peer.TimelineReport(
             cluster=identity.cluster,
@@ -562,9 +566,11 @@ class Timelines:
             return None
         if not timeline.is_named:
             return 0 if core.log.mark.index == 0 and core.configuration.version >= V0_4 else None
-        if not unix_ms or not -OLDER_BY_MS < unix_ms - timeline.unix_ms < NEWBORN_MS:
-            return None  # a founding in the future shows only that a clock was wrong
-        return max(0, unix_ms - timeline.unix_ms)
+        age_ms = self._since_founding(timeline, unix_ms or 0, now)  # one in the future shows only a wrong clock
+        return max(0, age_ms) if unix_ms and -OLDER_BY_MS < age_ms < NEWBORN_MS else None
+
+    def _since_founding(self, timeline: Timeline, unix_ms: int, now: Millis) -> int:
+        return unix_ms - timeline.unix_ms if self._founded_at is None else now - self._founded_at
 
     def _is_younger(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
         is_descendant = is_named(self.own) and self.own in [each.id for each in report.lineage]  # under any cluster id

@@ -122,6 +122,37 @@ def test_write_that_a_recovery_has_committed_is_marked_when_that_side_gives_up(m
 
 
 @pytest.mark.slow
+def test_empty_cluster_gives_way_although_its_clocks_were_set_forward(monkeypatch: pytest.MonkeyPatch) -> None:
+    def found_before_the_clocks_are_set(accidents: Accidents) -> Script:
+        world = accidents._world
+        old, *emptied = world.sites
+        cut = accidents._cut_off([old], 0)
+        next(cut)
+        for site in emptied:
+            world.excused |= world.keys_of(site)
+            site.replace_directory(None)
+        yield 3
+        yield from recover(world, old)
+        for site in emptied:
+            site.node.wall_clock_error_ms = -3_600_000
+            site.come_back()
+        while not all(site.core and site.core.commit > 1 for site in emptied):
+            yield 0.1
+        for site in emptied:
+            site.node.wall_clock_error_ms = 0
+        yield 3
+        next(cut, None)
+        yield 12
+        memories = [site.node.memory for site in emptied]
+        assert all(each.withdrawn_for or each.timeline == old.timeline for each in memories)
+        world.counts["gave_way"] += 1
+
+    monkeypatch.setitem(ACCIDENTS, "story", found_before_the_clocks_are_set)
+    options = Options(nodes=3, faults=frozenset(), ticks=500)
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), gave_way=2)
+
+
+@pytest.mark.slow
 def test_founder_whose_first_entry_is_never_committed_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its timeline has no name yet, so it looks like the parent that the same flags have founded."""
 
