@@ -4,8 +4,10 @@
 and applies it after a confirmation ([operations.md](../operations.md#most-members-are-lost)).
 """
 
+import socket
 import sys
 import textwrap
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final
 
@@ -19,6 +21,7 @@ from protocol.errors import ConfigError, NodeError
 from protocol.messages.peer import DamagedLogState
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, NO_STORE, MemberId
+from protocol.urls import parse_url
 from protocol.versions import V0_4
 from raft.recovery import (
     Move,
@@ -34,6 +37,7 @@ from raft.recovery import (
 )
 
 APPLY_TIMEOUT_S: Final = 60.0
+CONNECT_TIMEOUT_S: Final = 0.5
 SCRUB_TIMEOUT_S: Final = 1800.0
 CHANGED: Final = "the cluster has changed since the plan was made, and nothing was done; run the command again"
 
@@ -57,7 +61,7 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         elif state is None and table_of(states).version < V0_4:
             action = "is removed; if it returns, empty its directory, because cluster version 0.3 has no timelines"
         elif state is None and states[plan.survivor].peer_urls != members[plan.survivor].peer_urls:
-            action = "is removed; if it returns, it waits for you, because a survivor that has moved can be a copy"
+            action = "is removed; it takes a moved survivor for a copy, so a majority that returns SERVES its old data"
         else:
             action = "is removed, and joins again by itself" + ("" if state else " if it returns")
         log = f"entry {state.last.index}, term {state.last.term}" if state else "(no answer)"
@@ -143,6 +147,12 @@ def print_doubts(known: Circumstances, states: States) -> None:
             f"Nodes run at the addresses of {_listed(running, names)}, but do not answer this one. They answer to "
             "another node with this member's identity, or cannot reach this one."
         )
+    silent = members.keys() - {*states, *causes, *running}
+    if open_ports := [each for each in silent if any(map(_accepts_connections, members[each].peer_urls))]:
+        doubts.append(
+            f"Something listens at the addresses of {_listed(open_ports, names)}. If those are the members, they hang "
+            "or refuse this one's certificate, and can have a quorum: run `actdctl status` there."
+        )
     for doubt in doubts:
         typer.echo(f"\nWARNING: {textwrap.fill(doubt, 110)}")
     if running and (known.is_copy or known.is_elsewhere):
@@ -150,6 +160,15 @@ def print_doubts(known: Circumstances, states: States) -> None:
             "nothing was changed, because the cluster runs without this node. To make a cluster of its own of this "
             "directory, stop the node and run `actd fork`"
         )
+
+
+def _accepts_connections(url: str) -> bool:
+    address = parse_url(url)
+    with suppress(OSError):
+        if not address.is_unix:
+            socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S).close()
+            return True
+    return False
 
 
 def _listed(members: list[MemberId], names: dict[MemberId, str]) -> str:
