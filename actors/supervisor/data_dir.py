@@ -475,8 +475,16 @@ class DataDirectory:
         self._remove_sockets()
         self.make_sockets_directory()
 
-    def check_address(self) -> None:
-        """Raise `StartRefused` for a fork at the address of a member of its origin, where clients expect that."""
+    def check_address(self, *, names_others: bool) -> None:
+        """Raise `StartRefused` where clients expect another cluster. `names_others`: its flags list other members."""
+        urls = [url for url in self._led_urls if "://" in url]  # release 0.3 has noted none
+        if names_others and urls and set(urls).isdisjoint(self._own_urls) and (log := self.read_log()):
+            table = log.configuration
+            if table.all_members() == (self.member,) and not table.awaited():
+                raise StartRefused(
+                    f"{self.path}: is a cluster of one member at {','.join(urls)}, but this node is one of several at "
+                    "another address. Mount its own volume; to serve this one here, list only it in --initial-cluster"
+                )
         if set(self._own_urls) & set(self._origin_urls):
             raise StartRefused(
                 f"{self.path}: is a fork, and this is the address of a member of the cluster from which it was "

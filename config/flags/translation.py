@@ -664,6 +664,8 @@ class NodePlan(NamedTuple):
     data_dir: Path
     log: LogPlan
     force_new_cluster: bool
+    names_others: bool
+    """The settings list other initial members, which `founding` lacks if the node has data."""
 
 
 def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
@@ -682,6 +684,8 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
     check_advertised_urls(settings)
     gates = feature_gates_table(settings)
     name, urls = settings.text("name"), advertised_peer_urls(settings)
+    listed = settings.text("initial-cluster").split(",")
+    names_others = len({each.partition("=")[0].strip() for each in listed if each.strip()}) > 1
     if has_data and "initial-cluster" in settings.given:
         # The stored identity is used. `founding_of` only needs an initial cluster that contains this node.
         settings.given["initial-cluster"] = ",".join(f"{name}={url}" for url in urls)
@@ -711,5 +715,5 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
             "names no other member of that cluster"
         )
     warn_about_plain_text(settings, config.nodes[0])
-    force_new_cluster = settings.boolean("force-new-cluster")
-    return NodePlan(config, config.nodes[0], founding, data_dir_of(settings), log_plan(settings), force_new_cluster)
+    is_forced, log = settings.boolean("force-new-cluster"), log_plan(settings)
+    return NodePlan(config, config.nodes[0], founding, data_dir_of(settings), log, is_forced, names_others)

@@ -595,6 +595,15 @@ def test_only_voter_moves_while_its_learner_is_down(running: Running, tmp_path: 
         assert get(moved, "precious") == b"data"
 
 
+def test_volume_of_an_only_member_does_not_serve_in_the_place_of_one_of_several(running: Running) -> None:
+    (staging,) = running(1)
+    staging.stop()
+    peers = {name: f"http://127.0.0.1:{free_ports(1)[0]}" for name in (staging.name, "other")}
+    with closing(Member(staging.directory, staging.name, peers)) as wrong:
+        wrong.start()
+        wrong.await_refusal("is a cluster of one member")
+
+
 @pytest.mark.parametrize("is_frozen", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_only_voter_that_returns_after_a_recovery_at_its_learner_joins_that(
     running: Running, tmp_path: Path, *, is_frozen: bool

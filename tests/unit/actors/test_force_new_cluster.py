@@ -128,7 +128,7 @@ def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkey
     with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()
         with pytest.raises(StartRefused, match="is a fork"):
-            other.check_address()
+            other.check_address(names_others=False)
 
 
 def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:
