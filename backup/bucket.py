@@ -288,6 +288,7 @@ class Directory:
     def __init__(self, root: Path, *, must_exist: bool = False, is_pinned: bool = False) -> None:
         self.root, self._must_exist, self._is_pinned = root, must_exist or is_pinned, is_pinned
         self._first: os.stat_result | None = None
+        self._mount = ""
 
     def _check_root(self) -> None:
         with _failing(self.root):
@@ -297,9 +298,9 @@ class Directory:
                 raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
             if not self._must_exist:
                 return
-            found = self.root.stat()
-            self._first = self._first or found
-            is_unmounted = found.st_dev != self._first.st_dev and not (self.root / FORMAT_DIR).exists()
+            found, mount = self.root.stat(), _mount_of(self.root)
+            self._first, self._mount = self._first or found, self._mount or mount
+            is_unmounted = mount != self._mount and not (self.root / FORMAT_DIR).exists()
             if is_unmounted or (self._is_pinned and not os.path.samestat(self._first, found)):
                 raise DiskFailed(f"{self.root}: was replaced, unmounted or mounted over; if that is right, restart")
 
@@ -395,6 +396,17 @@ class Directory:
     def delete(self, name: str) -> None:
         self._call(self._check_root)
         self._call(partial((self.root / name).unlink, missing_ok=True))
+
+
+def _mount_of(folder: Path) -> str:
+    """Return the kernel's number of its mount. The device would not show a bind mount."""
+    descriptor = os.open(folder, os.O_PATH)
+    try:
+        return Path(f"/proc/self/fdinfo/{descriptor}").read_text().partition("mnt_id:")[2].partition("\n")[0]
+    except OSError:
+        return ""
+    finally:
+        os.close(descriptor)
 
 
 def _children(folder: Path) -> list[Path]:
