@@ -65,6 +65,7 @@ class Predecessor:
 
     def store_opened(self, store: MvccStore) -> None:
         """Plan the comparison with `store`, unless it was made before."""
+        store.is_contradicted = self._is_held()
         if folder := self._folder():
             self._slices = self._compare(folder, store.engine)
             if (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
@@ -85,10 +86,13 @@ class Predecessor:
         if self._slices is not None and self._is_only_witness:
             self._verify = verify
             return []
+        return [] if self._is_held() else verify()
+
+    def _is_held(self) -> bool:
         disk = self._disk
         folders = [each for each in unshared_folders(disk) if disk.exists(f"{each}/{STORE_DIR}/{ONLY_WITNESS_FILE}")]
         marks = [read_mark(disk, each) for each in folders]
-        return [] if any(mark and mark.reason.startswith(CONTRADICTED) for mark in marks) else verify()
+        return any(mark and mark.reason.startswith(CONTRADICTED) for mark in marks)
 
     def _folder(self) -> str:
         """Return the folder of the last repair if its store is not compared yet; otherwise ""."""
@@ -100,7 +104,7 @@ class Predecessor:
         """The check by the other members comes first, because the member's vote waits for it."""
         return self._slices is not None and store.applied > 0 and (self._is_only_witness or not store.is_copy)
 
-    def advance(self, _store: MvccStore) -> list[Effect]:
+    def advance(self, store: MvccStore) -> list[Effect]:
         assert self._slices is not None, "it has work"
         try:
             return next(self._slices)
@@ -109,6 +113,7 @@ class Predecessor:
         except Exception as error:  # noqa: BLE001 - only the comparison fails, and the next start repeats it
             self._errors.report(error, "comparison with the old store")
         self._slices, verify, self._verify = None, self._verify, None
+        store.is_contradicted = self._is_held()
         return self.confirm(verify) if verify else []
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:

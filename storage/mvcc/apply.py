@@ -65,7 +65,6 @@ Result = tuple[int, bytes]
 
 _NO_BODY: Final = b""
 _NONE: Final[dict[int, Callable[[bytes, bool], "Result"]]] = {}
-_CORRUPT: Final = int(AlarmType.CORRUPT)
 _NOSPACE: Final = int(AlarmType.NOSPACE)
 """Each access to a member of a protobuf enum costs half a microsecond."""
 _OK: Final = int(ErrorCode.OK)
@@ -411,11 +410,6 @@ class CommandHandlers:
     @property
     def has_hash_checks(self) -> bool:
         return self._check is not None or bool(self._member_hashes)
-
-    @property
-    def is_corrupt(self) -> bool:
-        """Return whether this member has a CORRUPT alarm, so that clients cannot rely on its pairs."""
-        return self.alarms.concerns(_CORRUPT, self._member)
 
     def _downgrade(self, body: bytes, encode: bool) -> Result:
         answer = self.downgrade.apply(DowngradeRequest.FromString(body), self._writer.unwritten.changes)

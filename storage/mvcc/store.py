@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption
+from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.timeline import NO_TIMELINE, Timeline, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision, Term
@@ -94,6 +95,8 @@ class MvccStore(CommandHandlers):
         """The member that has built this store from the log, or has last verified it; unknown before version 0.4.
 
         It is a row, so every checkpoint has it, and no crash can part a copy from the name of its source."""
+        self.is_contradicted = False
+        """The store that this one has replaced differs from it, and is its only witness."""
         self._to_skip = rows_to_skip(engine)
         self.last_to_skip = last_index_of(self._to_skip)
         """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
@@ -110,6 +113,14 @@ class MvccStore(CommandHandlers):
     def is_copy(self) -> bool:
         """Whether this store is a copy of another member's that is not verified yet."""
         return self.version >= V0_4 and self.origin not in (NO_MEMBER, self._member)
+
+    @property
+    def is_corrupt(self) -> bool:
+        """Whether its pairs are refused: for its own alarm, or as a copy that would only repeat a doubted source."""
+        if self.is_contradicted and self.is_copy:
+            return True
+        alarms = self.alarms
+        return alarms.concerns(CORRUPT, self._member) or (alarms.concerns(CORRUPT, NO_MEMBER) and self.is_copy)
 
     @property
     def last_batch(self) -> tuple[int, int]:

@@ -77,6 +77,7 @@ def test_copy_does_not_outvote_the_right_member_and_is_not_promoted() -> None:
     run(world, 130)
     assert [is_right(node) for node in (leader, wiped, right)] == [False, False, True]
     assert list(store_of(right).alarms.raised) == [(CORRUPT, NO_MEMBER)]
+    assert [store_of(node).is_corrupt for node in (leader, wiped, right)] == [False, True, False]
     assert voters(world) == {leader.name, right.name}
     for node in (leader, wiped):
         node.lose_power("operator")

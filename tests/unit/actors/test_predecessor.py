@@ -217,6 +217,7 @@ def test_only_witness_confirms_a_copy_after_the_comparison_or_a_dismissal(tmp_pa
             while predecessor.has_work(copy):
                 predecessor.advance(copy)
             assert verify.call_count == starts * (value == "100")
+            assert copy.is_contradicted == (value != "100")
         (tmp_path / KEPT / MARK_FILE).unlink(missing_ok=True)
         predecessor.confirm(verify)
         assert verify.called
