@@ -262,7 +262,7 @@ class MemberStatus(EtcdStatus):
     behind_log: Annotated[tuple[str, ...], Gauge("actd_behind_log_info", "member")] = ()
     links: tuple[Link, ...] = ()
     recent_leader_changes: Annotated[int, Gauge("actd_recent_leader_changes")] = 0
-    time: float | None = None
+    time: Annotated[float | None, Gauge("actd_time_seconds")] = None
     """By the clock of its machine, as it answers."""
     jumped_time: Annotated[float | None, Gauge("actd_time_jumped_timestamp_seconds")] = None
     doubt: DoubtfulTimes | None = None

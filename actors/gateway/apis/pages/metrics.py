@@ -306,6 +306,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_large_deletion_keys": "Keys that the last large deletion has taken (docs/production.md).",
             "actd_large_deletion_revision": "The revision of that deletion.",
             "actd_large_deletion_timestamp_seconds": "Unix time of that deletion.",
+            "actd_time_seconds": "Unix time by the clock of this machine.",
             "actd_time_jumped_timestamp_seconds": "Unix time to which the members' time has last jumped.",
             "actd_time_doubtful_revision": "The last revisions whose times are doubtful, `from` and `to`.",
             "actd_time_doubtful_until_timestamp_seconds": "Unix time since which times are sure again; 0: not yet.",

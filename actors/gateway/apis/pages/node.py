@@ -222,7 +222,7 @@ class NodeView:
         """Return the status without etcd's part, and the metrics of the processes."""
         await self._update_metrics()
         status = self.measured().status()
-        status.build = _BUILD
+        status.build, status.time = _BUILD, time.time()
         self._recent_past.measure(status, self._shared.dispatcher.now_ms())
         await asyncio.to_thread(self.read_setup, status)
         return status, await asyncio.to_thread(lambda: read_processes(node_pids()))
@@ -232,7 +232,7 @@ class NodeView:
         status, processes = await self._collect()
         reported = [(*parse_key(key), value) for key, value in self._page.gauges().items()]
         of_etcd = gauges.from_gauges(EtcdStatus, [*reported, *processes, *self._identity_samples()])
-        return encode(status.model_copy(update=dict(of_etcd, time=time.time())))
+        return encode(status.model_copy(update=dict(of_etcd)))
 
     async def metrics(self) -> bytes:
         status, processes = await self._collect()
