@@ -9,6 +9,7 @@ import sys
 import textwrap
 from contextlib import suppress
 from functools import partial
+from threading import Thread
 from typing import Annotated, Final
 
 import typer
@@ -21,7 +22,7 @@ from protocol.errors import ConfigError, NodeError
 from protocol.messages.peer import DamagedLogState
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, NO_STORE, MemberId
-from protocol.urls import parse_url
+from protocol.urls import Address, parse_url
 from protocol.versions import V0_4
 from raft.recovery import (
     Move,
@@ -79,7 +80,7 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         f"\nWrites that only {lost} had after entry {plan.last.index} are lost, even if they were acknowledged.\n"
         "If these members can be started again, do that instead: it loses nothing. If they have new addresses, use\n"
         "--peer-urls. If they run where this member cannot reach them, stop them first.\n"
-        "A majority that returns with such writes waits for `actd timeline keep`.\n"
+        "A majority that returns with such writes needs `actd timeline keep`.\n"
         "If the cluster has a backup, see whether that ends with a later entry: `actd backup list URL`."
     )
     if moved:
@@ -148,7 +149,7 @@ def print_doubts(known: Circumstances, states: States) -> None:
             "another node with this member's identity, or cannot reach this one."
         )
     silent = members.keys() - {*states, *causes, *running}
-    if open_ports := [each for each in silent if any(map(_accepts_connections, members[each].peer_urls))]:
+    if open_ports := _accepting({each: members[each].peer_urls for each in silent}):
         doubts.append(
             f"Something listens at the addresses of {_listed(open_ports, names)}. If those are the members, they hang "
             "or refuse this one's certificate, and can have a quorum: run `actdctl status` there."
@@ -162,13 +163,21 @@ def print_doubts(known: Circumstances, states: States) -> None:
         )
 
 
-def _accepts_connections(url: str) -> bool:
-    address = parse_url(url)
-    with suppress(OSError):
-        if not address.is_unix:
-            socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S).close()
-            return True
-    return False
+def _accepting(peer_urls: dict[MemberId, tuple[str, ...]]) -> list[MemberId]:
+    """Return those whose port takes a connection soon. Threads ask, because no timeout ends the lookup of a name."""
+    found: set[MemberId] = set()
+
+    def connect(member: MemberId, address: Address) -> None:
+        with suppress(OSError), socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S):
+            found.add(member)
+
+    places = [(member, parse_url(url)) for member, urls in peer_urls.items() for url in urls]
+    threads = [Thread(target=connect, args=place, daemon=True) for place in places if not place[1].is_unix]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(CONNECT_TIMEOUT_S)
+    return list(found)
 
 
 def _listed(members: list[MemberId], names: dict[MemberId, str]) -> str:

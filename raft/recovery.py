@@ -48,8 +48,16 @@ def configuration_of(state: LogState) -> Configuration:
 
 
 def newest(states: Collection[LogState]) -> LogState:
-    """Return the state with the most up-to-date log (thesis, section 3.6.1); among equal ones, a whole store."""
-    return max(states, key=lambda each: (each.last, not isinstance(each, DamagedLogState), each.commit, -each.member))
+    """Return the state with the most up-to-date log (thesis, section 3.6.1); among equal ones, a whole store.
+
+    Then a voter goes first, because the store of a learner can be a copy that is not verified.
+    """
+
+    def rank(state: LogState) -> tuple[LogPosition, bool, bool, int, int]:
+        is_voter = configuration_of(state).is_voter(state.member)
+        return state.last, not isinstance(state, DamagedLogState), is_voter, state.commit, -state.member
+
+    return max(states, key=rank)
 
 
 def moved_urls(record: MemberRecord, own_urls: tuple[str, ...]) -> tuple[str, ...]:
