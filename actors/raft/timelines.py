@@ -602,6 +602,8 @@ class Timelines:
         ahead_ms = report.unix_ms + now - rival.heard_at - self._unix_ms(core)
         is_later = [began is not None and rival.writes.last_unix_ms + each > began.unix_ms for each in (0, ahead_ms)]
         is_set_back = began is not None and began.unix_ms > report.unix_ms + OLDER_BY_MS
+        was_behind = began is not None and began.unix_ms < began.highest_ms
+        has_written_since = rival.writes.may_have_some and all(is_later) and not was_behind
         has_quorum = self.has_quorum(core, now)
         is_unrelated = parting is None or not (is_named(self.own) or has_quorum)  # a founding that has got stuck
         heard = [each for each in core.configuration.members if each == core.member or self._probes.hears(each, now)]
@@ -616,7 +618,7 @@ class Timelines:
             is_removed=rival.is_removed and not rival.comparison.ours,
             is_vouched=rival.is_vouched,
             has_own_writes=rival.writes.may_have_some,
-            has_gone_on=report.timeline in (*memory.met, *memory.kept) or all(is_later),
+            has_gone_on=report.timeline in (*memory.met, *memory.kept) or has_written_since,
             may_have_gone_on=any(is_later) or is_set_back,
             is_copy=self._actor.is_mute and memory.is_copy,
             is_newborn=is_younger and is_unrelated and (rival.is_vouched or claims_us),

@@ -75,7 +75,7 @@ def decide(evidence: Evidence) -> Verdict:
         return Verdict.WITHDRAW if evidence.has_own_writes else Verdict.LEAVE
     if evidence.has_quorum or not (evidence.is_removed and evidence.is_vouched):
         return Verdict.STAY
-    if evidence.has_own_writes and evidence.has_gone_on:
+    if evidence.has_gone_on:
         return Verdict.STAY
     needs_person = evidence.has_own_writes and (evidence.is_of_majority or evidence.may_have_gone_on)
     return Verdict.ABSTAIN if needs_person else Verdict.LEAVE

@@ -42,7 +42,7 @@ from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.files import sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
-from protocol.timeline import NO_TIMELINE, TimelineId, backup_digest, may_be_same, timeline_text
+from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
@@ -477,12 +477,13 @@ class DataDirectory:
 
     def check_address(self, *, names_others: bool) -> None:
         """Raise `StartRefused` where clients expect another cluster. `names_others`: its flags list other members."""
-        urls = [url for url in self._led_urls if "://" in url]  # release 0.3 has noted none
-        if names_others and urls and set(urls).isdisjoint(self._own_urls) and (log := self.read_log()):
-            table = log.configuration
-            if table.all_members() == (self.member,) and not table.awaited():
+        log = self.read_log() if names_others and self.memory.has_moved else None
+        if log and (table := log.configuration).all_voters() == (self.member,):
+            # A force keeps the member's address, wherever it runs.
+            urls = self._led_urls if table.lineage[-1].origin == Origin.FORCE else table.members[self.member].peer_urls
+            if set(urls).isdisjoint(self._own_urls):
                 raise StartRefused(
-                    f"{self.path}: is a cluster of one member at {','.join(urls)}, but this node is one of several at "
+                    f"{self.path}: is a cluster of one voter at {','.join(urls)}, but this node is one of several at "
                     "another address. Mount its own volume; to serve this one here, list only it in --initial-cluster"
                 )
         if set(self._own_urls) & set(self._origin_urls):

@@ -601,7 +601,7 @@ def test_volume_of_an_only_member_does_not_serve_in_the_place_of_one_of_several(
     peers = {name: f"http://127.0.0.1:{free_ports(1)[0]}" for name in (staging.name, "other")}
     with closing(Member(staging.directory, staging.name, peers)) as wrong:
         wrong.start()
-        wrong.await_refusal("is a cluster of one member")
+        wrong.await_refusal("is a cluster of one voter")
 
 
 @pytest.mark.parametrize("is_frozen", [False, pytest.param(True, marks=pytest.mark.long)])

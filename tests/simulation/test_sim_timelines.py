@@ -64,9 +64,9 @@ def test_majority_that_has_written_since_a_recovery_stays_although_that_clock_is
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "clock_error_ms"), [(3, 0), (5, 0), (3, -3_600_000)])
+@pytest.mark.parametrize(("nodes", "behind_in_time"), [(3, ""), (5, ""), (3, "majority"), (3, "survivor")])
 def test_majority_that_returns_with_writes_from_before_a_recovery_waits_for_a_choice(
-    monkeypatch: pytest.MonkeyPatch, nodes: int, clock_error_ms: int
+    monkeypatch: pytest.MonkeyPatch, nodes: int, behind_in_time: str
 ) -> None:
     """Of five, one that was behind too is part of that majority."""
 
@@ -82,11 +82,13 @@ def test_majority_that_returns_with_writes_from_before_a_recovery_waits_for_a_ch
         for site in others:
             site.is_away = True
             site.node.lose_power("script")
+        alone.node.wall_clock_error_ms = -3_600_000 * (behind_in_time == "survivor")
         yield 2
         yield from recover(world, alone)
+        alone.node.wall_clock_error_ms = 0
         next(cut, None)
         for site in (*behind, *majority):
-            site.node.wall_clock_error_ms = clock_error_ms
+            site.node.wall_clock_error_ms = -3_600_000 * (behind_in_time == "majority")
             site.come_back()
             yield 5 if nodes == 3 else 3  # the first one must not take itself for a single old member
         yield 10
