@@ -20,7 +20,7 @@ from actd.ctl.keys import counted, moment_option
 from actd.ctl.output import Json, Yes, confirm, json_field, note, print_json, print_line, progress
 from actd.ctl.server import server_module
 from actd.doctor import Doctor
-from actd.doctor.reading import clock_ahead_s
+from actd.doctor.reading import CLOCK_SKEW_S, clock_ahead_s
 from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
 from actd.units import duration_text
@@ -141,7 +141,9 @@ async def _check_clocks(client: AsyncClient, moment: datetime) -> None:
     """Refuse a time that means another revision by this machine's clock than by the member's."""
     asked_time, ahead_s = time.time(), 0.0
     with contextlib.suppress(ActdError):
-        ahead_s = clock_ahead_s(await client.member_status(), asked_time)
+        state = await client.member_status()
+        if all(abs(link.clock_ahead_s or 0) <= CLOCK_SKEW_S for link in state.links):  # else the log has another's
+            ahead_s = clock_ahead_s(state, asked_time)
     if not ahead_s:
         return
     revisions = "a revision"
