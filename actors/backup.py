@@ -371,6 +371,7 @@ class BackupActor:
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
         has_jumped = last.is_doubtful and not self._end.is_doubtful
         is_overtaken: bool | None = False
+        self._writing_since = self._now
         while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms
         if is_overtaken or self._has_met_clone:
@@ -378,9 +379,8 @@ class BackupActor:
             return False
         self._sent.add(last)
         write = partial(self._archive.write_log, self._generation, entries, last)
-        self._writing_since = self._now
         while (yield from self._attempt("log", _call(write))) is None:
-            if self._now - self._writing_since >= self._pace.upload_ms:  # a small file may still pass
+            if self._now - self._writing_since >= self._pace.upload_ms and last_write(entries):  # a note may pass
                 with suppress(NodeError):
                     yield partial(self._note_late, entries[0].index)
             yield self._pace.log_ms

@@ -302,7 +302,7 @@ class Directory:
             self._first, self._mount = self._first or found, self._mount or mount
             is_unmounted = mount != self._mount and not (self.root / FORMAT_DIR).exists()
             if is_unmounted or (self._is_pinned and not os.path.samestat(self._first, found)):
-                raise DiskFailed(f"{self.root}: was replaced, unmounted or mounted over; if that is right, restart")
+                raise DiskFailed(f"{self.root}: was replaced, unmounted or mounted over; mount its volume again")
 
     def _call(self, call: Callable[[], Result], size: int = 0) -> Result:
         with _failing(self.root, passes=(BucketFailed, FileNotFoundError)):
@@ -382,7 +382,8 @@ class Directory:
                 _inherit_owner(folder)
                 PosixDisk(folder.parent).sync_dir(".")
             usage = shutil.disk_usage(path.parent)
-            if usage.free < min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX) and data != NOTE:  # beats go on
+            share = 0 if data == NOTE else 0.5 if "/log/" in name else 1  # a copy stops neither the log nor beats
+            if usage.free < share * (min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX) + len(data)):
                 raise DiskFailed(f"{self.root}: its file system is nearly full; make room")
             descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:

@@ -90,7 +90,7 @@ class Claim:
 
 
 def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: Callable[[float], None]) -> Claim | None:
-    """Wait for three beats, and return this node's claim to the backup; None if somebody else writes to it.
+    """Wait for three beats, and return this node's claim to the backup; None if somebody else writes, or nobody can.
 
     That can be a member whose volume has come since it answered, so all must be asked again.
 
@@ -106,7 +106,11 @@ def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: C
     number = random.SystemRandom().getrandbits(62)
     history, before = _latest(archive, cluster, asked)
     for beats in [1] * SILENT_BEATS + [random.SystemRandom().random()]:
-        archive.write_note(history.generation, "seen", WAITING)
+        try:
+            archive.write_note(history.generation, "seen", WAITING)
+        except BucketFailed:
+            pause(BEAT_MS / 1000)
+            return None
         pause(beats * BEAT_MS / 1000)
     if _latest(archive, cluster, asked)[1] != before:
         return None

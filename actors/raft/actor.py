@@ -289,7 +289,8 @@ class RaftActor(ActorEffects):
                 if self.core is not None and not self.backup.is_finishing:
                     self.gate.receive(message, source, self.core, now)
             elif self.core is not None:
-                if self.fence is None or not (self.fence.is_closed(self.core, now) and self._refuse_batch(message)):
+                fence = self.fence
+                if fence is None or not (fence.refuses(message, self.core, now) and self._refuse_batch(message)):
                     self._handlers.of(message)(message, self.core, now)
             elif not self._refuse_batch(message):
                 self._on_local_while_starting(message, now)

@@ -277,7 +277,8 @@ class BackupFeed:
             while awaited and awaited[0][0] <= self._report.restorable:
                 awaited.popleft()
             lag_s = (core.now - awaited[0][1]) // 1000 if awaited else 0
-        own = {"lag_s": lag_s, "pauses_serving": self.fence.was_closed if self.fence else None}
+        pauses = self.fence and (self.fence.was_closed or self.fence.holds_writes(core, core.now))
+        own = {"lag_s": lag_s, "pauses_serving": pauses}
         self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | own)
 
 

@@ -10,6 +10,8 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.runtime.effects import Log
 from protocol.commands import EMPTY_BATCH
+from protocol.message import Message
+from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.raft_backup import BackupReported
 from protocol.types import Millis
 from raft.core import Raft
@@ -17,7 +19,7 @@ from raft.core import Raft
 LEASE_MS: Final = 14_000
 """From the beginning of a beat. It is less than the silence for which a successor waits."""
 UPLOAD_MS: Final = 2000
-"""While an upload of the log takes longer, requests wait. That bounds what a successor can lack."""
+"""While an upload of the log takes longer, writes wait. That bounds what a successor can lack."""
 TICK_MS: Final = 1000
 
 
@@ -57,9 +59,15 @@ class Fence:
                 self._actor.emit(Log("error", "serving_paused", {"reason": reason, "remedy": remedy}))
         return self._holds if is_alone and self._checked != self._holds else 0
 
+    def holds_writes(self, core: Raft, now: Millis) -> bool:
+        """Whether an upload is late. Reads and leases go on, because the beats still keep a successor away."""
+        return 0 < self._writing_since < now - UPLOAD_MS and core.configuration.all_voters() == (core.member,)
+
+    def refuses(self, message: Message, core: Raft, now: Millis) -> bool:
+        return self.is_closed(core, now) or (isinstance(message, ProposeBatch) and self.holds_writes(core, now))
+
     def is_closed(self, core: Raft, now: Millis) -> bool:
-        is_stuck = 0 < self._writing_since < now - UPLOAD_MS and core.configuration.all_voters() == (core.member,)
-        is_closed = bool(self.successor or self.hold(core, now) or is_stuck)
+        is_closed = bool(self.successor or self.hold(core, now))
         if self.was_closed and not is_closed and core.leading is not None:
             core.propose_here(EMPTY_BATCH, now)  # the timers of the leases start with an entry
         self.was_closed = is_closed

@@ -39,12 +39,13 @@ def test_it_is_open_only_during_the_lease_of_a_beat(silent_ms: int, suspended_ms
     assert not fence.is_closed(voter_of(1, 2, 3), Millis(2 + silent_ms))
 
 
-def test_beats_do_not_keep_it_open_while_an_upload_is_stuck() -> None:
+def test_only_writes_wait_while_an_upload_is_stuck() -> None:
     fence, core = Fence(Mock(), lambda: DAY_MS), voter_of(1)
     report(fence, core, 1, has_looked=True)
-    for now, writing, is_closed in ((UPLOAD_MS, 1, False), (2 * UPLOAD_MS, 1, True), (3 * UPLOAD_MS, 0, False)):
+    for now, writing, is_held in ((UPLOAD_MS, 1, False), (2 * UPLOAD_MS, 1, True), (3 * UPLOAD_MS, 0, False)):
         report(fence, core, now, writing=writing)
-        assert fence.is_closed(core, Millis(now)) == is_closed
+        assert fence.holds_writes(core, Millis(now)) == is_held
+        assert not fence.is_closed(core, Millis(now)), "that would also restart the timers of all leases"
 
 
 def test_late_beat_opens_it_only_with_a_look_and_a_successor_closes_it_for_good() -> None:

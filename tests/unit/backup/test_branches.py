@@ -268,10 +268,8 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
 def test_silence_counts_only_while_the_bucket_takes_writes() -> None:
     world = World()
     world.describe(HOUR_MS, beats=True)
-    paused: list[float] = []
-    with mock.patch.object(world.bucket, "put", side_effect=BucketFailed("outage")), pytest.raises(BucketFailed):
-        succession.await_claim(world.archive, GENERATION.cluster, ["http://n1"], paused.append)
-    assert not paused
+    with mock.patch.object(world.bucket, "put", side_effect=BucketFailed("outage")):
+        assert succession.await_claim(world.archive, GENERATION.cluster, ["http://n1"], lambda _seconds: None) is None
 
 
 def test_a_possible_drill_is_not_restored_at_a_start() -> None:
