@@ -269,7 +269,9 @@ def checks_txns_by_compaction_progress(monkeypatch: pytest.MonkeyPatch) -> type[
         original(
             path,
             writer,
-            SimpleNamespace(revision=store.revision, compacted=getattr(store, "finished", store.compacted)),
+            SimpleNamespace(
+                revision=store.revision, compacted=getattr(store, "finished", store.compacted), is_lost=store.is_lost
+            ),
         )
 
     monkeypatch.setattr("storage.mvcc.apply.check_path", check_path)

@@ -40,7 +40,9 @@ def assume(monkeypatch: pytest.MonkeyPatch, **facts: bool) -> None:
 
 @planted("members obey the notice of a recovered copy", COPY, QUORUM_STAYS)
 def obeys_a_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    assume(monkeypatch, is_vouched=True, has_quorum=False, has_gone_on=False)
+    assume(
+        monkeypatch, is_vouched=True, has_quorum=False, has_gone_on=False, may_have_gone_on=False, is_of_majority=False
+    )
 
 
 @planted("a node without data founds a cluster before it has listened", LOST_DISK, NO_EMPTY_CLUSTER)
@@ -55,7 +57,7 @@ def never_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @planted("a working majority gives way to a member that was recovered in a partition", PARTITION, QUORUM_STAYS)
 def ignores_its_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
-    assume(monkeypatch, has_quorum=False, has_gone_on=False)
+    assume(monkeypatch, has_quorum=False, has_gone_on=False, may_have_gone_on=False, is_of_majority=False)
 
 
 @planted("writes that only a leaving member has are not marked", PARTITION, WRITES_STAY)
