@@ -1,13 +1,15 @@
 """The WAL actor: writes all `PersistEntries` of a turn as one frame with one sync.
 
-It also sends the peer messages that must wait for the sync. Invariants: the writes up to a ticket are on disk before
-the messages of that ticket leave; tickets are acknowledged in order, each within its `answer_within_ms`.
+It also scrubs the log, and sends the peer messages that must wait for the sync.
+
+Invariants: the writes up to a ticket are on disk before the messages of that ticket leave; tickets are acknowledged in
+order, each within its `answer_within_ms`.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 
-from actors.runtime.actor import ActorMetrics, Source
+from actors.runtime.actor import ActorMetrics, Source, earlier
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers, UpdateTimeline
 from config.cluster import StorageConfig
@@ -20,10 +22,14 @@ from protocol.node import NodeIdentity
 from protocol.types import Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import ProgressCallback, no_report
-from storage.wal.writer import Wal, WalOwner
+from storage.wal.writer import Segment, Wal, WalOwner
 
 RECOVERED_BYTES_MAX = 4 * 1024 * 1024
 """Bytes of entries in one `LogRecovered`."""
+FIRST_SCRUB_MS = 600_000
+"""A start reads the log too, but maybe from the page cache."""
+SCRUB_SLICE_PERIOD_MS = 10
+"""So a scrub reads 25 MB a second at most."""
 
 
 class WalActor:
@@ -41,6 +47,9 @@ class WalActor:
         """Create the actor; it calls `on_progress` while it reads the log."""
         self.metrics = ActorMetrics()
         self.deadline: Millis | None = None
+        self._answer_at: Millis | None = None
+        self._scrub_at: Millis | None = None
+        self._scrub: Generator[None, None, Segment | None] | None = None
         self.durable_ticket = 0
         """The last ticket whose write is on disk, even if raft has no acknowledgement yet."""
         self._disk = disk
@@ -50,7 +59,7 @@ class WalActor:
         self._wal: Wal | None = None
         self._pending: list[raft_wal.PersistEntries] = []
         self._delayed_answer: raft_wal.EntriesPersisted | None = None
-        """The acknowledgement that raft has not received yet; it must be sent at `deadline`."""
+        """The acknowledgement that raft has not received yet; it must be sent at `_answer_at`."""
         self._unsent_entries: deque[Entry] = deque()
         """Recovered entries that raft has not requested yet."""
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
@@ -74,6 +83,7 @@ class WalActor:
             return [Halt(str(error), failed=True, fatal=True)]
         self._unsent_entries.extend(self._wal.recovered)
         self._wal.recovered = ()
+        self._plan_scrub(now, min(FIRST_SCRUB_MS, self._config.scrub_interval_ms))
         if self._wal.torn_bytes:
             return [Log("warning", "wal_tail_cut", {"bytes": self._wal.torn_bytes, "where": self._wal.torn_at})]
         return []
@@ -82,8 +92,13 @@ class WalActor:
         return self._handlers.of(message)(message, now)
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Send a delayed acknowledgement when it is due."""
-        return self._answer() if self.deadline is not None and now >= self.deadline else []
+        """Send a delayed acknowledgement, and read a slice of the log, when these are due."""
+        if self.deadline is None or now < self.deadline:
+            return []
+        effects = self._answer() if self._answer_at is not None and now >= self._answer_at else []
+        if self._scrub_at is not None and now >= self._scrub_at:
+            effects += self._halt_on_disk_failure(lambda: self._advance_scrub(now))
+        return effects
 
     def end_turn(self, now: Millis) -> list[Effect]:
         """Write the turn's entries as one frame, sync once, and send the messages that waited."""
@@ -142,13 +157,39 @@ class WalActor:
         if not answer_within_ms:
             return effects + self._answer()
         due = Millis(now + answer_within_ms)
-        self.deadline = due if self.deadline is None else min(self.deadline, due)
+        self._answer_at, self.deadline = earlier(self._answer_at, due), earlier(self.deadline, due)
         return effects
 
     def _answer(self) -> list[Effect]:
         answer, self._delayed_answer = self._delayed_answer, None
-        self.deadline = None
+        self._answer_at, self.deadline = None, self._scrub_at
         return [] if answer is None else [Send("raft", answer)]
+
+    def _plan_scrub(self, now: Millis, wait_ms: int) -> None:
+        self._scrub_at = Millis(now + wait_ms) if wait_ms else None
+        self.deadline = earlier(self._answer_at, self._scrub_at)
+
+    def _advance_scrub(self, now: Millis) -> list[Effect]:
+        """Raft has the entries in memory, so damage costs nothing if they reach the store before the next start."""
+        wal, damaged, effects = self._wal, None, list[Effect]()
+        assert wal is not None, "the log is open"
+        self._scrub = self._scrub or wal.scrub_slices()
+        try:
+            next(self._scrub)
+        except StopIteration as end:
+            damaged = end.value
+        except DiskFailed as error:
+            effects.append(Log("error", "scrub_failed", {"reason": str(error)}))
+        else:
+            self._plan_scrub(now, SCRUB_SLICE_PERIOD_MS)
+            return []
+        self._scrub = None
+        self._plan_scrub(now, self._config.scrub_interval_ms)
+        if damaged is not None:
+            until = wal.retire(damaged)
+            fields = {"file": damaged.path, "until": until, "remedy": "check the disk; the next cut deletes this file"}
+            effects += [Log("error", "log_damaged", fields), Send("raft", raft_wal.LogDamaged(until=until))]
+        return effects
 
     def _cut(self, message: raft_wal.CutLog) -> list[Effect]:
         wal = self._wal

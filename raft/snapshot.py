@@ -23,8 +23,10 @@ next snapshot before it has caught up after the last one."""
 
 
 def should_cut(state: MemberState) -> bool:
-    """Whether a cut would drop `snapshot_count` entries, or the log takes too much memory."""
+    """Whether a cut would drop `snapshot_count` entries, or damaged ones, or the log takes too much memory."""
     config = state.config
+    if state.log.mark.index < state.damaged_until <= _cut_index(state, Index(min(state.applied, state.log.durable))):
+        return True
     if state.log.bytes_in_memory > config.max_log_bytes:
         # Only if a cut frees half of it: most entries may not be applied yet.
         return 2 * state.log.bytes_between(state.log.mark.index, state.applied) >= config.max_log_bytes
@@ -42,6 +44,7 @@ def _cut_index(state: MemberState, last: Index) -> Index:
     """
     config = state.config
     index = state.log.kept_within(last, config.snapshot_catchup_entries, config.max_log_bytes // 4)
+    index = max(index, state.damaged_until) if state.damaged_until <= last else index
     if state.leading is None or state.log.bytes_in_memory > config.max_log_bytes:
         return index
     since = Millis(state.now - config.election_timeout_ms)

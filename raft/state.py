@@ -142,6 +142,8 @@ class MemberState:
         self.applied = applied
         self.backup_needs_after: Index | None = None
         """A leader keeps the entries after this one for the backup, as for a slow follower."""
+        self.damaged_until = Index(0)
+        """The log on disk is damaged while it has this entry, so it is cut as soon as possible."""
         self.pending_writes = PendingWrites(HardState(self.term, self.voted_for, self.commit), self.log.last.index)
         self.configurations = LoggedConfigurations(founding, recovered.mark, recovered.entries)
         self.newest_version = founding.version

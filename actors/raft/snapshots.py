@@ -134,6 +134,7 @@ class SnapshotScheduler:
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(raft_applier.StoreFlushed, self._on_flushed)
         handlers.add(raft_wal.LogCut, self._on_log_cut)
+        handlers.add(raft_wal.LogDamaged, self._on_log_damaged)
         handlers.add(raft_applier.SnapshotBuilt, self._on_built)
         handlers.add(raft_applier.BacklogRead, self._backlog.on_read)
         handlers.add(raft_applier.SnapshotSendEnded, self._on_send_ended)
@@ -154,6 +155,9 @@ class SnapshotScheduler:
         if mark is not None:
             self._emit_cut(mark)
             self._actor.log("log_cut", {"index": mark.index, "durable": message.durable})
+
+    def _on_log_damaged(self, message: raft_wal.LogDamaged, core: Raft, _now: Millis) -> None:
+        core.damaged_until = message.until
 
     def _emit_cut(self, mark: LogMark) -> None:
         self._cut_ticket += 1

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from protocol.entries import Entry, HardState, LogMark, LogPosition, validated_by_position
 from protocol.message import LocalMessage
 from protocol.timeline import TimelineId
-from protocol.types import MemberId
+from protocol.types import Index, MemberId
 
 
 @validated_by_position
@@ -70,6 +70,12 @@ class LogCut(LocalMessage):
     """The mark of `ticket` is durable, and the log files before it are being deleted."""
 
     ticket: int
+
+
+class LogDamaged(LocalMessage):
+    """The next start would refuse the log on disk, unless it is cut up to `until` before."""
+
+    until: Index
 
 
 class RecoverLog(LocalMessage):

@@ -42,6 +42,10 @@ class DiskFile(Protocol):
         """Return up to `size` bytes; fewer only at the end of the file."""
         ...
 
+    def drop_cache(self) -> None:
+        """Let the next reads of what is synced come from the device."""
+        ...
+
     def size(self) -> int:
         """Return the length of the file in bytes."""
         ...
@@ -189,6 +193,10 @@ class PosixFile:
         except OSError as error:
             raise _failed("read", self._path, error) from error
         return data
+
+    def drop_cache(self) -> None:
+        with suppress(OSError):  # it is only advice
+            os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def size(self) -> int:
         try:

@@ -13,9 +13,12 @@ on ext4, syncs of 40 kB frames: p10 331 us, against 130 us with zeros written be
 blocks is followed by up to `ZEROS_AHEAD_BYTES` of zeros, under the same sync.
 """
 
+from collections.abc import Generator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
+
+import google_crc32c
 
 from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption, DiskFailed, StartRefused
@@ -30,6 +33,7 @@ from storage.wal.reader import EMPTY_MARK, EMPTY_STATE, WAL_DIR, LogReader, Segm
 PARTIAL_DIR: Final = "wal.partial"
 """Directory where the first segment is made; renamed to `wal/` when it is durable."""
 ZEROS_AHEAD_BYTES: Final = 256 * 1024
+SCRUB_SLICE_BYTES: Final = 256 * 1024
 _ZEROS: Final = bytes(ZEROS_AHEAD_BYTES)
 _SEAL_BYTES: Final = len(pack_frame(SEAL, 0, 0, 0)[0])
 
@@ -49,6 +53,10 @@ class Segment:
     segment_number: int
     path: str
     last_index: Index
+    size: int
+    """The bytes of its head and frames, without the seal, which a start writes again."""
+    crc: int
+    """Of those bytes."""
 
 
 class Wal:
@@ -144,6 +152,40 @@ class Wal:
         self._drop_segments()
         return size
 
+    def scrub_slices(self) -> Generator[None, None, Segment | None]:
+        """Read the log from the device, between any writes. Return the newest segment that the next start would refuse.
+
+        Raises:
+            DiskFailed: the log's path leads somewhere else now.
+        """
+        self._check_place()
+        for segment in [replace(each) for each in reversed(self._segments)]:
+            is_whole = yield from self._read_back(segment)
+            if not is_whole and segment.segment_number >= self._segments[0].segment_number:
+                return segment
+        return None
+
+    def _read_back(self, segment: Segment) -> Generator[None, None, bool]:
+        crc = 0
+        try:
+            with closing(self._disk.open(segment.path)) as file:
+                file.drop_cache()
+                for offset in range(0, segment.size, SCRUB_SLICE_BYTES):
+                    crc = google_crc32c.extend(crc, file.read_at(offset, min(SCRUB_SLICE_BYTES, segment.size - offset)))
+                    yield
+        except DiskFailed:
+            return False
+        return crc == segment.crc
+
+    def retire(self, segment: Segment) -> Index:
+        """Write no more to a segment. Return the index of the mark with which it is deleted."""
+        if segment.segment_number == self._segments[-1].segment_number:
+            self._next_segment()
+            self._note_end()
+        last = max(each.last_index for each in self._segments if each.segment_number <= segment.segment_number)
+        self._drop_segments()
+        return last
+
     def close(self) -> None:
         """Close the file. All writes are already synced."""
         if self._file is not None:
@@ -161,7 +203,8 @@ class Wal:
         file = self._file
         assert file is not None, "the log is open"
         size = len(data)
-        end = self._offset + size
+        end, current = self._offset + size, self._segments[-1]
+        current.size, current.crc = end, google_crc32c.extend(current.crc, data)
         if end > self._zeros_to:
             self._zeros_to = max(end, min(end + ZEROS_AHEAD_BYTES, self._segment_bytes))
             data += _ZEROS[: self._zeros_to - end]
@@ -214,7 +257,8 @@ class Wal:
         self._file = file
         self._allocated_bytes = self._segment_bytes
         self._offset = self._zeros_to = HEAD_BYTES + len(first)
-        self._segments.append(Segment(segment_number, f"{WAL_DIR}/{name}", Index(0)))
+        crc = google_crc32c.value(head + first)
+        self._segments.append(Segment(segment_number, f"{WAL_DIR}/{name}", Index(0), self._offset, crc))
 
     def _drop_segments(self) -> None:
         while len(self._segments) > 1 and self._segments[0].last_index <= self.mark.index:
@@ -239,10 +283,13 @@ class Wal:
         names = [name for name in self._disk.list(WAL_DIR) if name.endswith(".wal")]
         if not names:
             raise Corruption(f"{WAL_DIR}/ is empty, so this member has lost its votes and entries")
+        crcs: dict[str, int] = {}
         for name in names:
-            scan = reader.take(name, self._content(f"{WAL_DIR}/{name}"), last=name == names[-1])
+            content = self._content(f"{WAL_DIR}/{name}")
+            scan = reader.take(name, content, last=name == names[-1])
             if scan is not None and scan.head is not None:
                 self._check_owner(scan.path, scan.head)
+                crcs[name] = google_crc32c.value(content[: scan.end])
             self._raise_first_problem(reader)
         reader.finish()
         self._raise_first_problem(reader)
@@ -254,6 +301,9 @@ class Wal:
         self.mark = reader.replay.mark
         self.last_index = reader.replay.last_index
         self.recovered = reader.replay.behind_mark()
+        for scan, last_index in zip(reader.segments, reader.last_indexes, strict=True):
+            assert scan.head is not None, "only segments with a head are kept"
+            self._segments.append(Segment(scan.head.segment_number, scan.path, last_index, scan.end, crcs[scan.name]))
         self._repair(reader)
 
     def _check_end(self, newest: SegmentScan, note: bytes) -> None:
@@ -277,9 +327,6 @@ class Wal:
             self._disk.remove(f"{WAL_DIR}/{reader.unfinished}")
         self._disk.sync_dir("")
         self._disk.sync_dir(WAL_DIR)
-        for scan, last_index in zip(reader.segments, reader.last_indexes, strict=True):
-            assert scan.head is not None, "only segments with a head are kept"
-            self._segments.append(Segment(scan.head.segment_number, scan.path, last_index))
         for scan in reader.segments[:-1]:
             if not scan.sealed:
                 self._seal_again(scan)

@@ -27,9 +27,11 @@ from testing.simulator.storage.power_cut_disk import SimDisk
 SECOND_US = 1_000_000
 
 
-def started(offset: int = 0, *, seconds: int = 3, size: int = 3, **raft: int) -> World:
-    """Return members without clients, which repair themselves for any reason."""
+def started(offset: int = 0, *, seconds: int = 3, size: int = 3, scrub_ms: int = 0, **raft: int) -> World:
+    """Return members without clients, which repair themselves for any reason. A scrubbed log has small segments."""
     config = plain_config(size)
+    storage = {"scrub_interval_ms": scrub_ms, "wal_segment_bytes": 8192} if scrub_ms else {}
+    config = config.model_copy(update={"storage": config.storage.model_copy(update=storage)})
     config = config.model_copy(update={"raft": config.raft.model_copy(update=raft)})
     world = World(seeds()[offset], config, NO_FAULTS, ProductionActorFactory(config))
     world.faults_active = False

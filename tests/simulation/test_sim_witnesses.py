@@ -54,6 +54,24 @@ def voters(world: World) -> set[str]:
     return {node.name for node in world.nodes if node.member in configuration.voters}
 
 
+@pytest.mark.parametrize("accident", ["flipped bit", "deleted segment"])
+@pytest.mark.parametrize("place", [0, 1])
+def test_scrub_frees_a_log_of_its_damage_before_a_start_needs_it(accident: str, place: int) -> None:
+    world = started(scrub_ms=3000)
+    node = sorted(world.nodes, key=lambda each: each is not world.leader())[place]
+    put(world, b"cold")
+    while accident == "deleted segment" and len(node.disk.list("wal")) < 2:
+        put(world, bytes(2000))
+    member, oldest = node.member, f"wal/{node.disk.list('wal')[0]}"
+    assert world.counts["log_log_damaged"] == 0
+    node.disk.flip_bit(oldest, 200) if accident == "flipped bit" else node.disk.remove(oldest)
+    run(world, 8)
+    node.lose_power("script")
+    node.boot()
+    run(world, 8)
+    assert (world.counts["log_log_damaged"], node.member, is_right(node)) == (1, member, True)
+
+
 def test_copy_comes_from_another_member_if_the_leaders_store_is_damaged() -> None:
     world, leader, wiped, whole = cluster()
     member = leader.member

@@ -140,6 +140,9 @@ class _FaultyFile:
         """Return up to `size` bytes at `offset`."""
         return self._file.read_at(offset, size)
 
+    def drop_cache(self) -> None:
+        self._file.drop_cache()
+
     def size(self) -> int:
         """Return the length in bytes."""
         return self._file.size()

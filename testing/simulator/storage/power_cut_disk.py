@@ -79,6 +79,9 @@ class SimFile:
         """Return up to `size` bytes at `offset`."""
         return bytes(self._inode.seen[offset : offset + size])
 
+    def drop_cache(self) -> None:
+        """Do nothing: damage shows in the cache too."""
+
     def size(self) -> int:
         """Return the length in bytes."""
         return len(self._inode.seen)

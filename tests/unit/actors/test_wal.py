@@ -6,7 +6,7 @@ import pytest
 
 from actors.runtime.actor import Source
 from actors.runtime.effects import DialPeer, Effect, Halt, Send, SendPeer, UpdatePeers
-from actors.wal import RECOVERED_BYTES_MAX, WalActor
+from actors.wal import FIRST_SCRUB_MS, RECOVERED_BYTES_MAX, WalActor
 from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogMark, LogPosition
 from protocol.message import LocalMessage
@@ -133,7 +133,7 @@ def test_delayed_answers_are_sent_as_one_when_the_first_is_due() -> None:
     assert wal.deadline == NOW + 10
     assert wal.wake(Millis(NOW + 9)) == []
     assert answers(wal.wake(Millis(NOW + 10))) == [3]
-    assert wal.deadline is None
+    assert wal.deadline == FIRST_SCRUB_MS
     assert wal.wake(Millis(NOW + 11)) == []
 
 
@@ -145,7 +145,7 @@ def test_immediate_answer_includes_the_delayed_ones() -> None:
     wal.handle(delayed_request(2, 10), RAFT, NOW)
     wal.handle(delayed_request(3, 0), RAFT, NOW)
     assert answers(wal.end_turn(NOW)) == [3]
-    assert wal.deadline is None
+    assert wal.deadline == FIRST_SCRUB_MS
 
 
 @pytest.mark.parametrize("ending", [lifecycle.StopActor(), raft_wal.CutLog(ticket=2, mark=NO_MARK)])
@@ -155,7 +155,7 @@ def test_cut_and_stop_send_delayed_answers_first(ending: LocalMessage) -> None:
     wal.handle(delayed_request(1, 10), RAFT, NOW)
     wal.end_turn(NOW)
     assert answers(wal.handle(ending, RAFT, NOW)) == [1]
-    assert wal.deadline is None
+    assert wal.deadline == FIRST_SCRUB_MS
 
 
 def test_reading_reports_progress_for_each_frame() -> None:
