@@ -554,7 +554,7 @@ class ApplierActor:
             return []
         if message.witnesses < 2 and not message.missing:
             self._predecessor.note_only_witness()
-        return self._predecessor.confirm(partial(self._on_confirmed, message, store))
+        return self._predecessor.confirm(store, partial(self._on_confirmed, message, store))
 
     def _on_confirmed(self, message: StoreCompared, store: MvccStore) -> list[Effect]:
         if message.result == "verified":

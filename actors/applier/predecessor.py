@@ -14,8 +14,9 @@ from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
+from protocol.entries import LOG_START
 from protocol.errors import Corruption, DiskFailed
-from protocol.timeline import may_be_same, unpack_lineage
+from protocol.timeline import History, compare, may_be_same, unpack_lineage
 from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
@@ -65,8 +66,9 @@ class Predecessor:
 
     def store_opened(self, store: MvccStore) -> None:
         """Plan the comparison with `store`, unless it was made before."""
-        store.is_contradicted = self._is_held()
-        if folder := self._folder():
+        folder = self._folder()
+        store.is_unconfirmed = bool(folder) or self._is_held()
+        if folder:
             self._slices = self._compare(folder, store.engine)
             if (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
                 self.note_only_witness()  # after a recovery all other stores are copies of one
@@ -78,7 +80,7 @@ class Predecessor:
             with suppress(DiskFailed):
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
 
-    def confirm(self, verify: Callable[[], list[Effect]]) -> list[Effect]:
+    def confirm(self, store: MvccStore, verify: Callable[[], list[Effect]]) -> list[Effect]:
         """Call `verify` unless an only witness is still being compared, or is marked for a contradiction.
 
         Witnesses that come later do not end that, because they are copies of the same source.
@@ -86,7 +88,8 @@ class Predecessor:
         if self._slices is not None and self._is_only_witness:
             self._verify = verify
             return []
-        return [] if self._is_held() else verify()
+        store.is_unconfirmed = self._is_held()
+        return [] if store.is_unconfirmed else verify()
 
     def _is_held(self) -> bool:
         disk = self._disk
@@ -113,8 +116,7 @@ class Predecessor:
         except Exception as error:  # noqa: BLE001 - only the comparison fails, and the next start repeats it
             self._errors.report(error, "comparison with the old store")
         self._slices, verify, self._verify = None, self._verify, None
-        store.is_contradicted = self._is_held()
-        return self.confirm(verify) if verify else []
+        return self.confirm(store, verify) if verify else []
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
@@ -240,8 +242,12 @@ def _is_missing(old: Engine, copy: Engine, row: bytes, revision: int, *, is_past
 
 
 def _is_common(old: Engine, copy: Engine, revision: int) -> bool:
-    """Two histories use a revision at different times. But a doubtful time stands still, also across their parting."""
-    return _time_of(old, revision) == _time_of(copy, revision) != 0 and doubt_of(old, revision) is None
+    """Two histories use a revision at different times, unless both are busy, or a doubtful time stands still."""
+    unix_ms = _time_of(old, revision)
+    if not unix_ms or unix_ms != _time_of(copy, revision) or doubt_of(old, revision) is not None:
+        return False
+    parting = compare(*(History(unpack_lineage(each.get(LINEAGE_KEY)), LOG_START) for each in (old, copy))).parting
+    return parting is None or not 0 < parting.highest_ms < unix_ms
 
 
 def _time_of(engine: Engine, revision: int) -> int:

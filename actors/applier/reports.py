@@ -104,6 +104,7 @@ class AppliedReports:
             alarms=tuple(store.alarms.raised),
             v2_expiry_ns=0 if store.follows else next_expiry(store.engine),
             copied_at=self.opened_at if store.is_copy else None,
+            is_doubted=store.is_doubted,
             last_batch=store.last_batch,
             has_followed=store.source.has_followed,
             is_following=store.follows,

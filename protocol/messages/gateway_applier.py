@@ -88,6 +88,7 @@ class StoreProgressed(LocalMessage):
     `alarms` are `(AlarmType, member)`; a change of them, or of `is_following`, is sent immediately.
     `v2_expiry_ns` is the next time at which a v2 node expires, in nanoseconds since 1970; 0: none has a time to live.
     `copied_at`: the store is a copy that is not verified yet, and was installed or opened at this index.
+    `is_doubted`: no client is to get the pairs of this copy.
     `last_batch`: the highest incarnation and number of this member's batches that it has applied.
     `ages`: for a periodic compaction, after a start of the store or the gateway: revisions with their least age in ms.
     """
@@ -100,6 +101,7 @@ class StoreProgressed(LocalMessage):
     alarms: tuple[tuple[int, MemberId], ...] = ()
     v2_expiry_ns: int = 0
     copied_at: Index | None = None
+    is_doubted: bool = False
     last_batch: tuple[int, int] = (0, 0)
     has_followed: bool = False
     is_following: bool = False

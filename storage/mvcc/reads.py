@@ -253,10 +253,10 @@ def begin_authorized_read(
 def begin_corrupt_store_read(
     store: MvccStore, kind: int, body: bytes, header: bytes, status: StatusFields
 ) -> Result | ReadJob:
-    """Serve a read of a store with a CORRUPT alarm: refuse to return its pairs."""
+    """Serve a read of a store that `is_corrupt`: refuse its pairs. Clients of a doubted one try another member."""
     asked = decode_with_identity(body).kind if kind == ReadKind.AS_USER else kind
     if asked in READS_REFUSED_IF_CORRUPT:
-        return int(ErrorCode.CORRUPT), b""
+        return int(ErrorCode.UNHEALTHY if store.is_doubted else ErrorCode.CORRUPT), b""
     return choose_begin_read(store, is_corrupt=False)(store, kind, body, header, status)
 
 

@@ -95,8 +95,8 @@ class MvccStore(CommandHandlers):
         """The member that has built this store from the log, or has last verified it; unknown before version 0.4.
 
         It is a row, so every checkpoint has it, and no crash can part a copy from the name of its source."""
-        self.is_contradicted = False
-        """The store that this one has replaced differs from it, and is its only witness."""
+        self.is_unconfirmed = False
+        """The store that this one has replaced can be its only witness, and differs or is not compared yet."""
         self._to_skip = rows_to_skip(engine)
         self.last_to_skip = last_index_of(self._to_skip)
         """The last entry that was skipped, or marked for that, when the store was opened; 0 if none."""
@@ -115,12 +115,14 @@ class MvccStore(CommandHandlers):
         return self.version >= V0_4 and self.origin not in (NO_MEMBER, self._member)
 
     @property
+    def is_doubted(self) -> bool:
+        """Whether this is a copy that would only repeat a source against which another store speaks, or may."""
+        return (self.is_unconfirmed or self.alarms.concerns(CORRUPT, NO_MEMBER)) and self.is_copy
+
+    @property
     def is_corrupt(self) -> bool:
-        """Whether its pairs are refused: for its own alarm, or as a copy that would only repeat a doubted source."""
-        if self.is_contradicted and self.is_copy:
-            return True
-        alarms = self.alarms
-        return alarms.concerns(CORRUPT, self._member) or (alarms.concerns(CORRUPT, NO_MEMBER) and self.is_copy)
+        """Whether its pairs are refused: for its own alarm, or because it `is_doubted`."""
+        return self.alarms.concerns(CORRUPT, self._member) or self.is_doubted
 
     @property
     def last_batch(self) -> tuple[int, int]:

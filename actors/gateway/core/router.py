@@ -67,6 +67,7 @@ from storage.spool import Body, whole
 
 BARRIER: Final = linearizable(ReadKind.BARRIER)
 """A read of nothing: after its answer, this member has applied all that was committed before."""
+_KEY_COMMANDS: Final = (CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN, CommandKind.V2)
 _AS_NODE: Final = internal("propose", command(CommandKind.AS_NODE), RequiredAccess.NOTHING, AtLearner.ALWAYS)
 _HEALTH: Final = rpc.RangeRequest(key=b"health").SerializeToString()
 """The request of `etcdctl endpoint health`, after which a rollout stops the next member."""
@@ -110,6 +111,8 @@ class Core:
         self._new_commands = {int(CommandKind[name]): name for name in too_new("command", OLDEST)}
         self._is_restricted = False
         """Whether this member is a learner that serves only what etcd's learners serve."""
+        self._is_doubted = False
+        """Whether the store must give clients no pairs. It refuses reads by itself, but cannot refuse an entry."""
         self._is_stopped = False
         self._request_bytes_max, self._txn_operations_max = config.limits.max_request_bytes, config.limits.max_txn_ops
 
@@ -248,6 +251,8 @@ class Core:
             raise ClientError(ErrorCode.MALFORMED) from None
         if self._is_restricted and not credentials.is_node and not self._learner_serves(method.at_learner, route):
             raise ClientError(ErrorCode.NOT_SUPPORTED_FOR_LEARNER)
+        if self._is_doubted and route is not None and route.queue is Queue.COMMANDS and route.kind in _KEY_COMMANDS:
+            raise ClientError(ErrorCode.UNHEALTHY)
         if (self.is_joining or not self.watermark.is_caught_up) and method.name == "Range" and call.body == _HEALTH:
             if self.is_joining:
                 raise ClientError(ErrorCode.UNHEALTHY)
@@ -495,6 +500,8 @@ class Core:
         self.streams.restrict(self._refusal_of_stream)
 
     def _refusal_of_stream(self, method: StreamMethod) -> ErrorCode | None:
+        if self._is_doubted and method.is_permitted_once:  # the others give no pairs, or ask the store for each
+            return ErrorCode.UNHEALTHY
         is_refused = self._is_restricted and not self._learner_serves(method.at_learner, None)
         return ErrorCode.NOT_SUPPORTED_FOR_LEARNER if is_refused else None
 
@@ -507,6 +514,9 @@ class Core:
             self.watermark.advance(message.applied, message.revision)  # only checks an early reply
         self.is_following, self.has_followed = message.is_following, message.has_followed
         self.differs = message.differs
+        if message.is_doubted != self._is_doubted:
+            self._is_doubted = message.is_doubted
+            self.streams.restrict(self._refusal_of_stream)
         self._early.takes_puts = not message.alarms and not message.is_following
         self.batch_numbers.skip(*message.last_batch)
         voters = [view.member for view in self.members if not view.is_learner]

@@ -161,6 +161,20 @@ def test_entries_after_the_branch_contradict_nothing_also_without_a_mark(
         assert bool(compare(tmp_path, copy)) == is_contradiction
 
 
+@pytest.mark.parametrize(("highest_ms", "is_contradiction"), [(1300, False), (1301, True)])
+def test_two_sides_can_use_a_revision_in_the_same_millisecond(
+    tmp_path: Path, highest_ms: int, *, is_contradiction: bool
+) -> None:
+    last = LogPosition(Term(1), Index(300))
+    lineage = branched(EMPTY_LINEAGE, TimelineOrigin.FORCE, last, last.index, 1, 1, Times(highest_ms=highest_ms))
+    with closing(store_with(tmp_path, f"{KEPT}/store", [put("here", "")]).engine) as old:
+        old.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
+    copy = store_with(tmp_path, "store", [put("there", "")])
+    with closing(copy.engine):
+        copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage))])
+        assert bool(compare(tmp_path, copy)) == is_contradiction
+
+
 def test_store_of_a_recovery_that_is_taken_back_contradicts_nothing(tmp_path: Path) -> None:
     lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RECOVERY, LogPosition(Term(1), Index(300)), Index(300), 1, 1)
     with closing(store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine) as old:
@@ -210,16 +224,17 @@ def test_only_witness_confirms_a_copy_after_the_comparison_or_a_dismissal(tmp_pa
         for starts in (1, 2):
             predecessor = Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics()))
             predecessor.store_opened(copy)
+            assert copy.is_unconfirmed == (starts == 1 or value != "100")
             if starts == 1:
                 predecessor.note_only_witness()
-            predecessor.confirm(verify)
+            predecessor.confirm(copy, verify)
             assert starts == 2 or not verify.called
             while predecessor.has_work(copy):
                 predecessor.advance(copy)
             assert verify.call_count == starts * (value == "100")
-            assert copy.is_contradicted == (value != "100")
+            assert copy.is_unconfirmed == (value != "100")
         (tmp_path / KEPT / MARK_FILE).unlink(missing_ok=True)
-        predecessor.confirm(verify)
+        predecessor.confirm(copy, verify)
         assert verify.called
 
 

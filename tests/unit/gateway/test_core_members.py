@@ -173,6 +173,23 @@ def test_learner_serves_serializable_ranges_and_status_only(gateway: Gateway) ->
     assert gateway.answers == [], "promoted, it serves everything"
 
 
+def test_doubted_copy_ends_its_watches_and_takes_no_command_that_can_return_a_pair(gateway: Gateway) -> None:
+    def report(*, is_doubted: bool) -> None:
+        state = {"applied": 9, "revision": 9, "compacted": 0, "logical_bytes": 0}
+        tell(gateway, "applier", gateway_applier.StoreProgressed(**state, is_doubted=is_doubted))
+
+    progress(gateway, 9)
+    lead(gateway, 2)
+    gateway.streams.open(7, STREAM_METHODS[b"/etcdserverpb.Watch/Watch"], StreamHead(), Millis(0))
+    report(is_doubted=True)
+    (stream,) = gateway.streams.dirty
+    assert gateway.streams.take(stream) == ([], ErrorCode.UNHEALTHY)
+    ask(gateway, 1, "Put", put())
+    report(is_doubted=False)
+    ask(gateway, 2, "Put", put())
+    assert gateway.answers == [(1, ErrorCode.UNHEALTHY, b"")]
+
+
 def test_learner_serves_snapshots(gateway: Gateway) -> None:
     """Backups are taken at learners to spare the voters. A new member table does not end the stream."""
     progress(gateway, 9)
