@@ -251,7 +251,9 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
 
     roles = dict(PRODUCTION_ROLES)
     supervisor = Supervisor(node.config, node.node, node.data_dir, roles, None, node.founding, on_message)
-    supervisor.restore, supervisor.names_others = restore_at_start, node.names_others
+    if node.names_others:
+        supervisor.note_others()
+    supervisor.restore = restore_at_start
     supervisor.on_removed = lambda: erase_keys(settings, node.data_dir)
     status = supervisor.run()
     for stream in (sys.stdout, sys.stderr):

@@ -37,6 +37,8 @@ def print_timelines(known: Circumstances) -> None:
         )
         since = f"Since entry {rival.parted_at}" if rival.parted_at else "They are unrelated"
         typer.echo(f"{'':18}{since}: {rival.own_writes} writes here, {rival.their_writes} there.")
+    for other, name in known.vanished:
+        typer.echo(f"{timeline_text(other)}  VANISHED: it had writes of its own at the address of {name}")
     if known.is_withdrawn:
         typer.echo("This member serves nothing until a timeline is chosen.")
 
@@ -76,7 +78,7 @@ def keep(
     elif table_of(states).version < V0_4:
         typer.echo("This member keeps its history. Repeat this on each member that `actdctl doctor` still names.")
     else:
-        typer.echo("This timeline serves again.")
+        typer.echo("This timeline is kept, and serves.")
 
 
 def rival_for(known: Circumstances, timeline: str) -> RivalView | None:
@@ -88,7 +90,7 @@ def rival_for(known: Circumstances, timeline: str) -> RivalView | None:
     rival = next((each for each in known.rivals if each.timeline == timeline), None)
     if rival is None and timeline != timeline_text(known.lineage[-1].id):
         raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
-    if rival is None and not (known.is_withdrawn or known.is_contested):
+    if rival is None and not (is_undecided(known) or known.is_contested):
         raise NodeError("this is the timeline of this member; run the command on a member of the other cluster")
     if rival is not None and rival.foreign_cluster:
         raise NodeError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
@@ -103,7 +105,7 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     silent = sorted(absent - {rival.member} if rival is not None else absent)
     rest = f"\nNo answer from {', '.join(silent)}: repeat this there if they return." if silent else ""
     if rival is None:
-        return f"\n{names} will serve this timeline, beside the other one.{rest}"
+        return f"\n{names} will serve this timeline, without the writes of the other one.{rest}"
     missing = [state for state in states.values() if set(state.peer_urls).isdisjoint(rival.places)]
     if missing:
         rest += f"\nThat cluster has no place for some. They wait until you add them at {rival.member}, one by one:"
@@ -113,6 +115,10 @@ def plan_text(rival: RivalView | None, states: States) -> str:
         f"\n{names} will stop serving, move their data aside and join {rival.member}. Clients lose "
         f"{rival.own_writes} writes, which can be exported afterwards.{rest}"
     )
+
+
+def is_undecided(known: Circumstances) -> bool:
+    return known.is_withdrawn or bool(known.vanished)
 
 
 def choose(node: Node, timeline: TimelineId, states: States, *, is_leaving: bool) -> None:
@@ -136,7 +142,7 @@ def choose(node: Node, timeline: TimelineId, states: States, *, is_leaving: bool
                 f"nothing shows that {names} have left, so this member stays; see their logs, and repeat this"
             )
     node.confirmed = ChooseTimeline(timeline=timeline, here=True, members=tuple(states))
-    while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaving or node.circumstances.is_withdrawn):
+    while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaving or is_undecided(node.circumstances)):
         if time.monotonic() > until + CHOICE_TIMEOUT_S:
             raise NodeError("this member does not confirm the choice, so its outcome is unknown; see its log")
 

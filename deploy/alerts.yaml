@@ -96,7 +96,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} hears another cluster with its id."}
       - alert: ActdUnsharedWrites
-        expr: actd_unshared_writes_info > 0
+        expr: actd_unshared_writes_info > 0 or actd_timeline_vanished_info > 0
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has set data aside with writes that the cluster may lack."}

@@ -41,6 +41,15 @@ class InitialCluster(NamedTuple):
 
 
 @validated_by_position
+class Sighting(NamedTuple):
+    """Another timeline with writes of its own was at the address of a member, which then had this data directory."""
+
+    timeline: TimelineId
+    member: MemberId
+    store: StoreId
+
+
+@validated_by_position
 class Memory(NamedTuple):
     """What a data directory says about its history beside the log, which can be damaged or behind."""
 
@@ -61,6 +70,7 @@ class Memory(NamedTuple):
     """The later timeline beside which this member does not vote, until it has a leader."""
     former_urls: tuple[str, ...] = ()
     """The peer URLs of the members that this timeline has gone on without: awaited ones, or by a force in place."""
+    sightings: tuple[Sighting, ...] = ()
 
     @property
     def awaits_choice(self) -> bool:
@@ -94,6 +104,8 @@ class NodeIdentity(NamedTuple):
     memory: Memory = Memory()
     guesses_peer_urls: bool = False
     """`peer_urls` are only a default; see `InitialCluster.is_guess`."""
+    names_others: bool = False
+    """Its settings list other members, whatever its data says."""
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

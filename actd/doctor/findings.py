@@ -17,7 +17,7 @@ from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
 from actd.doctor.reading import CLOCK_SKEW_S, LOW_DISK_BYTES, SILENT_S, MemberReading, Reading, is_nearly_full
 from actd.errors import OTHER_CLUSTER
 from actd.units import duration_text, size_text
-from protocol.documents.status import Deletion, DisputedHash, OtherTimeline
+from protocol.documents.status import DISTRUSTED_S, Deletion, DisputedHash, OtherTimeline
 from protocol.documents.usage import OTHERS, Load, key_text
 from protocol.urls import parse_url
 
@@ -53,7 +53,7 @@ _IF_SPLIT: Final = "If the two histories are the cause, only the choice between 
 _OWN_STATES: Final = {
     "withdrawn": (
         "has stopped for another timeline",
-        "Its cluster was just founded empty or restored, and has met another one that has its address.",
+        "Its cluster was just founded empty, restored or moved here, and has met another one that has its address.",
         "If its volume was not mounted, start it on that. Otherwise its log has the remedy, as serving_stopped:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
@@ -125,6 +125,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         *_absent(now),
         *_awaited(now),
         *_timelines(now),
+        *_vanished(now),
         *_diverged(now),
         *(finding for finding in passing(now) if finding.title in earlier),
     ]
@@ -382,10 +383,14 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
 
 def _called(member: MemberReading, reading: Reading) -> Iterator[Finding]:
     """Any stranger can call so. It is likely to be true only for the single member that a repeated `init` makes."""
-    if reading.time - (member.state.other_cluster_time or 0) < CALLED_S:
+    if reading.time + member.ahead_s - (member.state.distrusted_time or 0) < DISTRUSTED_S:
+        evidence = "Another member has newer CAs, and refuses it. After a start it elects no leader while that lasts."
+        remedy = "Stop it, and `actd join` that member with a new token. If that one is a drill, stop that instead."
+        yield Finding("two_timelines", "bad", f"{member.name} has missed a rotation", evidence, remedy)
+    elif reading.time - (member.state.other_cluster_time or 0) < CALLED_S:
         evidence = (
             "A member with other CAs has called it within ten minutes; its log has the address, as peer_tls_refused. "
-            "That cluster can have the real data."
+            "Unless it has missed a rotation, that cluster can have the real data."
         )
         remedy = (
             "If `actd init` was repeated here by mistake, stop this node, and mount its directory or `actd join` that "
@@ -442,6 +447,19 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
             )
             steps = ("actd timeline show",)
         yield Finding("two_timelines", "bad" if is_split else "warn", "Two timelines", evidence, remedy, steps)
+
+
+def _vanished(reading: Reading) -> Iterator[Finding]:
+    seen = {(each.timeline, each.member) for member in reading.answering for each in member.state.vanished_timelines}
+    for timeline in sorted({timeline for timeline, _ in seen}):
+        names = ", ".join(sorted(name for each, name in seen if each == timeline))
+        evidence = f"Timeline {timeline} had writes that this one lacks, at the address of {names}. Nobody has chosen."
+        remedy = (
+            "If a volume was not mounted, they are in the directory below its mount point; `actd snapshot` saves that. "
+            "Then keep this cluster's own timeline, which ends the finding:"
+        )
+        steps = ("actd timeline show", "actd timeline keep TIMELINE")
+        yield Finding("vanished_timeline", "bad", "Writes of another timeline have vanished", evidence, remedy, steps)
 
 
 def _leadership(reading: Reading) -> Iterator[Finding]:

@@ -67,6 +67,7 @@ class Recovery:
             is_copy=timelines.memory.is_copy,
             is_elsewhere=timelines.is_elsewhere(core),
             is_replaced=timelines.is_replaced,
+            is_distrusted=timelines.is_distrusted,
             is_withdrawn=timelines.memory.awaits_choice,
             is_contested=timelines.memory.is_contested,
             has_plan=self._addresses.has_plan(core),
@@ -74,6 +75,7 @@ class Recovery:
             repairs=self._repairs.causes(),
             lineage=committed_configuration(core).lineage,
             rivals=timelines.views(),
+            vanished=timelines.vanished(core),
         )
         self._actor.emit(SendOperator(circumstances))
         identity = self._actor.identity

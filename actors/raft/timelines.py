@@ -21,6 +21,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
+from actors.raft.vanished import vanished, with_sighting
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -28,7 +29,7 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Answer, Halt, Log, Send, SendOperator, SendToUrl, UpdateTimeline
 from protocol import codec
 from protocol.damage import Damage, Departure
-from protocol.documents.status import OtherTimeline, OwnTimeline
+from protocol.documents.status import DISTRUSTED_S, OtherTimeline, OwnTimeline, VanishedTimeline
 from protocol.entries import LogPosition
 from protocol.errors import PeerFault
 from protocol.message import Message
@@ -70,7 +71,7 @@ SKIPPED_TERMS_BITS: Final = 12
 RIVALS_MAX: Final = 8
 TICKETS_MAX: Final = 32
 NEWBORN_MS: Final = 10 * 60_000
-"""For so long a cluster that was founded empty gives way to an older one."""
+"""For so long a cluster that was founded empty gives way to an older one, and an only voter to one at its address."""
 FORMER_MS: Final = 24 * 3_600_000
 """For so long a forced member reports to its former ones all the time."""
 FORMER_PAUSE_MS: Final = 10 * 60_000
@@ -82,7 +83,7 @@ OPEN_TICKET: Final = 2
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
 RESTORED_LISTENS_MS: Final = 4000
-"""For so long a restored member asks the others before it first serves. It needs none of their votes."""
+"""For so long an only voter that is restored or new here waits before it serves. It needs none of their votes."""
 STALE_MS: Final = 500
 """What arrives so soon after a pause has waited in a socket, and shows no present leader."""
 CLOSED: Final = -1
@@ -167,6 +168,8 @@ class Timelines:
         self._started_at = self._eager_until = Millis(0)
         self._founded_at: Millis | None = None
         """When its timeline was founded, if this process has seen that. No step of the time of day changes it."""
+        self._is_new_here = False
+        """This only voter can be on a wrong volume: it has just come here, or its settings are not those of one."""
         self._quorum_until = Millis(0)
         self._has_had_leader = self._is_at_member = self._has_met_old_release = False
         self._removed_at: Millis | None = None
@@ -204,7 +207,12 @@ class Timelines:
         if claims_arrival and len(core.configuration.voters) == 1 and not self.is_elsewhere(core):
             core.elections.due = Millis(now + 2 * core.config.election_timeout_ms)  # its old node can still speak
         is_reachable = not all(parse_url(url).is_local for url in self._actor.identity.peer_urls)
-        if _is_unserved_restore(core) and (is_reachable or core.configuration.awaited()):
+        self._is_new_here = core.configuration.all_voters() == (core.member,) and (
+            has_moved
+            or (self.memory.has_moved and self.is_elsewhere(core))
+            or (self._actor.identity.names_others and _was_always_alone(core.configuration))
+        )
+        if (_is_unserved_restore(core) or self._is_new_here) and (is_reachable or core.configuration.awaited()):
             core.elections.due = self._eager_until = Millis(now + RESTORED_LISTENS_MS)
             self._timer.set(now)
         if self._may_be_left:
@@ -465,6 +473,7 @@ class Timelines:
         is_judged, is_namesake = True, report.name in [each.name for each in records.values()]
         if is_foreign := self._is_foreign(core, report):
             is_judged = self._is_called(report) or (is_vouched and is_namesake and _is_relative(core, report))
+            is_judged |= self._is_misplaced(core, report, now)
             if not (is_judged or may_be_source or is_from_restore):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
@@ -498,6 +507,8 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
+        if is_vouched and rival.their_writes is not None and rival.their_writes.number:
+            self._remember(with_sighting(self.memory, core.configuration, report))
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
@@ -585,6 +596,13 @@ class Timelines:
         is_claimed = is_in_place and (is_listed or self._is_called(report))
         return is_claimed and (report.has_leader or len(core.configuration.members) == 1)
 
+    def _is_misplaced(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
+        """Whether another cluster calls this only voter as its member. A survivor's former one needs a leader."""
+        is_new = self._is_new_here and now - self._started_at < NEWBORN_MS and len(core.configuration.voters) == 1
+        is_meant = report.called[0] in ("", self._actor.identity.name) and bool(report.called[1])
+        is_in_place = not set(report.peer_urls).isdisjoint(report.addresses)  # or it is a drill
+        return is_new and is_meant and is_in_place and (report.has_leader or not _is_relative(core, report))
+
     def has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at
         if heard_at is not None:
@@ -613,6 +631,8 @@ class Timelines:
         # writes of its own can be what those with some need for a majority.
         is_new = is_unplanned and now - rival.met_at < RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         is_looking = not hears_majority if rival.writes.may_have_some else len(core.configuration.voters) > 3
+        is_second = (rival.is_vouched or claims_us) and _is_second(core, report)
+        is_second |= self._is_misplaced(core, report, now)
         return Evidence(
             has_quorum=has_quorum or (is_new and is_looking) or (hears_majority and self._has_had_leader),
             is_removed=rival.is_removed and not rival.comparison.ours,
@@ -624,9 +644,7 @@ class Timelines:
             is_newborn=is_younger and is_unrelated and (rival.is_vouched or claims_us),
             is_foreign=rival.is_foreign,
             is_superseded=successor is not None and not (self._has_had_leader or report.timeline in memory.kept),
-            is_second=(rival.is_vouched or claims_us)
-            and report.timeline not in memory.kept
-            and _is_second(core, report),
+            is_second=is_second and report.timeline not in memory.kept,
             is_of_majority=memory.superseded_by == report.timeline or hears_majority,
         )
 
@@ -647,8 +665,15 @@ class Timelines:
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
         if self._has_had_leader:
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
-        self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
+        may_be_left = is_about_to_leave or bool(self.memory.superseded_by) or self.is_distrusted
+        self.abstains = may_be_left and not self._has_had_leader
         self._update_gate(core)
+
+    @property
+    def is_distrusted(self) -> bool:
+        """Whether a member has gone on with CAs that this one has missed. No report of its timeline can arrive then."""
+        refused_s = self._actor.metrics.status.distrusted_time
+        return refused_s is not None and abs(self._probes.unix_ms() / 1000 - refused_s) < DISTRUSTED_S
 
     def _judge_removal(self, core: Raft, now: Millis, *, has_quorum: bool) -> None:
         if self._removed_at is None:
@@ -712,6 +737,8 @@ class Timelines:
             reason = f"this cluster was founded empty minutes ago, and {they} has the older timeline {other}"
             if _is_unserved_restore(core):
                 reason = f"a restore makes a new cluster, and {they} runs another one, with the timeline {other}"
+            elif self._is_misplaced(core, report, core.now):
+                reason = f"this directory is a cluster of one voter, and {they} has a member of timeline {other} here"
             remedy = f"{rival.joining}; `actd timeline keep {own}` serves this one"
             self._remember(self.memory._replace(withdrawn_for=report.timeline))
             self._actor.emit(Log("error", "serving_stopped", {"reason": reason, "remedy": remedy}))
@@ -754,7 +781,7 @@ class Timelines:
             kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, memory.superseded_by])
             kept.pop(NO_TIMELINE, None)
             met = tuple([each for each in memory.met if each != BEFORE_UPGRADE.id])
-            memory = memory._replace(superseded_by=NO_TIMELINE, met=met)
+            memory = memory._replace(superseded_by=NO_TIMELINE, met=met, sightings=())
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -765,6 +792,9 @@ class Timelines:
     def views(self) -> tuple[recovery.RivalView, ...]:
         """Return what an operator is shown of each rival."""
         return tuple([_view(rival) for rival in self.rivals.values()])
+
+    def vanished(self, core: Raft) -> tuple[tuple[TimelineId, str], ...]:
+        return vanished(self.memory, core.configuration, self.rivals)
 
     @property
     def is_replaced(self) -> bool:
@@ -792,6 +822,9 @@ class Timelines:
         is_unlisted = state == "active" and self.is_elsewhere(core) and not self._is_at_member
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
+        status.vanished_timelines = tuple(
+            VanishedTimeline(timeline=timeline_text(timeline), member=name) for timeline, name in self.vanished(core)
+        )
 
 
 def _is_unserved_restore(core: Raft) -> bool:
@@ -799,6 +832,11 @@ def _is_unserved_restore(core: Raft) -> bool:
     timeline = core.configuration.lineage[-1]
     is_restored = timeline.origin == Origin.RESTORE and not core.configuration.generation
     return is_restored and core.log.last.index == timeline.first and core.configuration.voters == (core.member,)
+
+
+def _was_always_alone(table: Configuration) -> bool:
+    is_own = all(each.origin in (Origin.FOUNDING, Origin.UPGRADE) for each in table.lineage)
+    return is_own and len(table.members) == 1 and not table.removed
 
 
 def _is_second(core: Raft, report: peer.TimelineReport) -> bool:

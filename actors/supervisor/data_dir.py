@@ -382,6 +382,8 @@ class DataDirectory:
         self.founding = founding or config.founding()
         """The initial cluster; after `open`, the one of the directory."""
         self.guesses_peer_urls = self.founding.is_guess
+        self.names_others = len(self.founding.initial_members) > 1
+        """As `NodePlan.names_others`."""
         self._prefers_stored_identity = founding is not None or join is not None
         self._join = join
         self._inquire = inquire
@@ -475,9 +477,9 @@ class DataDirectory:
         self._remove_sockets()
         self.make_sockets_directory()
 
-    def check_address(self, *, names_others: bool) -> None:
-        """Raise `StartRefused` where clients expect another cluster. `names_others`: its flags list other members."""
-        log = self.read_log() if names_others and self.memory.has_moved else None
+    def check_address(self) -> None:
+        """Raise `StartRefused` where clients expect another cluster, also while that is down."""
+        log = self.read_log() if self.names_others and self.memory.has_moved else None
         if log and (table := log.configuration).all_voters() == (self.member,):
             # A force keeps the member's address, wherever it runs.
             urls = self._led_urls if table.lineage[-1].origin == Origin.FORCE else table.members[self.member].peer_urls
@@ -731,6 +733,7 @@ class DataDirectory:
                 self._led_urls not in ([], self._own_urls),
                 sum(superseded),
                 known.get("former_urls", ()),
+                known.get("sightings", ()),
             )
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST
@@ -853,6 +856,7 @@ class DataDirectory:
                 "backup": self.last_backup,
                 "has_caught_up": memory.has_caught_up,
                 "former_urls": memory.former_urls,
+                "sightings": memory.sightings,
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},
                 "founders": [

@@ -148,10 +148,13 @@ class Supervisor:
         """Is called, also in a child process, before the node ends because an operator has removed its member."""
         self.restore: Callable[[ClusterConfig, str, InitialCluster, Path], None] | None = None
         """Makes the directory of the named node from the backup. The owner sets it, because that is a tool's work."""
-        self._cluster_of_flags, self.names_others = self._directory.founding.cluster, len(members) > 1
-        """As `NodePlan.names_others`."""
+        self._cluster_of_flags = self._directory.founding.cluster
         self._failure = ""
         self._signal_read, self._signal_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+
+    def note_others(self) -> None:
+        """Note `NodePlan.names_others` before `run`."""
+        self._directory.names_others = True
 
     def run(self) -> int:
         """Run the node until it is stopped or fails; return the exit status."""
@@ -220,7 +223,7 @@ class Supervisor:
         if not (self._restores and is_alone and (directory.path / RESTORING_DIR).exists()):
             with suppress(_RestoreIsDue):
                 directory.open()
-                directory.check_address(names_others=self.names_others)
+                directory.check_address()
                 self._check_not_succeeded()
                 return True
             if directory.store != NO_STORE:
@@ -242,7 +245,7 @@ class Supervisor:
         backup, directory = self._config.backup, self._directory
         if backup is None or not backup.restore_at_start:
             return
-        is_cut = self.names_others and not self._other_peer_urls
+        is_cut = directory.names_others and not self._other_peer_urls
         if self._restores and directory.founding.cluster != self._cluster_of_flags and not is_cut:
             reason = "the initial flags of this node have not founded its cluster"
             self._log.error("no_restore_at_start", reason=reason, remedy="keep its disk, or restore it by hand")

@@ -66,6 +66,7 @@ LINGER_S: Final = 1.0
 
 MEMBER_PROTOCOL: Final = "actd-member"
 """What members of `actd init` offer in a handshake (ALPN). It tells them from a health check, and proves nothing."""
+UNKNOWN_CA_ALERT: Final = "TLSV1_ALERT_UNKNOWN_CA"
 UNKNOWN_ISSUER_CODES: Final = (2, 19, 20, 21)
 """OpenSSL's results for a chain that leads to no trusted CA."""
 OTHER_CLUSTER: Final = (
@@ -149,7 +150,7 @@ class TlsSocket:
 
     def is_of_other_cluster(self, error: OSError) -> bool:
         """Return whether a handshake has failed because the caller is a member, and one side lacks the other's CA."""
-        is_unknown = getattr(error, "reason", "") == "TLSV1_ALERT_UNKNOWN_CA"
+        is_unknown = getattr(error, "reason", "") == UNKNOWN_CA_ALERT
         is_unknown |= getattr(error, "verify_code", 0) in UNKNOWN_ISSUER_CODES
         return is_unknown and self._ssl.selected_alpn_protocol() == MEMBER_PROTOCOL
 
@@ -473,7 +474,7 @@ class PeerTls:
         host = address.removeprefix("tls://").rpartition(":")[0].strip("[]").rstrip(".")
         secured = None
         try:
-            secured = TlsSocket(connection, self._context_to_connect(), host, partial(self._report, "out", address))
+            secured = TlsSocket(connection, self._context_to_connect(), host, partial(self._on_alert, address))
             _finish_handshake(secured)
             certificate = secured.certificate()
             if certificate:
@@ -488,6 +489,12 @@ class PeerTls:
             self._report("out", address, error)
             raise ConnectionAbortedError(str(error)) from error
         return secured
+
+    def _on_alert(self, address: str, error: ssl.SSLError) -> None:
+        """The other side has proved itself by our CA. With `actd init`, only a rotation makes it refuse that CA."""
+        if self._needs_tls and error.reason == UNKNOWN_CA_ALERT:
+            self._metrics.status.distrusted_time = time.time()
+        self._report("out", address, error)
 
     def _context_to_connect(self) -> ssl.SSLContext:
         config = self._config

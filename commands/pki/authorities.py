@@ -15,7 +15,8 @@ import ssl
 import time
 from bisect import bisect_left
 from collections.abc import Iterable
-from itertools import accumulate
+from contextlib import suppress
+from itertools import accumulate, pairwise
 from typing import Final, Literal, NamedTuple, Self
 
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -35,6 +36,7 @@ CLOCK_DIFFERENCE_S_MAX: Final = 60.0
 """Between this machine and a member. Twice as much is less than `CLOCK_SKEW`, by which certificates are backdated."""
 AUTHORITIES_MAX: Final = 100
 """On each side, the newest. So all fit in one message, whatever a thief has added."""
+MISSED_ROTATIONS_MAX: Final = 4
 DIGEST_DIGITS: Final = 32
 """Hexadecimal digits of the hash and of the secret in a token: 128 bits each."""
 OTHER_ROTATION: Final = (
@@ -212,8 +214,17 @@ class Authorities(BaseModel):
         return b"".join(end_line(end_s) + each.certificate for each, end_s in zip(trusted, ends, strict=False))
 
     def chain(self, side: Side, certificate: Certificate) -> bytes:
-        """Return a certificate of the signer, with what is needed to verify it by any trusted authority."""
-        crosses = (each.cross_certificate for each in self._trusted(side)[:-1])
+        """Return a certificate of the signer, with what is needed to verify it by any trusted authority.
+
+        A member that has missed the last rotations can verify it too, and so learns that its cluster has gone on.
+        """
+        crosses = [each.cross_certificate for each in self._trusted(side)[:-1]]
+        ended = list(pairwise(reversed(self.sides[side])))[len(crosses) :] if side == "members" else []
+        for each, predecessor in ended[:MISSED_ROTATIONS_MAX]:
+            with suppress(Exception):  # a thief can have written anything there
+                cross = load_pem_x509_certificate(each.cross_certificate)
+                cross.verify_directly_issued_by(load_pem_x509_certificate(predecessor.certificate))
+                crosses.append(cross.public_bytes(Encoding.PEM))
         return certificate.public_bytes(Encoding.PEM) + b"".join(crosses)
 
     def merge(self, other: "Authorities", sender: Caller | None = None) -> None:

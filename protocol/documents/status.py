@@ -97,6 +97,10 @@ class DivergedLog(Document):
     reason: Line
 
 
+DISTRUSTED_S: Final = 30
+"""For so long `MemberStatus.distrusted_time` counts. Members connect again every few seconds."""
+
+
 class OwnTimeline(Document):
     """This member's timeline, and its state: `active`, `withdrawn`, `superseded`, `replaced`, `contested`, `copy`."""
 
@@ -118,6 +122,13 @@ class OtherTimeline(Document):
     state: str
     address: str
     foreign_cluster: str
+
+
+class VanishedTimeline(Document):
+    """A timeline with writes of its own that was heard at the address of this member, and no longer is."""
+
+    timeline: str
+    member: Line
 
 
 class DoubtfulTimes(Document):
@@ -287,8 +298,10 @@ class MemberStatus(EtcdStatus):
 
     timeline: Annotated[OwnTimeline | None, Gauge("actd_timeline_info")] = None
     other_timelines: Annotated[tuple[OtherTimeline, ...], Gauge("actd_timeline_other_info")] = ()
+    vanished_timelines: Annotated[tuple[VanishedTimeline, ...], Gauge("actd_timeline_vanished_info")] = ()
     diverged: Annotated[tuple[DivergedLog, ...], Gauge("actd_log_diverged_info")] = ()
     other_cluster_time: Annotated[float | None, Gauge("actd_peer_other_cluster_timestamp_seconds")] = None
+    distrusted_time: Annotated[float | None, Gauge("actd_peer_distrusted_timestamp_seconds")] = None
 
     backup_settings: Annotated[BackupSettings | None, Gauge("actd_backup_info")] = None
     backup: BackupProgress = BackupProgress()

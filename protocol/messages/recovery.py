@@ -53,12 +53,14 @@ class Circumstances(LocalMessage):
     `is_copy`: its directory was copied. `is_elsewhere`: it is not at its member's address. `is_replaced`: another log
     has replaced its directory. `is_withdrawn`: it serves nothing until a timeline is chosen. `has_plan`: it uses the
     addresses of a confirmed plan. `listening` are the members at whose addresses a node runs, and `repairs` has the
-    cause for each that waits for a repair. `is_contested` is as in `protocol.node.Memory`.
+    cause for each that waits for a repair. `is_contested` is as in `protocol.node.Memory`, and `vanished` as in
+    `actors.raft.vanished`. `is_distrusted`: a running member has newer CAs.
     """
 
     is_copy: bool = False
     is_elsewhere: bool = False
     is_replaced: bool = False
+    is_distrusted: bool = False
     is_withdrawn: bool = False
     is_contested: bool = False
     has_plan: bool = False
@@ -66,6 +68,7 @@ class Circumstances(LocalMessage):
     repairs: tuple[tuple[MemberId, str], ...] = ()
     lineage: Lineage = ()
     rivals: tuple[RivalView, ...] = ()
+    vanished: tuple[tuple[TimelineId, str], ...] = ()
 
 
 class UseAddresses(LocalMessage):

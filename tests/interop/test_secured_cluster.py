@@ -534,6 +534,29 @@ def test_member_that_hears_of_its_removal_during_a_repair_erases_the_keys(tmp_pa
 
 
 @pytest.mark.long
+def test_lost_majority_elects_nobody_after_a_recovery_and_a_rotation(tmp_path: Path) -> None:
+    with founded(tmp_path, "365d") as machines:
+        survivor, lost, _ = machines.nodes
+        gone = [member.id for member in machines.members() if machines.hosts[0] not in member.name]
+        for number in (1, 2):
+            machines.processes.pop(number).kill_tree()
+        recovery = [ACTD, "recover", "--yes", "--wait-s=1"]
+        wait_until(lambda: subprocess.run([*recovery, survivor.path], check=False).returncode == 0, WAIT_S)
+        with survivor.client(WAIT_S) as client:
+            for member in gone:
+                client.member_remove(member)
+            wait_until(lambda: not client.metrics().get("actd_repair_awaited_info"), WAIT_S)
+        command(rotate.app, machines.recipients(), f"--dir={survivor.path}")
+        returned = [machines.run(number, "start") for number in (1, 2)]
+        wait_until(lambda: all("peer_tls_failed" in each.log for each in returned), WAIT_S)
+        with lost.client(5) as client, pytest.raises(actd.ActdError):
+            client.put("side", "old")
+        assert (
+            "has missed" in subprocess.run([*recovery, lost.path], capture_output=True, text=True, check=False).stderr
+        )
+
+
+@pytest.mark.long
 def test_recovery_with_a_return_at_a_new_address_then_a_rotation_then_a_restore(tmp_path: Path) -> None:
     """The first node returns. It was founded alone, so neither its flags nor its initial members name the survivor."""
     with founded(tmp_path, "365d") as machines:

@@ -604,6 +604,53 @@ def test_volume_of_an_only_member_does_not_serve_in_the_place_of_one_of_several(
         wrong.await_refusal("is a cluster of one voter")
 
 
+@pytest.mark.parametrize("is_leftover", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_only_member_stops_where_another_cluster_calls_it(
+    running: Running, tmp_path: Path, *, is_leftover: bool
+) -> None:
+    """It has come to the place of a member, with flags that name nobody else. Or it was a trial before `member add`."""
+    members = running(3, *QUICK)
+    name, url = "new" if is_leftover else members[0].name, f"http://127.0.0.1:{free_ports(1)[0]}"
+    (tmp_path / "trial").mkdir()
+    with closing(Member(tmp_path / "trial", name, {name: url})) as trial:
+        start(trial)
+        trial.stop()
+    if is_leftover:
+        add = [ACTD.with_name("actdctl"), "member", "add", name, url, "--endpoints", f"http://{members[1].endpoint}"]
+        wait_until(lambda: subprocess.run(add, check=False).returncode == 0, 120)
+        peers = {name: url, **{each.name: each.peer_url for each in members}}
+    else:
+        members[0].stop()
+        peers = {name: members[0].peer_url}
+    with closing(Member(trial.directory, name, peers)) as wrong:
+        wrong.start()
+        wrong.await_line("serving_stopped")
+        wait_until(lambda: timeline_of(wrong)["state"] == "withdrawn", START_S)
+        assert actd("timeline", "keep", timeline_of(wrong)["timeline"], wrong.data, "--yes")[0] == 0
+        assert (get(wrong, "precious"), get(members[1], "precious")) == (None, b"data")
+
+
+@pytest.mark.long
+def test_writes_below_the_mount_points_are_a_finding_until_a_person_chooses(running: Running, tmp_path: Path) -> None:
+    members = running(3, *QUICK)
+    for member in members:
+        member.kill()
+        member.data.rename(tmp_path / f"{member.name}.volume")
+    start(*members)
+    etcdctl(members[0].endpoint, "put", "hidden", "write")
+    for member in members:
+        member.stop()
+        member.data.rename(tmp_path / f"{member.name}.bare")
+        (tmp_path / f"{member.name}.volume").rename(member.data)
+        member.start()
+        wait_until(lambda: json.loads((members[0].data / "identity.json").read_text())["sightings"], 120)
+    members[0].stop()
+    start(members[0])
+    wait_until(lambda: "had writes" in finding(members[0], "vanished_timeline"), 120)
+    assert actd("timeline", "keep", timeline_of(members[0])["timeline"], members[0].data, "--yes")[0] == 0
+    wait_until(lambda: not finding(members[0], "vanished_timeline"), 120)
+
+
 @pytest.mark.parametrize("is_frozen", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_only_voter_that_returns_after_a_recovery_at_its_learner_joins_that(
     running: Running, tmp_path: Path, *, is_frozen: bool

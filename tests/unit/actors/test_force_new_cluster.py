@@ -127,8 +127,9 @@ def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkey
     assert forked.lineage[-1].id != timeline == read_timeline(copy)
     with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()
+        other.names_others = False
         with pytest.raises(StartRefused, match="is a fork"):
-            other.check_address(names_others=False)
+            other.check_address()
 
 
 def test_node_that_has_never_started_removes_no_member(tmp_path: Path) -> None:

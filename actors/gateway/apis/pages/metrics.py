@@ -178,6 +178,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_timeline_info": Description(
         _G, "1, with this member's timeline, what has begun it, and whether it takes part in it.", from_start=False
     ),
+    "actd_timeline_vanished_info": Description(
+        _G, "1 for each timeline that had writes of its own at a member's address, and is no longer heard. Alert on it."
+    ),
     "actd_timeline_other_info": Description(
         _G, "1 for each other timeline with this cluster's id that this member hears. Alert on it.", from_start=False
     ),
@@ -186,6 +189,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     ),
     "actd_peer_foreign_total": Description(
         _C, "Messages that were dropped because their senders have another timeline."
+    ),
+    "actd_peer_distrusted_timestamp_seconds": Description(
+        _G, "When a member has last refused this one's CA, because a rotation has replaced it."
     ),
     "actd_peer_other_cluster_timestamp_seconds": Description(
         _G, "Unix time at which a member with other CAs has last called this one; 0 if none has.", from_start=False
