@@ -26,7 +26,7 @@ from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay
-from backup.succession import BEAT_MS, BEAT_NAMES, ceded_at, last_write, replacement_of
+from backup.succession import BEAT_MS, BEAT_NAMES, has_write, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
@@ -148,8 +148,6 @@ class BackupActor:
         """Whether a verification has failed since that copy; whether a comparison with the log has."""
         self._hashes: list[MemberHash] | None = None
         """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
-        self._served = 0
-        """No client has written after this entry, up to `_last`."""
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
@@ -338,9 +336,7 @@ class BackupActor:
                 note = partial(self._archive.write_note, self._generation, "cut", last.index, may_be_old=True)
                 while not (yield from self._attempt("log", _call(note))):
                     yield self._pace.log_ms
-            if read.is_cut or not self._has_matched:
-                self._served = self._end.index
-            self._has_matched, self._served = True, max(self._served, last_write(more))
+            self._has_matched = True
             entries += map(_without_secrets, more)
             if self._hashes is not None:
                 self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]
@@ -380,7 +376,7 @@ class BackupActor:
         self._sent.add(last)
         write = partial(self._archive.write_log, self._generation, entries, last)
         while (yield from self._attempt("log", _call(write))) is None:
-            if self._now - self._writing_since >= self._pace.upload_ms and last_write(entries):  # a note may pass
+            if self._now - self._writing_since >= self._pace.upload_ms and has_write(entries):  # a note may pass
                 with suppress(NodeError):
                     yield partial(self._note_late, entries[0].index)
             yield self._pace.log_ms
@@ -644,9 +640,7 @@ class BackupActor:
         is_last = read.is_finishing and not self._is_relieved
         self._is_relieved = not (is_last and self._config.restore_at_start)
         with suppress(NodeError):
-            own = yield from self._note_drills(
-                is_fresh=not self._is_relieved, is_last=read.is_finishing or bool(self._successor)
-            )
+            own = yield from self._note_drills(is_fresh=not self._is_relieved)
             self._has_met_clone |= own is None and read.is_finishing and read.voters == (self._member,)
             if own is not None and is_last:
                 self._spans, self._resumed = own.spans, self._end.index
@@ -656,11 +650,8 @@ class BackupActor:
                     yield partial(self._introduce, own)
             self._is_relieved = own is None or not is_last or self._is_sound(read)
 
-    def _note_drills(self, *, is_fresh: bool = False, is_last: bool = False) -> Task[History | None]:
-        """Note the descendants as branches. Return this generation, or None if somebody else writes it.
-
-        `is_last`: the node has uploaded all that it will ever commit.
-        """
+    def _note_drills(self, *, is_fresh: bool = False) -> Task[History | None]:
+        """Note the descendants as branches. Return this generation, or None if somebody else writes it."""
         archive = self._archive.twin()
         if is_fresh:
             archive.forget()
@@ -669,9 +660,6 @@ class BackupActor:
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return None
-        if is_last and history.about and (at := ceded_at(catalog, history, self._successor, self._served)):
-            yield partial(archive.write_about, history, history.about.model_copy(update={"ceded_at": at}))
-            return history
         others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
         lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}

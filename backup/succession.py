@@ -240,20 +240,10 @@ def replacement_of(catalog: Catalog, own: History, lineage: Lineage, revision: i
     return found
 
 
-def last_write(entries: list[Entry]) -> int:
-    """Return the index of the last entry in which a client can have changed something; 0 if there is none."""
-    for entry in reversed(entries):
-        commands = decode_batch(entry.data).commands if entry.kind == EntryKind.COMMANDS else ()
-        if any(kind not in (CommandKind.AS_NODE, CommandKind.COMPACT) for kind, _ in commands):
-            return entry.index
-    return 0
-
-
-def ceded_at(catalog: Catalog, own: History, successor: int, written: int) -> int:
-    """Return `About.ceded_at` for a replaced node; 0 if its successor lacks the entry `written`, its `last_write`."""
-    other = catalog.histories.get(own.generation._replace(began_ms=successor))
-    children = other.timelines_after(own)[:1] if other else ()
-    return next((each.last_inherited for each in children if written <= each.last_inherited), 0)
+def has_write(entries: list[Entry]) -> bool:
+    """Return whether a client can have changed something in them."""
+    batches = (decode_batch(entry.data) for entry in entries if entry.kind == EntryKind.COMMANDS)
+    return any(kind not in (CommandKind.AS_NODE, CommandKind.COMPACT) for each in batches for kind, _ in each.commands)
 
 
 def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:

@@ -901,16 +901,3 @@ def test_a_member_that_was_restored_from_a_file_and_has_never_run_owns_only_its_
         assert backup_check._can_be_outdated(mock.Mock(lineage=lineage, members=[1]), 1)
         directory = succession.Directory(1, lineage, 0, 1, is_only_voter=False)
         assert succession.successor_of(production.archive, directory) == found
-
-
-@pytest.mark.parametrize("is_ceded", [True, False])
-def test_a_replaced_node_cedes_no_write_of_a_client(*, is_ceded: bool) -> None:
-    old, new = production_and_child(Origin.RESTORE, lost=not is_ceded)
-    old.compact(2)
-    old.log()
-    written = succession.last_write(old.entries)
-    ceded_at = succession.ceded_at(old.archive.catalog(), old.history(), new.generation.began_ms, written)
-    old.describe(HOUR_MS, ceded_at=ceded_at)
-    assert len(new.archive.catalog().tips()) == (1 if is_ceded else 2)
-    assert (succession.successor_of(new.archive, directory_of(new)) is None) == is_ceded
-    assert succession.successor_of(old.archive, directory_of(old)) == new.generation
