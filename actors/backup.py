@@ -123,8 +123,10 @@ class BackupActor:
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._successor, self._skipped = False, 0, 0
-        self._hold = self._checked = self._beaten_at = self._writing_since = 0
+        self._hold = self._checked = self._beaten_at = 0
         """raft's present hold, and the fields of `BackupReported` with these names."""
+        self._late_note: tuple[int, int] | None = None
+        """During an upload with a client's write: its first index, and from when on it is late."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
@@ -315,8 +317,9 @@ class BackupActor:
         yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch()}
-        self._wake_at["upkeep"] = self._wake_at["watch"] = self._quiet_since = self._listed_at = self._now
+        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch(), "late": self._note_late_uploads()}
+        self._wake_at |= dict.fromkeys(("upkeep", "watch", "late"), self._now)
+        self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
             self._tasks["beat"], self._wake_at["beat"] = self._beat(), self._now
         entries: list[Entry] = []
@@ -367,7 +370,7 @@ class BackupActor:
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
         has_jumped = last.is_doubtful and not self._end.is_doubtful
         is_overtaken: bool | None = False
-        self._writing_since = self._now
+        self._late_note = (entries[0].index, self._now + self._pace.upload_ms) if has_write(entries) else None
         while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms
         if is_overtaken or self._has_met_clone:
@@ -376,17 +379,24 @@ class BackupActor:
         self._sent.add(last)
         write = partial(self._archive.write_log, self._generation, entries, last)
         while (yield from self._attempt("log", _call(write))) is None:
-            if self._now - self._writing_since >= self._pace.upload_ms and has_write(entries):  # a note may pass
-                with suppress(NodeError):
-                    yield partial(self._note_late, entries[0].index)
             yield self._pace.log_ms
             if self._config.restore_at_start:
                 yield from self._read(self._end)
                 yield from self._read_after_hold(self._end)
             if self._is_held:
                 return False
-        self._writing_since = 0
+        self._late_note = None
         return True
+
+    def _note_late_uploads(self) -> Task[None]:
+        """A note may pass where a log file fails or hangs."""
+        noted = None
+        while True:
+            yield self._pace.log_ms
+            if (late := self._late_note) and late != noted and self._now >= late[1] and not self._is_held:
+                with suppress(NodeError):
+                    yield partial(self._note_late, late[0])
+                    noted = late
 
     def _is_overtaken(self) -> Task[bool]:
         """Look for a clone, and return whether a valid file is of a later term."""
@@ -963,7 +973,7 @@ class BackupActor:
             has_met_clone=self._has_met_clone,
             successor=self._successor,
             beaten_at=self._beaten_at,
-            writing_since=self._writing_since,
+            uploaded=max(self._end.index, self._read_index),
             checked=self._checked,
             has_noted_late=self._has_noted_late,
         )

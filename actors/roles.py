@@ -23,8 +23,9 @@ def run_raft(context: ProcessContext) -> int:
     actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
     actor.probes.start(context.unix_ms)
     if (backup := context.config.backup) is not None:
-        actor.backup.settings = settings_of(backup)
-        actor.fence = actor.backup.fence = Fence(actor, context.unix_ms) if backup.restore_at_start else None
+        actor.backup.settings, actor.backup.uploads.interval_ms = settings_of(backup), backup.interval_ms
+        if backup.restore_at_start:
+            actor.fence = actor.backup.fence = Fence(actor, context.unix_ms, actor.backup.uploads)
     return run_actor_loop(
         context,
         actor,

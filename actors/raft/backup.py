@@ -11,6 +11,7 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.raft.fence import Fence
 from actors.raft.handover import is_outvoted
+from actors.raft.lag import Lag
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from backup.names import FILE_ENTRIES_MAX
@@ -49,9 +50,8 @@ RESTART_MS_MAX: Final = 60_000
 """The pause before the actor starts again doubles with each crash, until one has run for this long."""
 CHECK_MS: Final = 600_000
 """Between two checks that this member sees the backup, if the last one has passed."""
-AWAITED_MAX: Final = 3600
 FAILING_MS: Final = 10_000
-"""When a leader's uploads have failed for so long, the others check whether theirs would."""
+"""When a leader's uploads are late by so much, the others check whether theirs would."""
 
 
 class BackupFeed:
@@ -67,7 +67,8 @@ class BackupFeed:
         self.fence: Fence | None = None
         self.settings = Fitness()
         self._is_outvoted = self._leader_fails = False
-        self._failing_since: Millis | None = None
+        self.uploads, self._restorable = Lag(), Lag()
+        """Up to the end of the log files, and of what a copy before them makes restorable."""
         self.is_finishing = False
         """The node is to stop, and waits only for the last upload."""
         self._is_owed = False
@@ -88,8 +89,6 @@ class BackupFeed:
         self._spawned_at = self._spawn_at = Millis(0)
         self._pause_ms = 0
         self._report = BackupReported(restorable=0, progress={})
-        self._awaited: deque[tuple[int, Millis]] = deque()
-        """Indexes that the backup lacks, each with the time since which it does."""
         self._is_check = False
         """The running actor only checks."""
         self._checked = self._checked_term = 0
@@ -112,6 +111,8 @@ class BackupFeed:
         if self.is_finishing:
             return False
         self._follow_leadership(core, now)
+        if self._term is not None:
+            self.uploads.on_commit(core.commit, now)
         return True
 
     def _follow_leadership(self, core: Raft, now: Millis) -> None:
@@ -120,10 +121,12 @@ class BackupFeed:
         self._is_owed = self._term is not None and (not self._name or self._is_check)
         self._is_owed &= not self._is_outvoted or self.fence is not None  # without a disk, the writes would be lost
         if term != self._term:
-            self._term, self._awaited, self._last_led = term, deque(), term or self._last_led
+            self._term, self._last_led = term, term or self._last_led
+            self.uploads.clear()
+            self._restorable.clear()
             self._began_old = self._began_old if term is None else core.version < V0_4
             self._report = BackupReported(restorable=0, progress={})
-            core.backup_needs_after, self._failing_since = core.log.mark.index, None
+            core.backup_needs_after = core.log.mark.index
             if self._name:
                 self._actor.emit(Send(BACKUP, StopActor()))
         generation = core.configuration.generation
@@ -142,8 +145,12 @@ class BackupFeed:
             self._spawn(now, {})
 
     def fitness(self, now: Millis) -> Fitness:
-        fails = self._failing_since is not None and now - self._failing_since >= FAILING_MS
+        fails = self.uploads.late_ms(now) >= FAILING_MS
         return self.settings._replace(fails_backup=fails, misses_backup=self._report.has_noted_late)
+
+    def is_stuck(self, now: Millis) -> bool:
+        """Whether it also gets no further. A slow leader stays, because only it keeps its log for the backup."""
+        return min(self.uploads.late_ms(now), now - self.uploads.moved_at) >= FAILING_MS
 
     def on_fitness(self, core: Raft, others: dict[MemberId, Fitness], now: Millis) -> None:
         """Take what the other voters have said last."""
@@ -265,18 +272,15 @@ class BackupFeed:
             self.fence.on_report(message, core, now)
         if self._is_check == (self._term is None):  # otherwise it is of the role that has ended
             self._report = message
-            is_failing = "log" in BackupProgress.model_validate(message.progress).failing
-            self._failing_since = self._failing_since or Millis(message.writing_since or now) if is_failing else None
+            self._restorable.on_reached(message.restorable, now)
+            if message.uploaded:  # an actor that has just started does not know it
+                self.uploads.on_reached(message.uploaded, now)
 
     def measure(self, core: Raft) -> None:
         lag_s = None
         if self._term is not None:
-            awaited = self._awaited
-            if not awaited or awaited[-1][0] < core.commit:
-                awaited.append((core.commit, awaited.pop()[1] if len(awaited) == AWAITED_MAX else core.now))
-            while awaited and awaited[0][0] <= self._report.restorable:
-                awaited.popleft()
-            lag_s = (core.now - awaited[0][1]) // 1000 if awaited else 0
+            self._restorable.on_commit(core.commit, core.now)
+            lag_s = self._restorable.late_ms(core.now) // 1000
         pauses = self.fence and (self.fence.was_closed or self.fence.holds_writes(core, core.now))
         own = {"lag_s": lag_s, "pauses_serving": pauses}
         self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | own)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
+from actors.raft.lag import Lag
 from actors.runtime.effects import Log
 from protocol.commands import EMPTY_BATCH
 from protocol.message import Message
@@ -19,22 +20,22 @@ from raft.core import Raft
 LEASE_MS: Final = 14_000
 """From the beginning of a beat. It is less than the silence for which a successor waits."""
 UPLOAD_MS: Final = 2000
-"""While an upload of the log takes longer, writes wait. That bounds what a successor can lack."""
+"""While the uploads of the log are later, writes wait. That bounds what a successor can lack."""
 TICK_MS: Final = 1000
 
 
 class Fence:
     """The holds of one raft actor. They have numbers, so that the answer for one ends no later one."""
 
-    def __init__(self, actor: ActorEffects, unix_ms: Callable[[], int]) -> None:
+    def __init__(self, actor: ActorEffects, unix_ms: Callable[[], int], uploads: Lag) -> None:
         """Only `unix_ms`, the machine's time of day, shows a suspension."""
         self.successor = 0
         """The generation that has taken this node's place."""
         self.was_closed = False
         """The last answer of `is_closed`. Meanwhile no lease runs out, as without a leader."""
-        self._actor, self._unix_ms = actor, unix_ms
+        self._actor, self._unix_ms, self._uploads = actor, unix_ms, uploads
         self._holds, self._checked = 1, 0
-        self._beaten_at = self._beaten_unix_ms = self._writing_since = 0
+        self._beaten_at = self._beaten_unix_ms = 0
         self._timer = actor.timer("backup", self._on_timer)
 
     def on_report(self, report: BackupReported, core: Raft, now: Millis) -> None:
@@ -42,7 +43,6 @@ class Fence:
         if report.beaten_at > self._beaten_at:
             self._beaten_at, self._beaten_unix_ms = report.beaten_at, self._unix_ms() - (now - report.beaten_at)
         self._checked, self.successor = max(self._checked, report.checked), report.successor
-        self._writing_since = report.writing_since
         self.is_closed(core, now)
 
     def hold(self, core: Raft, now: Millis) -> int:
@@ -61,7 +61,7 @@ class Fence:
 
     def holds_writes(self, core: Raft, now: Millis) -> bool:
         """Whether an upload is late. Reads and leases go on, because the beats still keep a successor away."""
-        return 0 < self._writing_since < now - UPLOAD_MS and core.configuration.all_voters() == (core.member,)
+        return self._uploads.late_ms(now) > UPLOAD_MS and core.configuration.all_voters() == (core.member,)
 
     def refuses(self, message: Message, core: Raft, now: Millis) -> bool:
         return self.is_closed(core, now) or (isinstance(message, ProposeBatch) and self.holds_writes(core, now))

@@ -206,7 +206,8 @@ class PeerProbes:
         self._after_round(core, now)
         others = self._of_voters(core)
         self._backup.on_fitness(core, others, now)
-        self._handover.after_round(core, self._fitness(core, now), others, now)
+        own = self._fitness(core, now)._replace(fails_backup=self._backup.is_stuck(now))
+        self._handover.after_round(core, own, others, now)
         heard_at = {member: link.replied_at for member, link in self._links.items()}
         for line in self.outages.after_round(heard_at, core.configuration, core.leader, now):
             self._actor.emit(line)

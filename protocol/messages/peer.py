@@ -297,7 +297,7 @@ class Fitness(NamedTuple):
     recipients: Count = 0
     """Checksums of these settings of its backup; 0 if it has none."""
     fails_backup: bool = False
-    """It leads, and has not been able to upload for a while."""
+    """It leads, and its uploads are late."""
     misses_backup: bool = False
     """It has just noted in the bucket that its leader's files are late, so it can write there."""
     keeps_up: bool = False

@@ -83,8 +83,8 @@ class BackupReported(LocalMessage):
     """The generation of a node that has restored at its start, while this only voter was silent."""
     beaten_at: int = 0
     """When the last beat that has reached the bucket began, on the monotonic clock of this machine."""
-    writing_since: int = 0
-    """The same for the first attempt to upload a log file that has not arrived yet; 0 if there is none."""
+    uploaded: int = 0
+    """No entry up to this one waits for its upload; 0 if that is not known yet."""
     checked: int = 0
     """The last `LogRead.hold` after which none was found."""
     has_noted_late: bool = False

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from actors.raft.fence import LEASE_MS, UPLOAD_MS, Fence
+from actors.raft.lag import Lag
 from backup.succession import BEAT_MS, SILENT_BEATS
 from protocol.types import Millis
 
@@ -15,12 +16,10 @@ def voter_of(*voters: int) -> Mock:
     return Mock(member=1, configuration=Mock(all_voters=lambda: voters))
 
 
-def report(
-    fence: Fence, core: Mock, now: int, *, has_looked: bool = False, successor: int = 0, writing: int = 0
-) -> None:
+def report(fence: Fence, core: Mock, now: int, *, has_looked: bool = False, successor: int = 0) -> None:
     """Tell of a beat that has begun and ended at `now`."""
     checked = fence.hold(core, Millis(now)) if has_looked else 0
-    fence.on_report(Mock(beaten_at=now, checked=checked, successor=successor, writing_since=writing), core, Millis(now))
+    fence.on_report(Mock(beaten_at=now, checked=checked, successor=successor), core, Millis(now))
 
 
 def test_lease_ends_before_a_successor_can_begin() -> None:
@@ -30,7 +29,7 @@ def test_lease_ends_before_a_successor_can_begin() -> None:
 @pytest.mark.parametrize(("silent_ms", "suspended_ms"), [(LEASE_MS, 0), (LEASE_MS + 1, 0), (0, LEASE_MS + 1)])
 def test_it_is_open_only_during_the_lease_of_a_beat(silent_ms: int, suspended_ms: int) -> None:
     clock, core = Mock(return_value=DAY_MS), voter_of(1)
-    fence = Fence(Mock(), clock)
+    fence = Fence(Mock(), clock, Lag())
     report(fence, core, 1)
     assert fence.is_closed(core, Millis(1))
     report(fence, core, 2, has_looked=True)
@@ -40,16 +39,18 @@ def test_it_is_open_only_during_the_lease_of_a_beat(silent_ms: int, suspended_ms
 
 
 def test_only_writes_wait_while_an_upload_is_stuck() -> None:
-    fence, core = Fence(Mock(), lambda: DAY_MS), voter_of(1)
+    """The backup's process says nothing of it, as when it hangs."""
+    fence, core = Fence(Mock(), lambda: DAY_MS, uploads := Lag()), voter_of(1)
     report(fence, core, 1, has_looked=True)
-    for now, writing, is_held in ((UPLOAD_MS, 1, False), (2 * UPLOAD_MS, 1, True), (3 * UPLOAD_MS, 0, False)):
-        report(fence, core, now, writing=writing)
+    uploads.on_commit(7, Millis(1))
+    for now, uploaded, is_held in ((UPLOAD_MS, 6, False), (2 * UPLOAD_MS, 6, True), (3 * UPLOAD_MS, 7, False)):
+        uploads.on_reached(uploaded, Millis(now))
         assert fence.holds_writes(core, Millis(now)) == is_held
         assert not fence.is_closed(core, Millis(now)), "that would also restart the timers of all leases"
 
 
 def test_late_beat_opens_it_only_with_a_look_and_a_successor_closes_it_for_good() -> None:
-    fence, core = Fence(Mock(), lambda: DAY_MS), voter_of(1)
+    fence, core = Fence(Mock(), lambda: DAY_MS, Lag()), voter_of(1)
     report(fence, core, 1, has_looked=True)
     report(fence, core, DAY_MS)
     assert fence.is_closed(core, Millis(DAY_MS))

@@ -20,6 +20,8 @@ from backup.names import Point
 from backup.succession import BEAT_MS, replacement_of
 from backup.witnesses import awaits_hash
 from config.backup import BackupConfig
+from protocol import commands
+from protocol.commands import CommandKind, encode_batch
 from protocol.entries import Entry, EntryKind, MemberHash
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
@@ -233,6 +235,21 @@ def test_stop_that_comes_during_an_upload_reads_the_log_once_more_or_says_so(*, 
     effects = leader.run(5000, StopActor())
     reads = any(isinstance(each, Send) and isinstance(each.message, ReadLog) for each in effects)
     assert (reads, bool(left_behind(effects))) == (not hangs, hangs)
+
+
+@pytest.mark.parametrize("kind", [CommandKind.PUT, CommandKind.COMPACT])
+def test_end_is_refused_while_the_upload_of_a_write_hangs(kind: CommandKind) -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.run(2000)
+    last = leader.store.point._replace(index=leader.store.point.index + 1)
+    batch = encode_batch(commands.Origin(1, 1, 1), [kind, b""])
+    entry = Entry(Term(last.term), Index(last.index), EntryKind.COMMANDS, batch)
+    leader.read, leader.is_hanging = leader.read.model_copy(update={"entries": (entry,), "end": last}), True
+    leader.run(2000)
+    leader.is_hanging = False
+    leader.run(Pace().upload_ms + 1000)
+    with pytest.raises(ArchiveError, match="later entries") if kind == CommandKind.PUT else nullcontext():
+        Archive(leader.bucket).catalog().choose(Target()).check_seen()
 
 
 def test_empty_file_in_the_place_of_a_cut_decides_nothing() -> None:
