@@ -629,6 +629,15 @@ class Catalog:
             history = parent
         return None
 
+    def refuse_possible_drill(self, history: History) -> None:
+        """Raise `ArchiveError` if a person has begun it here: a cluster that is lost at once never notes a drill."""
+        if parent := self.replaced_by_hand(history):
+            raise ArchiveError(
+                f"the latest is {self.title(history)}.\nNothing shows whether that was a drill. If it was production, "
+                f"use --generation {history.generation.began_ms}; otherwise --generation "
+                f"{parent.generation.began_ms}, which ends with {point_text(parent.end)}"
+            )
+
     def tree(self) -> list[tuple[int, History]]:
         """Return the generations with data, each after its parent and with its depth."""
         parents = {history: self.parent(history)[0] for history in self.with_data()}

@@ -53,7 +53,14 @@ class Source:
     """A moment in a backup, which its listing shows as restorable."""
 
     def __init__(
-        self, url: str, to: str, identities: list[Path] | None, generation: int | None, cluster: int | None = None
+        self,
+        url: str,
+        to: str,
+        identities: list[Path] | None,
+        generation: int | None,
+        cluster: int | None = None,
+        *,
+        may_be_drill: bool = False,
     ) -> None:
         try:
             entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
@@ -71,11 +78,12 @@ class Source:
         self._copy = self._history.base(self._target)
         if self._target.is_end:
             self._history.check_seen()
+        if generation is None and not may_be_drill:
+            catalog.refuse_possible_drill(self._history)
         named = [each.named_end for each in catalog.histories.values()]
         self._ends = [each.end for each in catalog.histories.values()]
         self._ends += [end for end in named if max(end.revision, end.term) < BEGIN_MAX // 2]  # anybody can add a name
         self._title = catalog.title(self._history)
-        self._passed_over = catalog.replaced_by_hand(self._history) if generation is None and cluster is None else None
         self.lineage = self._history.about.lineage if self._history.about else ()
         """That of the generation. Its first copy can still have that of its parent."""
         self.highest_revision = max(end.revision for end in self._ends)
@@ -113,13 +121,6 @@ class Source:
         return sum(piece.size for piece in pieces) + sum(log.size for log in logs)
 
     def print_plan(self) -> None:
-        """Raise `ArchiveError` if the generation can be a drill: a cluster that is lost at once never notes one."""
-        if parent := self._passed_over:
-            raise ArchiveError(
-                f"the latest is {self._title}.\nNothing shows whether that was a drill. If it was production, use "
-                f"--generation {self._history.generation.began_ms}; otherwise --generation "
-                f"{parent.generation.began_ms}, which ends with {point_text(parent.end)}"
-            )
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
@@ -328,7 +329,7 @@ def verify(
     Exit status: 0 verified, 2 damaged or failed.
     """
     try:
-        source = Source(url, END, identity, generation)
+        source = Source(url, END, identity, generation, may_be_drill=True)
     except ArchiveError as error:  # the listing alone can show the damage
         archive = open_archive(url, ())
         histories = archive.catalog().histories

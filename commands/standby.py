@@ -86,6 +86,8 @@ def _source(settings: FeederSettings, generation: int | None, delay_s: int) -> t
     """Return the moment to begin with. With a delay that is an old one, as far as the log leads on from it."""
     catalog = open_archive(settings.url, ()).catalog()
     history, due_ms = catalog.choose(Target(), generation), (time.time() - delay_s) * 1000
+    if generation is None:
+        catalog.refuse_possible_drill(history)
     history.base(Target())
     due = [each.index for each in history.points if not delay_s or (each.unix_ms <= due_ms and not each.is_doubtful)]
     index, (cluster, began_ms) = max([history.spans[-1].first.index, *due]), history.generation

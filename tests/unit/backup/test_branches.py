@@ -16,6 +16,7 @@ from backup import plans, succession
 from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
+from commands import standby
 from commands.backup import END, Source
 from config.backup import BackupConfig
 from config.cluster import StorageConfig
@@ -901,3 +902,14 @@ def test_a_member_that_was_restored_from_a_file_and_has_never_run_owns_only_its_
         assert backup_check._can_be_outdated(mock.Mock(lineage=lineage, members=[1]), 1)
         directory = succession.Directory(1, lineage, 0, 1, is_only_voter=False)
         assert succession.successor_of(production.archive, directory) == found
+
+
+@pytest.mark.parametrize("is_standby", [True, False])
+def test_no_command_takes_a_possible_drill_unasked(monkeypatch: pytest.MonkeyPatch, *, is_standby: bool) -> None:
+    production, _ = production_and_child(Origin.RESTORE)
+    for module in ("backup", "standby"):
+        monkeypatch.setattr(f"commands.{module}.open_archive", lambda *_: production.archive)
+    take = partial(standby._source, mock.MagicMock(url=""), delay_s=0) if is_standby else partial(Source, "", END, None)
+    with pytest.raises(ArchiveError, match="whether that was a drill"):
+        take(None)
+    take(production.generation.began_ms)
