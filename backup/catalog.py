@@ -274,8 +274,8 @@ class History:
     @property
     def is_lost(self) -> bool:
         """Whether it has had data, and has no valid file of that. A single added file shows nothing."""
-        has_note = any(isinstance(file, Note) and file.kind == "about" for file in self.files)
-        has_moment = any(isinstance(file, LogFile | Copy) for file in self.files)
+        has_note = any(isinstance(file, Note) and file.kind == "about" and file.size for file in self.files)
+        has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.files)
         return self.end == NOWHERE and has_note and (has_moment or bool(self.about and self.about.copied))
 
     def covered(self) -> list[LogFile]:
@@ -469,7 +469,7 @@ class History:
 
     def _is_needed_after(self, file: File | None, index: int) -> bool:
         """Whether a damaged file claims what follows `index`, and no later upload shows that the claim is false."""
-        if not isinstance(file, LogFile | Copy):
+        if not isinstance(file, LogFile | Copy) or not file.size:  # a cut upload still has its size in its name
             return False
         written_ms, is_end = self._damaged_ms.get(file.name), index == self.end.index
         later = [log for log in self.logs if written_ms is not None and self.stored_ms[log.name] > written_ms]

@@ -913,3 +913,16 @@ def test_no_command_takes_a_possible_drill_unasked(monkeypatch: pytest.MonkeyPat
     with pytest.raises(ArchiveError, match="whether that was a drill"):
         take(None)
     take(production.generation.began_ms)
+
+
+@pytest.mark.parametrize("size", [0, 9])
+@pytest.mark.parametrize("place", ["log", "copies", "a later generation"])
+def test_an_empty_file_stops_a_restore_only_if_its_name_says_that_it_was_cut(place: str, size: int) -> None:
+    _, world = production_and_child(Origin.RESTORE)
+    after = world.point._replace(index=world.point.index + 1, revision=world.point.revision + 1)
+    names = {"log": f"log/{after.index}-{after.text}-|.zst", "copies": f"copies/{after.text}-1-|.json"}
+    generation = world.generation._replace(began_ms=world.generation.began_ms + (place not in names))
+    for name in [names[place]] if place in names else [names["log"], "about/1-|.json"]:
+        world.bucket.put(f"{generation.folder}/{name.replace('|', f'{size}-00000000')}", b"")
+    with pytest.raises(ArchiveError) if size else nullcontext():
+        Archive(world.bucket).catalog().choose(Target()).base(Target())
