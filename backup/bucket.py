@@ -8,6 +8,7 @@ import shutil
 import stat
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator, MutableSequence, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -33,6 +34,9 @@ SLOW_BYTES_PER_S: Final = 250_000
 """A request is late after `LATE_S` and the time that its bytes take at this speed."""
 DEADLINE_FACTOR: Final = 6
 """It fails after so many times as long."""
+FAST_BYTES_PER_S: Final = 10_000_000
+"""An upload is repeated sooner: by half of this speed, and then of that of the last one of `MEASURED_BYTES_MIN`."""
+MEASURED_BYTES_MIN: Final = 500_000
 ABANDONED_S: Final = 400
 """After this time the library ends a request, also one for which nobody waits any more. It is enough for 16 MiB."""
 PAGE_FILES: Final = 1000
@@ -158,9 +162,12 @@ def _masked(text: str) -> str:
     return text
 
 
-def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: bool = True) -> Result:
+def within_deadline(
+    request: Callable[[], Result], size: int, *, can_repeat: bool = True, bytes_per_s: float = 0
+) -> Result:
     """Return the first answer to a request for `size` bytes. If it is late, it is sent again beside the first.
 
+    If the `bytes_per_s` that are usual here are high, it is late sooner, but fails no sooner.
     Source: Dean and Barroso, "The Tail at Scale" (2013).
 
     Raises:
@@ -181,13 +188,14 @@ def within_deadline(request: Callable[[], Result], size: int, *, can_repeat: boo
         _open_requests.release()
         answers.put(answer)
 
-    late_s = LATE_S + size / SLOW_BYTES_PER_S
-    for factor in (1, DEADLINE_FACTOR - 1) if can_repeat else (DEADLINE_FACTOR,):
+    late_s = LATE_S + size / max(SLOW_BYTES_PER_S, bytes_per_s / 2)
+    deadline_s = DEADLINE_FACTOR * (LATE_S + size / SLOW_BYTES_PER_S)
+    for wait_s in (late_s, deadline_s - late_s) if can_repeat else (deadline_s,):
         if _open_requests.acquire(blocking=False):
             threading.Thread(target=send, daemon=True).start()
         with suppress(queue.Empty):
-            return answers.get(timeout=factor * late_s).result()
-    raise TimeoutError(f"no answer within {DEADLINE_FACTOR * late_s:.0f} s")
+            return answers.get(timeout=wait_s).result()
+    raise TimeoutError(f"no answer within {deadline_s:.0f} s")
 
 
 class ObjectStore:
@@ -197,6 +205,7 @@ class ObjectStore:
         from obstore.store import from_url  # only here, because it starts threads
 
         self._url, self._probes = url, probes
+        self._bytes_per_s: float = FAST_BYTES_PER_S
         with _failing(url):
             # obstore's own limit is 30 s for any size. Its `client_options` would replace those of the environment.
             for cloud in CLOUDS:
@@ -274,8 +283,11 @@ class ObjectStore:
             return within_deadline(body, size)
 
     def put(self, name: str, data: bytes) -> None:
+        began, put = time.monotonic(), partial(self._store.put, name, data, use_multipart=False)
         with _failing(self._url):
-            within_deadline(partial(self._store.put, name, data, use_multipart=False), len(data))
+            within_deadline(put, len(data), bytes_per_s=self._bytes_per_s)
+        if len(data) >= MEASURED_BYTES_MIN:  # on a slow link, each repeat would take half of it
+            self._bytes_per_s = len(data) / (time.monotonic() - began)
 
     def delete(self, name: str) -> None:
         with _failing(self._url), suppress(FileNotFoundError):

@@ -154,6 +154,15 @@ def test_a_late_request_is_sent_again_and_ends_at_its_deadline(
     ended.set()
 
 
+def test_a_large_upload_is_repeated_soon_unless_the_link_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, answers = ObjectStore("memory:///"), mock.Mock()
+    monkeypatch.setattr(bucket, "queue", mock.MagicMock(SimpleQueue=lambda: answers, Empty=KeyError))
+    monkeypatch.setattr(bucket, "time", mock.Mock(monotonic=itertools.count(step=16).__next__))
+    for _ in range(2):
+        store.put("file", bytes(4_000_000))
+    assert [round(call.kwargs["timeout"], 1) for call in answers.get.call_args_list] == [2.3, 17.5]
+
+
 class MaintenancePage(BaseHTTPRequestHandler):
     """What an ingress answers while its backend is away."""
 
