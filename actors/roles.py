@@ -100,6 +100,7 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
 
 def run_backup(context: ProcessContext) -> int:
     from actors.backup import BackupActor, Pace
+    from actors.supervisor.data_dir import BACKUP_MOUNT_FILE
     from backup.archive import THREADS, Archive, read_identities
     from backup.bucket import open_bucket
     from protocol.messages.raft_backup import VERIFIED_SUFFIX
@@ -113,7 +114,8 @@ def run_backup(context: ProcessContext) -> int:
     identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
     # A fork looks for the files of its original only at this start, and their volume can come later.
     has_begun, is_fork = bool(context.arguments["has_begun"]), bool(context.arguments["is_fork"])
-    bucket = open_bucket(config.url, probes=True, must_exist=has_begun, is_pinned=is_fork)
+    memory = LOCKED_DIR / BACKUP_MOUNT_FILE
+    bucket = open_bucket(config.url, probes=True, must_exist=has_begun, is_pinned=is_fork, memory=memory)
     archive = Archive(bucket, config.recipients, identities, THREADS)
     cluster, member = context.identity.cluster, context.identity.member
     pace = Pace(has_hash_checks=context.config.storage.hash_check_interval_ms > 0)

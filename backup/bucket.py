@@ -1,6 +1,7 @@
 """Where an archive is kept: an object store, or a directory. All calls block, and none is conditional."""
 
 import errno
+import json
 import os
 import queue
 import re
@@ -105,16 +106,20 @@ def check_url(url: str) -> None:
         raise ConfigError(problem if "@" in url or "?" in url else f"{url}: {problem}")
 
 
-def open_bucket(url: str, *, probes: bool = False, must_exist: bool = False, is_pinned: bool = False) -> Bucket:
+def open_bucket(
+    url: str, *, probes: bool = False, must_exist: bool = False, is_pinned: bool = False, memory: Path | None = None
+) -> Bucket:
     """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork.
 
     With `probes` it never lists the archive as empty, but writes a file and must find that: obstore takes any web page
     for an empty listing. With `must_exist` a missing directory is a failure, because its volume may not be mounted.
     If it `is_pinned`, so is another directory than the first one, for which a caller has checked whose files it has.
+    So is the folder below a mount that the file `memory` has seen at this URL.
     """
     check_url(url)
     if url.startswith("file:"):
-        return Directory(Path(unquote(url.removeprefix("file://"))), must_exist=must_exist, is_pinned=is_pinned)
+        root = Path(unquote(url.removeprefix("file://")))
+        return Directory(root, must_exist=must_exist, is_pinned=is_pinned, memory=memory)
     return ObjectStore(url, probes=probes)
 
 
@@ -297,10 +302,13 @@ class ObjectStore:
 class Directory:
     """A directory that only its owner can read. obstore has one too, but does not sync its files."""
 
-    def __init__(self, root: Path, *, must_exist: bool = False, is_pinned: bool = False) -> None:
+    def __init__(
+        self, root: Path, *, must_exist: bool = False, is_pinned: bool = False, memory: Path | None = None
+    ) -> None:
         self.root, self._must_exist, self._is_pinned = root, must_exist or is_pinned, is_pinned
         self._first: os.stat_result | None = None
-        self._mount = ""
+        self._mount = self._remembered_mount = ""
+        self._memory = memory
 
     def _check_root(self) -> None:
         with _failing(self.root):
@@ -310,11 +318,15 @@ class Directory:
                 raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
             if not self._must_exist:
                 return
+            has_files = (self.root / FORMAT_DIR).exists()  # first, because it triggers an automount
             found, mount = self.root.stat(), _mount_of(self.root)
             self._first, self._mount = self._first or found, self._mount or mount
-            is_unmounted = mount != self._mount and not (self.root / FORMAT_DIR).exists()
+            is_unmounted = mount != self._mount and not has_files
             if is_unmounted or (self._is_pinned and not os.path.samestat(self._first, found)):
                 raise DiskFailed(f"{self.root}: was replaced, unmounted or mounted over; mount its volume again")
+            if self._memory and mount != self._remembered_mount:
+                _check_mount(self.root.resolve(), self._memory)
+                self._remembered_mount = mount
 
     def _call(self, call: Callable[[], Result], size: int = 0) -> Result:
         with _failing(self.root, passes=(BucketFailed, FileNotFoundError)):
@@ -420,6 +432,26 @@ def _mount_of(folder: Path) -> str:
         return ""
     finally:
         os.close(descriptor)
+
+
+def _check_mount(folder: Path, memory: Path) -> None:
+    """Note on which mount point a folder lies; raise `DiskFailed` if it is another folder, and that mount has gone.
+
+    The same folder can lose a mount, such as the one that systemd makes for `ReadWritePaths`.
+    """
+    mount, inode = _mount_of(folder), folder.stat().st_ino
+    point = [each for each in (folder, *folder.parents) if _mount_of(each) == mount][-1]
+    with suppress(OSError, ValueError):
+        old_folder, old_point, old_inode = json.loads(memory.read_bytes())
+        if old_folder == str(folder) and point in Path(old_point).parents and old_inode != inode:
+            raise DiskFailed(
+                f"{folder}: was on a volume at {old_point}; mount that again. If the backup has left it for good, "
+                f"delete the file {memory.name} in the data directory"
+            )
+        if [old_folder, old_point, old_inode] == [str(folder), str(point), inode]:
+            return
+    with suppress(OSError):  # a full disk stops no backup
+        memory.write_text(json.dumps([str(folder), str(point), inode]))
 
 
 def _children(folder: Path) -> list[Path]:

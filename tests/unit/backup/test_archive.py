@@ -678,6 +678,24 @@ def test_folder_below_a_mount_that_has_gone_gets_no_write(tmp_path: Path) -> Non
         bucket.put("v1/file", b"")
 
 
+@pytest.mark.parametrize("change", ["unmounted", "mounted again", "same folder without its mount", "other URL"])
+def test_mount_that_has_gone_is_missed_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    root, memory, mounts = tmp_path / "backup", tmp_path / "memory", {"backup": "2"}
+    monkeypatch.setattr("backup.bucket._mount_of", lambda folder: mounts.get(folder.name, "1"))
+    root.mkdir()
+    open_bucket(root.as_uri(), memory=memory).put("v1/file", b"")
+    mounts["backup"] = "3" if change == "mounted again" else "1"
+    if "same folder" not in change:
+        root.rename(tmp_path / "volume")
+        ((root := tmp_path / "other" if change == "other URL" else root) / "v1").mkdir(parents=True)
+    with pytest.raises(BucketFailed, match="mount that again") if change == "unmounted" else nullcontext():
+        open_bucket(root.as_uri(), memory=memory).put("v1/file", b"")
+    memory.unlink()
+    open_bucket(root.as_uri(), memory=memory).put("v1/file", b"")
+
+
 def test_pinned_directory_that_is_mounted_over_gets_no_write_and_no_deletion(tmp_path: Path) -> None:
     (root := tmp_path / "backup").mkdir()
     bucket = open_bucket(root.as_uri(), is_pinned=True)
