@@ -867,12 +867,20 @@ def _backup_place(reading: Reading) -> Iterator[Finding]:
     vanished = leader.state.backup.vanished_time
     if vanished and reading.time - vanished < DAY_S:
         evidence = f"At {time_text(vanished)} files were found missing or damaged. A new copy follows if it is needed."
-        remedy = "Unless you have changed the URL: find out what deletes files, such as a lifecycle rule. What is left:"
+        remedy = (
+            "Unless you have changed the URL or moved a generation away, find out what deletes files. What is left:"
+        )
         yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
     if leader.state.backup.branches:
-        evidence = "A restore will ask which is meant. With restore_at_start, a stopped cluster will not start."
-        remedy = "Give a drill another URL. Delete no branch unseen: it can have this cluster's past, or later writes:"
-        yield Finding("backup_branch", "warn", "The backup has another branch", evidence, remedy, listing)
+        evidence = (
+            "It has another branch, or a timeline that a person has begun, as by a restore or a recovery. With "
+            "restore_at_start, a stopped cluster will not start."
+        )
+        remedy = (
+            "Give a drill another URL. Move the folder of a generation that is not this cluster's present one to "
+            "another URL, but delete none unseen: it can have this cluster's past, or later writes:"
+        )
+        yield Finding("backup_branch", "warn", "A restore would ask for a generation", evidence, remedy, listing)
 
 
 # --- clients -------------------------------------------------------------------------------------------
