@@ -26,7 +26,7 @@ from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay
-from backup.succession import BEAT_MS, BEAT_NAMES, ceded_at, last_write, replacement_of
+from backup.succession import BEAT_MS, BEAT_NAMES, has_write, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
@@ -123,8 +123,10 @@ class BackupActor:
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._successor, self._skipped = False, 0, 0
-        self._hold = self._checked = self._beaten_at = self._writing_since = 0
+        self._hold = self._checked = self._beaten_at = 0
         """raft's present hold, and the fields of `BackupReported` with these names."""
+        self._late_note: tuple[int, int] | None = None
+        """During an upload with a client's write: its first index, and from when on it is late."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
@@ -148,8 +150,6 @@ class BackupActor:
         """Whether a verification has failed since that copy; whether a comparison with the log has."""
         self._hashes: list[MemberHash] | None = None
         """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
-        self._served = 0
-        """No client has written after this entry, up to `_last`."""
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
@@ -317,8 +317,9 @@ class BackupActor:
         yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch()}
-        self._wake_at["upkeep"] = self._wake_at["watch"] = self._quiet_since = self._listed_at = self._now
+        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch(), "late": self._note_late_uploads()}
+        self._wake_at |= dict.fromkeys(("upkeep", "watch", "late"), self._now)
+        self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
             self._tasks["beat"], self._wake_at["beat"] = self._beat(), self._now
         entries: list[Entry] = []
@@ -338,9 +339,7 @@ class BackupActor:
                 note = partial(self._archive.write_note, self._generation, "cut", last.index, may_be_old=True)
                 while not (yield from self._attempt("log", _call(note))):
                     yield self._pace.log_ms
-            if read.is_cut or not self._has_matched:
-                self._served = self._end.index
-            self._has_matched, self._served = True, max(self._served, last_write(more))
+            self._has_matched = True
             entries += map(_without_secrets, more)
             if self._hashes is not None:
                 self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]
@@ -371,7 +370,7 @@ class BackupActor:
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
         has_jumped = last.is_doubtful and not self._end.is_doubtful
         is_overtaken: bool | None = False
-        self._writing_since = self._now
+        self._late_note = (entries[0].index, self._now + self._pace.upload_ms) if has_write(entries) else None
         while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms
         if is_overtaken or self._has_met_clone:
@@ -380,17 +379,24 @@ class BackupActor:
         self._sent.add(last)
         write = partial(self._archive.write_log, self._generation, entries, last)
         while (yield from self._attempt("log", _call(write))) is None:
-            if self._now - self._writing_since >= self._pace.upload_ms and last_write(entries):  # a note may pass
-                with suppress(NodeError):
-                    yield partial(self._note_late, entries[0].index)
             yield self._pace.log_ms
             if self._config.restore_at_start:
                 yield from self._read(self._end)
                 yield from self._read_after_hold(self._end)
             if self._is_held:
                 return False
-        self._writing_since = 0
+        self._late_note = None
         return True
+
+    def _note_late_uploads(self) -> Task[None]:
+        """A note may pass where a log file fails or hangs."""
+        noted = None
+        while True:
+            yield self._pace.log_ms
+            if (late := self._late_note) and late != noted and self._now >= late[1] and not self._is_held:
+                with suppress(NodeError):
+                    yield partial(self._note_late, late[0])
+                    noted = late
 
     def _is_overtaken(self) -> Task[bool]:
         """Look for a clone, and return whether a valid file is of a later term."""
@@ -644,9 +650,7 @@ class BackupActor:
         is_last = read.is_finishing and not self._is_relieved
         self._is_relieved = not (is_last and self._config.restore_at_start)
         with suppress(NodeError):
-            own = yield from self._note_drills(
-                is_fresh=not self._is_relieved, is_last=read.is_finishing or bool(self._successor)
-            )
+            own = yield from self._note_drills(is_fresh=not self._is_relieved)
             self._has_met_clone |= own is None and read.is_finishing and read.voters == (self._member,)
             if own is not None and is_last:
                 self._spans, self._resumed = own.spans, self._end.index
@@ -656,11 +660,8 @@ class BackupActor:
                     yield partial(self._introduce, own)
             self._is_relieved = own is None or not is_last or self._is_sound(read)
 
-    def _note_drills(self, *, is_fresh: bool = False, is_last: bool = False) -> Task[History | None]:
-        """Note the descendants as branches. Return this generation, or None if somebody else writes it.
-
-        `is_last`: the node has uploaded all that it will ever commit.
-        """
+    def _note_drills(self, *, is_fresh: bool = False) -> Task[History | None]:
+        """Note the descendants as branches. Return this generation, or None if somebody else writes it."""
         archive = self._archive.twin()
         if is_fresh:
             archive.forget()
@@ -669,9 +670,6 @@ class BackupActor:
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return None
-        if is_last and history.about and (at := ceded_at(catalog, history, self._successor, self._served)):
-            yield partial(archive.write_about, history, history.about.model_copy(update={"ceded_at": at}))
-            return history
         others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
         lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}
@@ -975,7 +973,7 @@ class BackupActor:
             has_met_clone=self._has_met_clone,
             successor=self._successor,
             beaten_at=self._beaten_at,
-            writing_since=self._writing_since,
+            uploaded=max(self._end.index, self._read_index),
             checked=self._checked,
             has_noted_late=self._has_noted_late,
         )

@@ -16,6 +16,7 @@ from backup import plans, succession
 from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
+from commands import standby
 from commands.backup import END, Source
 from config.backup import BackupConfig
 from config.cluster import StorageConfig
@@ -903,14 +904,25 @@ def test_a_member_that_was_restored_from_a_file_and_has_never_run_owns_only_its_
         assert succession.successor_of(production.archive, directory) == found
 
 
-@pytest.mark.parametrize("is_ceded", [True, False])
-def test_a_replaced_node_cedes_no_write_of_a_client(*, is_ceded: bool) -> None:
-    old, new = production_and_child(Origin.RESTORE, lost=not is_ceded)
-    old.compact(2)
-    old.log()
-    written = succession.last_write(old.entries)
-    ceded_at = succession.ceded_at(old.archive.catalog(), old.history(), new.generation.began_ms, written)
-    old.describe(HOUR_MS, ceded_at=ceded_at)
-    assert len(new.archive.catalog().tips()) == (1 if is_ceded else 2)
-    assert (succession.successor_of(new.archive, directory_of(new)) is None) == is_ceded
-    assert succession.successor_of(old.archive, directory_of(old)) == new.generation
+@pytest.mark.parametrize("is_standby", [True, False])
+def test_no_command_takes_a_possible_drill_unasked(monkeypatch: pytest.MonkeyPatch, *, is_standby: bool) -> None:
+    production, _ = production_and_child(Origin.RESTORE)
+    for module in ("backup", "standby"):
+        monkeypatch.setattr(f"commands.{module}.open_archive", lambda *_: production.archive)
+    take = partial(standby._source, mock.MagicMock(url=""), delay_s=0) if is_standby else partial(Source, "", END, None)
+    with pytest.raises(ArchiveError, match="whether that was a drill"):
+        take(None)
+    take(production.generation.began_ms)
+
+
+@pytest.mark.parametrize("size", [0, 9])
+@pytest.mark.parametrize("place", ["log", "copies", "a later generation"])
+def test_an_empty_file_stops_a_restore_only_if_its_name_says_that_it_was_cut(place: str, size: int) -> None:
+    _, world = production_and_child(Origin.RESTORE)
+    after = world.point._replace(index=world.point.index + 1, revision=world.point.revision + 1)
+    names = {"log": f"log/{after.index}-{after.text}-|.zst", "copies": f"copies/{after.text}-1-|.json"}
+    generation = world.generation._replace(began_ms=world.generation.began_ms + (place not in names))
+    for name in [names[place]] if place in names else [names["log"], "about/1-|.json"]:
+        world.bucket.put(f"{generation.folder}/{name.replace('|', f'{size}-00000000')}", b"")
+    with pytest.raises(ArchiveError) if size else nullcontext():
+        Archive(world.bucket).catalog().choose(Target()).base(Target())
