@@ -28,6 +28,7 @@ RECOVERED_BYTES_MAX = 4 * 1024 * 1024
 """Bytes of entries in one `LogRecovered`."""
 FIRST_SCRUB_MS = 600_000
 """A start reads the log too, but maybe from the page cache."""
+RETRY_SCRUB_MS = 30_000
 SCRUB_SLICE_PERIOD_MS = 10
 """So a scrub reads 25 MB a second at most."""
 
@@ -185,11 +186,15 @@ class WalActor:
             return []
         self._scrub = None
         self._plan_scrub(now, self._config.scrub_interval_ms)
-        if damaged is not None:
-            until = wal.retire(damaged)
-            fields = {"file": damaged.path, "until": until, "remedy": "check the disk; the next cut deletes this file"}
-            effects += [Log("error", "log_damaged", fields), Send("raft", raft_wal.LogDamaged(until=until))]
-        return effects
+        return effects if damaged is None else self._retire(wal, damaged, now)
+
+    def _retire(self, wal: Wal, damaged: Segment, now: Millis) -> list[Effect]:
+        if (until := wal.retire(damaged)) is None:
+            self._plan_scrub(now, min(RETRY_SCRUB_MS, self._config.scrub_interval_ms))
+            remedy = "make room on the disk, and do not restart this member before the file is deleted"
+            return [Log("error", "log_damaged", {"file": damaged.path, "remedy": remedy})]
+        log = Log("error", "log_damaged", {"file": damaged.path, "remedy": "check the disk; a cut deletes this file"})
+        return [log, Send("raft", raft_wal.LogDamaged(until=until))]
 
     def _cut(self, message: raft_wal.CutLog) -> list[Effect]:
         wal = self._wal

@@ -177,10 +177,19 @@ class Wal:
             return False
         return crc == segment.crc
 
-    def retire(self, segment: Segment) -> Index:
-        """Write no more to a segment. Return the index of the mark with which it is deleted."""
+    def retire(self, segment: Segment) -> Index | None:
+        """Write no more to a segment. Return the index of the mark that deletes it; None if no new one can be made."""
         if segment.segment_number == self._segments[-1].segment_number:
-            self._next_segment()
+            try:
+                self._next_segment()
+            except DiskFailed:
+                if segment.segment_number != self._segments[-1].segment_number:
+                    raise
+                begun = f"{WAL_DIR}/{segment_name(segment.segment_number + 1, self.last_index + 1)}"
+                if self._disk.exists(begun):
+                    self._disk.remove(begun)
+                    self._disk.sync_dir(WAL_DIR)
+                return None
             self._note_end()
         last = max(each.last_index for each in self._segments if each.segment_number <= segment.segment_number)
         self._drop_segments()
@@ -248,13 +257,16 @@ class Wal:
         """
         name = segment_name(segment_number, self.last_index + 1)
         file = self._disk.open(f"{directory}/{name}", create=True)
-        file.allocate(self._segment_bytes)
-        head, self._head_crc = pack_head(SegmentHead(*self._owner, segment_number, self.last_index, self._chain))
-        frame = Frame(False, self.hard_state, self.mark, ())
-        first, self._chain = pack_frame(frame, self._chain, self._head_crc, HEAD_BYTES)
-        file.write_at(0, head + first)
-        file.sync()
-        self._file = file
+        head, head_crc = pack_head(SegmentHead(*self._owner, segment_number, self.last_index, self._chain))
+        first, chain = pack_frame(Frame(False, self.hard_state, self.mark, ()), self._chain, head_crc, HEAD_BYTES)
+        try:
+            file.allocate(self._segment_bytes)
+            file.write_at(0, head + first)
+            file.sync()
+        except DiskFailed:
+            file.close()
+            raise
+        self._file, self._head_crc, self._chain = file, head_crc, chain
         self._allocated_bytes = self._segment_bytes
         self._offset = self._zeros_to = HEAD_BYTES + len(first)
         crc = google_crc32c.value(head + first)

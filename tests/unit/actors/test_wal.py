@@ -1,14 +1,16 @@
 """The wal actor: recovery, group commit, delayed answers, cuts and disk failures."""
 
 import random
+from unittest import mock
 
 import pytest
 
 from actors.runtime.actor import Source
-from actors.runtime.effects import DialPeer, Effect, Halt, Send, SendPeer, UpdatePeers
+from actors.runtime.effects import DialPeer, Effect, Halt, Log, Send, SendPeer, UpdatePeers
 from actors.wal import FIRST_SCRUB_MS, RECOVERED_BYTES_MAX, WalActor
 from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogMark, LogPosition
+from protocol.errors import DiskFailed
 from protocol.message import LocalMessage
 from protocol.messages import lifecycle, raft_wal
 from protocol.messages.raft_wal import PeerReached
@@ -218,6 +220,25 @@ def test_peer_changes_of_raft_update_the_links() -> None:
         effect for each in (moved, PeerReached(member=MemberId(2))) for effect in wal.handle(each, RAFT, Millis(1))
     ]
     assert effects == [UpdatePeers({MemberId(2): ("http://n2:1",)}), DialPeer(MemberId(2))]
+
+
+def test_scrub_waits_for_room_to_leave_a_damaged_segment() -> None:
+    def scrub() -> list[Effect]:
+        while wal.deadline is not None and not (effects := wal.wake(wal.deadline)):
+            pass
+        return effects
+
+    disk = SimDisk(random.Random(1))
+    written(disk, [100, 100, 100])
+    wal, [name] = started(disk), disk.list("wal")
+    disk.flip_bit(f"wal/{name}", 200)
+    with mock.patch.object(disk, "charge", side_effect=DiskFailed("full")):
+        assert [type(each) for each in scrub()] == [Log]
+    assert disk.list("wal") == [name]
+    assert scrub()[-1] == Send("raft", raft_wal.LogDamaged(until=Index(3)))
+    wal.handle(raft_wal.CutLog(ticket=1, mark=LogMark(Index(3), Term(2), b"", "")), RAFT, NOW)
+    disk.crash()
+    assert recovered(started(disk)).mark.index == 3
 
 
 def test_damaged_log_halts_the_node_fatally() -> None:
