@@ -552,7 +552,7 @@ class ApplierActor:
             if message.result == "doubted":
                 self._damage.remember(UNAGREED_FILE, message.result)
             return []
-        if message.witnesses < 2 and not message.missing:
+        if message.witnesses < 2:
             self._predecessor.note_only_witness()
         return self._predecessor.confirm(store, partial(self._on_confirmed, message, store))
 

@@ -5,10 +5,12 @@ from collections.abc import Callable
 import pytest
 from test_sim_repair import run, started, wipe
 
+from actors.applier.damage import UNREADABLE_FILE
 from protocol.protobuf.auth_pb2 import Role
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.types import NO_MEMBER
 from storage.dedup import window_key
+from storage.engine.disk import write_file
 from storage.mvcc.records import KV, PUT, ROLE, log_key, old_key, pack_old_version, trailer
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.world import World
@@ -84,6 +86,22 @@ def test_copy_comes_from_another_member_if_the_leaders_store_is_damaged() -> Non
     assert all(map(is_right, world.nodes))
     assert (leader.member, len(voters(world))) == (member, 3)
     assert leader.disk.list("damaged.1") == ["store"]
+
+
+def test_copy_is_compared_with_the_old_store_while_the_third_voter_is_down() -> None:
+    world, leader, repaired, down = cluster()
+    down.lose_power("script")
+    falsify(leader)
+    damage(repaired, b"a")
+    repaired.lose_power("script")
+    write_file(repaired.disk, UNREADABLE_FILE, b"a scrub has found it")
+    repaired.boot()
+    run(world, 30)
+    assert (world.counts["log_copy_contradicted"], is_right(repaired), store_of(repaired).is_doubted) == (
+        1,
+        False,
+        True,
+    )
 
 
 def test_copy_does_not_outvote_the_right_member_and_is_not_promoted() -> None:
