@@ -165,7 +165,7 @@ def test_standby_that_differs_is_promoted_only_by_force_and_is_then_no_standby(
     with pytest.raises(actd.ActdError, match="corrupt"), sites.standby.watch("z") as watch:
         watch.next(START_S)
     with pytest.raises(actd.ActdError, match="corrupt"):
-        sites.standby.snapshot(tmp_path / "wrong.db")
+        sites.standby.snapshot(tmp_path / "wrong.db", serializable=True)
     assert "--force" in sites.promote("--yes", "--to=here", status=2)
     assert "either can be wrong" in sites.promote("--yes", "--force")
     wait_until((sites.data / ENDED_SETTINGS).exists, START_S)
