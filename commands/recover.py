@@ -114,10 +114,6 @@ def survey(node: Node, addresses: dict[str, tuple[str, ...]], wait_s: float) -> 
 def plan_for(node: Node, states: States) -> Move | Restart:
     if node.circumstances.is_withdrawn:
         raise RecoveryRefused("this member has stopped for another timeline; `actd timeline show` has the choice")
-    if node.circumstances.is_distrusted:
-        raise RecoveryRefused(
-            "a member runs with CAs that this one has missed, so the cluster has gone on; `actd join` it again"
-        )
     return make_plan(next(iter(states)), states, has_plan=node.circumstances.has_plan)
 
 

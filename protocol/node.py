@@ -42,11 +42,10 @@ class InitialCluster(NamedTuple):
 
 @validated_by_position
 class Sighting(NamedTuple):
-    """Another timeline with writes of its own was at the address of a member, which then had this data directory."""
+    """Another timeline with writes of its own was at this address of a member."""
 
     timeline: TimelineId
-    member: MemberId
-    store: StoreId
+    peer_url: str
 
 
 @validated_by_position

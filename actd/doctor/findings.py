@@ -59,7 +59,7 @@ _OWN_STATES: Final = {
     ),
     "superseded": (
         "does not vote beside a newer timeline",
-        "While it had no leader, it has met a cluster that was recovered, forced or restored from its own.",
+        "While it had no leader, it has met a cluster that was recovered, forced or restored, or has newer CAs.",
         "Choose that one here; or if it was a mistake, stop it and choose this member's own:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
@@ -384,7 +384,7 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
 def _called(member: MemberReading, reading: Reading) -> Iterator[Finding]:
     """Any stranger can call so. It is likely to be true only for the single member that a repeated `init` makes."""
     if reading.time + member.ahead_s - (member.state.distrusted_time or 0) < DISTRUSTED_S:
-        evidence = "Another member has newer CAs, and refuses it. After a start it elects no leader while that lasts."
+        evidence = "Another member has newer CAs, and refuses it. After a start it elects no leader."
         remedy = "Stop it, and `actd join` that member with a new token. If that one is a drill, stop that instead."
         yield Finding("two_timelines", "bad", f"{member.name} has missed a rotation", evidence, remedy)
     elif reading.time - (member.state.other_cluster_time or 0) < CALLED_S:
@@ -450,12 +450,12 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
 
 
 def _vanished(reading: Reading) -> Iterator[Finding]:
-    seen = {(each.timeline, each.member) for member in reading.answering for each in member.state.vanished_timelines}
+    seen = {(each.timeline, each.peer_url) for member in reading.answering for each in member.state.vanished_timelines}
     for timeline in sorted({timeline for timeline, _ in seen}):
-        names = ", ".join(sorted(name for each, name in seen if each == timeline))
-        evidence = f"Timeline {timeline} had writes that this one lacks, at the address of {names}. Nobody has chosen."
+        urls = ", ".join(sorted(url for each, url in seen if each == timeline))
+        evidence = f"Timeline {timeline} had writes that this one lacks, at {urls}. Nobody has chosen."
         remedy = (
-            "If a volume was not mounted, they are in the directory below its mount point; `actd snapshot` saves that. "
+            "They are in the directory that has run there, such as one below a mount point; `actd snapshot` saves it. "
             "Then keep this cluster's own timeline, which ends the finding:"
         )
         steps = ("actd timeline show", "actd timeline keep TIMELINE")

@@ -112,8 +112,13 @@ class PeerGate:
         self, handlers: "Handlers[[Raft, Millis], None]", members: MembershipRequests, repairs: Repairs
     ) -> None:
         """Register the kinds of `Trust.ANYONE`. They name no sender, so they arrive as those of this node do."""
+
+        def on_repair_request(request: peer.RepairRequest, core: Raft, now: Millis) -> None:
+            self._timelines.on_repair_request(request)
+            repairs.on_request(request, core, now)
+
         self._add_anonymous(handlers, members.on_join_request, peer.JoinRequest)
-        self._add_anonymous(handlers, repairs.on_request, peer.RepairRequest)
+        self._add_anonymous(handlers, on_repair_request, peer.RepairRequest)
         self._add_anonymous(handlers, self._timelines.on_report, peer.TimelineReport)
 
     def _add_anonymous(

@@ -13,6 +13,7 @@ from actors.raft.peers import ANNOUNCED_URLS_MAX, PeerAddresses
 from actors.raft.repairs import Repairs
 from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
+from actors.raft.vanished import vanished
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, SendOperator, SendToUrl
 from protocol import codec
@@ -67,7 +68,6 @@ class Recovery:
             is_copy=timelines.memory.is_copy,
             is_elsewhere=timelines.is_elsewhere(core),
             is_replaced=timelines.is_replaced,
-            is_distrusted=timelines.is_distrusted,
             is_withdrawn=timelines.memory.awaits_choice,
             is_contested=timelines.memory.is_contested,
             has_plan=self._addresses.has_plan(core),
@@ -75,7 +75,7 @@ class Recovery:
             repairs=self._repairs.causes(),
             lineage=committed_configuration(core).lineage,
             rivals=timelines.views(),
-            vanished=timelines.vanished(core),
+            vanished=vanished(timelines.memory, timelines.rivals),
         )
         self._actor.emit(SendOperator(circumstances))
         identity = self._actor.identity

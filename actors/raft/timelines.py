@@ -21,7 +21,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
-from actors.raft.vanished import vanished, with_sighting
+from actors.raft.vanished import after_report, after_request, vanished
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -86,6 +86,8 @@ RESTORED_LISTENS_MS: Final = 4000
 """For so long an only voter that is restored or new here waits before it serves. It needs none of their votes."""
 STALE_MS: Final = 500
 """What arrives so soon after a pause has waited in a socket, and shows no present leader."""
+UNHEARD: Final = TimelineId(1)
+"""Stands for the timeline of a member whose CAs are successors of this one's."""
 CLOSED: Final = -1
 """No sender's timeline."""
 
@@ -168,8 +170,8 @@ class Timelines:
         self._started_at = self._eager_until = Millis(0)
         self._founded_at: Millis | None = None
         """When its timeline was founded, if this process has seen that. No step of the time of day changes it."""
-        self._is_new_here = False
-        """This only voter can be on a wrong volume: it has just come here, or its settings are not those of one."""
+        self._has_strayed = False
+        """It has just come to this address, and no operator has said so. A force keeps the member's address."""
         self._quorum_until = Millis(0)
         self._has_had_leader = self._is_at_member = self._has_met_old_release = False
         self._removed_at: Millis | None = None
@@ -207,12 +209,10 @@ class Timelines:
         if claims_arrival and len(core.configuration.voters) == 1 and not self.is_elsewhere(core):
             core.elections.due = Millis(now + 2 * core.config.election_timeout_ms)  # its old node can still speak
         is_reachable = not all(parse_url(url).is_local for url in self._actor.identity.peer_urls)
-        self._is_new_here = core.configuration.all_voters() == (core.member,) and (
-            has_moved
-            or (self.memory.has_moved and self.is_elsewhere(core))
-            or (self._actor.identity.names_others and _was_always_alone(core.configuration))
-        )
-        if (_is_unserved_restore(core) or self._is_new_here) and (is_reachable or core.configuration.awaited()):
+        is_forced = core.configuration.lineage[-1].origin == Origin.FORCE
+        self._has_strayed = self.memory.has_moved and (is_forced or self.is_elsewhere(core))
+        listens = _is_unserved_restore(core) and (is_reachable or bool(core.configuration.awaited()))
+        if listens or (is_reachable and self._may_be_misplaced(core, now)):
             core.elections.due = self._eager_until = Millis(now + RESTORED_LISTENS_MS)
             self._timer.set(now)
         if self._may_be_left:
@@ -508,7 +508,7 @@ class Timelines:
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
         if is_vouched and rival.their_writes is not None and rival.their_writes.number:
-            self._remember(with_sighting(self.memory, core.configuration, report))
+            self._remember(after_report(self.memory, core.configuration, report))
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
@@ -592,16 +592,30 @@ class Timelines:
         # The first member of a grown cluster has only its own address, and the older cluster comes to it.
         # With further members, a claim without a leader can be that of a forgotten machine.
         is_listed = not set(self._actor.identity.peer_urls).isdisjoint([*report.addresses, *report.expected])
-        is_in_place = not set(report.peer_urls).isdisjoint([*report.addresses, *report.expected])  # or it is a drill
-        is_claimed = is_in_place and (is_listed or self._is_called(report))
+        is_claimed = _is_in_place(report) and (is_listed or self._is_called(report))
         return is_claimed and (report.has_leader or len(core.configuration.members) == 1)
 
+    def _may_be_misplaced(self, core: Raft, now: Millis) -> bool:
+        """Whether this is an only voter that has just started, with an address or flags that do not fit its data."""
+        table = core.configuration
+        if table.all_voters() != (core.member,) or now - self._started_at >= NEWBORN_MS:
+            return False
+        return (
+            self._has_strayed or self.is_elsewhere(core) or (self._actor.identity.names_others and not table.learners)
+        )
+
     def _is_misplaced(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
-        """Whether another cluster calls this only voter as its member. A survivor's former one needs a leader."""
-        is_new = self._is_new_here and now - self._started_at < NEWBORN_MS and len(core.configuration.voters) == 1
-        is_meant = report.called[0] in ("", self._actor.identity.name) and bool(report.called[1])
-        is_in_place = not set(report.peer_urls).isdisjoint(report.addresses)  # or it is a drill
-        return is_new and is_meant and is_in_place and (report.has_leader or not _is_relative(core, report))
+        """Whether another cluster calls such a one as its member, and more than the caller speaks for that."""
+        identity, (name, url) = self._actor.identity, report.called
+        if not (url and _is_in_place(report) and self._may_be_misplaced(core, now)):
+            return False
+        is_relative = _is_relative(core, report)
+        gives_way = report.cluster == identity.cluster and report.age_ms < NEWBORN_MS and not self._has_strayed
+        # A survivor keeps its flags, so its former cluster counts only after a `member add`.
+        by_flags = identity.names_others and name in ("", identity.name) and (url in report.expected or not is_relative)
+        by_quorum = report.has_leader and (self._has_strayed or self.is_elsewhere(core))
+        by_past = self._has_strayed and is_relative
+        return not gives_way and (by_flags or (name == identity.name and (by_quorum or by_past)))
 
     def has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at
@@ -636,7 +650,7 @@ class Timelines:
         return Evidence(
             has_quorum=has_quorum or (is_new and is_looking) or (hears_majority and self._has_had_leader),
             is_removed=rival.is_removed and not rival.comparison.ours,
-            is_vouched=rival.is_vouched,
+            is_vouched=rival.is_vouched and _is_in_place(report),
             has_own_writes=rival.writes.may_have_some,
             has_gone_on=report.timeline in (*memory.met, *memory.kept) or has_written_since,
             may_have_gone_on=any(is_later) or is_set_back,
@@ -665,12 +679,12 @@ class Timelines:
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
         if self._has_had_leader:
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
-        may_be_left = is_about_to_leave or bool(self.memory.superseded_by) or self.is_distrusted
-        self.abstains = may_be_left and not self._has_had_leader
+        elif self._is_distrusted() and UNHEARD not in self.memory.kept:
+            self._supersede(UNHEARD)
+        self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
 
-    @property
-    def is_distrusted(self) -> bool:
+    def _is_distrusted(self) -> bool:
         """Whether a member has gone on with CAs that this one has missed. No report of its timeline can arrive then."""
         refused_s = self._actor.metrics.status.distrusted_time
         return refused_s is not None and abs(self._probes.unix_ms() / 1000 - refused_s) < DISTRUSTED_S
@@ -700,6 +714,8 @@ class Timelines:
         reason = f"timeline {other} was recovered, forced or restored, and has served without this member"
         rival = self.rivals.get(self.memory.superseded_by)
         joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
+        if self.memory.superseded_by == UNHEARD:
+            reason, joining = "its cluster has gone on with CAs that it has missed", "`actd join` it with a new token"
         remedy = f"{joining}; `actd timeline keep {own}` serves this one"
         self._actor.emit(Log("error", "voting_stopped", {"reason": reason, "remedy": remedy}))
 
@@ -793,8 +809,8 @@ class Timelines:
         """Return what an operator is shown of each rival."""
         return tuple([_view(rival) for rival in self.rivals.values()])
 
-    def vanished(self, core: Raft) -> tuple[tuple[TimelineId, str], ...]:
-        return vanished(self.memory, core.configuration, self.rivals)
+    def on_repair_request(self, request: peer.RepairRequest) -> None:
+        self._remember(after_request(self.memory, request))
 
     @property
     def is_replaced(self) -> bool:
@@ -823,7 +839,8 @@ class Timelines:
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
         status.vanished_timelines = tuple(
-            VanishedTimeline(timeline=timeline_text(timeline), member=name) for timeline, name in self.vanished(core)
+            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url)
+            for timeline, url in vanished(self.memory, self.rivals)
         )
 
 
@@ -834,9 +851,9 @@ def _is_unserved_restore(core: Raft) -> bool:
     return is_restored and core.log.last.index == timeline.first and core.configuration.voters == (core.member,)
 
 
-def _was_always_alone(table: Configuration) -> bool:
-    is_own = all(each.origin in (Origin.FOUNDING, Origin.UPGRADE) for each in table.lineage)
-    return is_own and len(table.members) == 1 and not table.removed
+def _is_in_place(report: peer.TimelineReport) -> bool:
+    """Whether its sender is at an address in its own member table. Otherwise it can be a drill."""
+    return not set(report.peer_urls).isdisjoint([*report.addresses, *report.expected])
 
 
 def _is_second(core: Raft, report: peer.TimelineReport) -> bool:

@@ -1,37 +1,39 @@
 """Timelines that had writes of their own at a member's address, and are no longer heard.
 
-If that member is back with the directory that the log knows, no repair has moved the other one aside and marked it. It
-can lie below a mount point, so only those who have heard it can tell a person.
+A directory that leaves its timeline is moved aside and marked. Any other can lie below a mount point or on a lost disk,
+so only those who have heard it can tell a person.
 """
 
 from collections.abc import Collection
 from typing import Final
 
-from protocol.messages.peer import TimelineReport
+from protocol.damage import Damage
+from protocol.messages.peer import RepairRequest, TimelineReport
 from protocol.node import Memory, Sighting
 from protocol.timeline import TimelineId
 from raft.configuration import Configuration
 
-SIGHTINGS_MAX: Final = 8
+SIGHTINGS_MAX: Final = 16
 
 
-def with_sighting(memory: Memory, table: Configuration, report: TimelineReport) -> Memory:
+def after_report(memory: Memory, table: Configuration, report: TimelineReport) -> Memory:
     """Return `memory` after the report of a timeline that has writes which ours lacks."""
     urls = set(report.peer_urls).intersection(report.addresses)  # the volume of another machine is not hidden here
     seen = [
-        Sighting(report.timeline, member, record.store)
-        for member, record in table.members.items()
-        if not urls.isdisjoint(record.peer_urls) and report.timeline not in memory.kept
+        Sighting(report.timeline, url)
+        for record in table.members.values()
+        for url in record.peer_urls
+        if url in urls and report.timeline not in memory.kept
     ]
-    standing = [each for each in memory.sightings if _stands(each, table)]
-    return memory._replace(sightings=tuple(dict.fromkeys([*standing, *seen]))[:SIGHTINGS_MAX])
+    return memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
 
 
-def vanished(memory: Memory, table: Configuration, heard: Collection[TimelineId]) -> tuple[tuple[TimelineId, str], ...]:
-    """Return each such timeline that is not `heard`, with the name of the member at whose address it was."""
-    standing = [each for each in memory.sightings if each.timeline not in heard and _stands(each, table)]
-    return tuple([(each.timeline, table.members[each.member].name) for each in standing])
+def after_request(memory: Memory, request: RepairRequest) -> Memory:
+    """Return `memory` after a node has asked for its repair."""
+    left = request.peer_urls if request.damage == Damage.REMOVED.value else ()
+    return memory._replace(sightings=tuple([each for each in memory.sightings if each.peer_url not in left]))
 
 
-def _stands(sighting: Sighting, table: Configuration) -> bool:
-    return sighting.member in table.members and table.members[sighting.member].store == sighting.store
+def vanished(memory: Memory, heard: Collection[TimelineId]) -> tuple[Sighting, ...]:
+    """Return the sightings of timelines that are not `heard`."""
+    return tuple([each for each in memory.sightings if each.timeline not in heard])

@@ -49,7 +49,7 @@ from actors.tls.contexts import (
     make_context,
 )
 from actors.tls.expiry import renews_itself
-from actors.tls.trust import TRUST_CHECK_S, TrustedConnections
+from actors.tls.trust import TRUST_CHECK_S, TrustedConnections, cas_of, is_issued_by
 from config.tls import PeerTlsConfig
 from protocol.errors import ConfigError
 
@@ -92,7 +92,7 @@ class TlsSocket:
         connection: socket.socket,
         context: ssl.SSLContext,
         host: str | None,
-        on_error: Callable[[ssl.SSLError], None],
+        on_error: Callable[["TlsSocket", ssl.SSLError], None],
     ) -> None:
         connection.setblocking(False)
         self._connection = connection
@@ -100,6 +100,7 @@ class TlsSocket:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
+        self._shown: bytes | None = None
         self._unsent = memoryview(b"")
         """Encrypted data that the socket has not accepted yet."""
         self._encrypted_bytes = 0
@@ -142,7 +143,12 @@ class TlsSocket:
             return False
         finally:
             self._flush()
+        self._shown = self._ssl.getpeercert(binary_form=True)  # after an alert, Python no longer tells it
         return True
+
+    def has_intermediate_ca(self) -> bool:
+        """Return whether the other side's verified certificate is not directly of a CA that this side trusts."""
+        return self._shown is not None and not is_issued_by(self._shown, cas_of(self._ssl.context))
 
     def certificate(self) -> Certificate | None:
         """Return the other side's certificate; None or empty if it has sent none, or if it was not verified."""
@@ -201,7 +207,7 @@ class TlsSocket:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._on_error(error)
+            self._on_error(self, error)
             raise
         if self._outgoing.pending:
             with suppress(BlockingIOError):
@@ -490,9 +496,9 @@ class PeerTls:
             raise ConnectionAbortedError(str(error)) from error
         return secured
 
-    def _on_alert(self, address: str, error: ssl.SSLError) -> None:
-        """The other side has proved itself by our CA. With `actd init`, only a rotation makes it refuse that CA."""
-        if self._needs_tls and error.reason == UNKNOWN_CA_ALERT:
+    def _on_alert(self, address: str, connection: TlsSocket, error: ssl.SSLError) -> None:
+        """A refusal alone can be a wrong file there. With a successor of our CA, it shows a rotation."""
+        if self._needs_tls and error.reason == UNKNOWN_CA_ALERT and connection.has_intermediate_ca():
             self._metrics.status.distrusted_time = time.time()
         self._report("out", address, error)
 
@@ -541,7 +547,7 @@ class PeerTls:
         return self._server_context.current()
 
     def begin(self, connection: socket.socket, host: str) -> TlsSocket:
-        return TlsSocket(connection, self._context_to_accept(), None, partial(self._report, "in", host))
+        return TlsSocket(connection, self._context_to_accept(), None, lambda _, error: self._report("in", host, error))
 
     def accept(self, connection: TlsSocket, host: str, take: Callable[[Connection], None]) -> None:
         """Pass a connection to `take` if the names in its certificate are allowed; otherwise close it."""

@@ -125,10 +125,10 @@ class OtherTimeline(Document):
 
 
 class VanishedTimeline(Document):
-    """A timeline with writes of its own that was heard at the address of this member, and no longer is."""
+    """A timeline with writes of its own that was heard at this address of a member, and no longer is."""
 
     timeline: str
-    member: Line
+    peer_url: Line
 
 
 class DoubtfulTimes(Document):

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from protocol.entries import LogPosition, validated_by_position
 from protocol.message import LocalMessage
+from protocol.node import Sighting
 from protocol.timeline import Lineage, TimelineId
 from protocol.types import Count, MemberId
 
@@ -54,13 +55,12 @@ class Circumstances(LocalMessage):
     has replaced its directory. `is_withdrawn`: it serves nothing until a timeline is chosen. `has_plan`: it uses the
     addresses of a confirmed plan. `listening` are the members at whose addresses a node runs, and `repairs` has the
     cause for each that waits for a repair. `is_contested` is as in `protocol.node.Memory`, and `vanished` as in
-    `actors.raft.vanished`. `is_distrusted`: a running member has newer CAs.
+    `actors.raft.vanished`.
     """
 
     is_copy: bool = False
     is_elsewhere: bool = False
     is_replaced: bool = False
-    is_distrusted: bool = False
     is_withdrawn: bool = False
     is_contested: bool = False
     has_plan: bool = False
@@ -68,7 +68,7 @@ class Circumstances(LocalMessage):
     repairs: tuple[tuple[MemberId, str], ...] = ()
     lineage: Lineage = ()
     rivals: tuple[RivalView, ...] = ()
-    vanished: tuple[tuple[TimelineId, str], ...] = ()
+    vanished: tuple[Sighting, ...] = ()
 
 
 class UseAddresses(LocalMessage):

@@ -548,11 +548,12 @@ def test_lost_majority_elects_nobody_after_a_recovery_and_a_rotation(tmp_path: P
             wait_until(lambda: not client.metrics().get("actd_repair_awaited_info"), WAIT_S)
         command(rotate.app, machines.recipients(), f"--dir={survivor.path}")
         returned = [machines.run(number, "start") for number in (1, 2)]
-        wait_until(lambda: all("peer_tls_failed" in each.log for each in returned), WAIT_S)
+        wait_until(lambda: all("voting_stopped" in each.log for each in returned), WAIT_S)
+        machines.processes.pop(0).kill_tree()
         with lost.client(5) as client, pytest.raises(actd.ActdError):
             client.put("side", "old")
         assert (
-            "has missed" in subprocess.run([*recovery, lost.path], capture_output=True, text=True, check=False).stderr
+            "has stopped" in subprocess.run([*recovery, lost.path], capture_output=True, text=True, check=False).stderr
         )
 
 

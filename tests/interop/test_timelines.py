@@ -646,7 +646,10 @@ def test_writes_below_the_mount_points_are_a_finding_until_a_person_chooses(runn
         wait_until(lambda: json.loads((members[0].data / "identity.json").read_text())["sightings"], 120)
     members[0].stop()
     start(members[0])
-    wait_until(lambda: "had writes" in finding(members[0], "vanished_timeline"), 120)
+    members[2].lose_disk()  # its repair moves nothing aside
+    members[2].start()
+    members[2].await_line("repair_finished")
+    wait_until(lambda: members[2].peer_url in finding(members[0], "vanished_timeline"), 120)
     assert actd("timeline", "keep", timeline_of(members[0])["timeline"], members[0].data, "--yes")[0] == 0
     wait_until(lambda: not finding(members[0], "vanished_timeline"), 120)
 

@@ -17,6 +17,7 @@ from clusters import free_ports, wait_until
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from actors.links.peers import PeerLinks, PeerListener
 from actors.links.poller import SocketPoller
@@ -25,7 +26,7 @@ from actors.runtime.actor import ActorMetrics
 from actors.tls import peers
 from actors.tls.certificates import check_tls
 from actors.tls.peers import PeerTls, TlsSocket, names_host
-from actors.tls.x509 import CertificateAndKey, issue, make_ca
+from actors.tls.x509 import CertificateAndKey, cross_sign, issue, make_ca
 from config.node import NodeConfig
 from config.tls import PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
@@ -177,6 +178,25 @@ def test_certificates_of_another_ca_are_refused_in_both_directions(
     trusting = {"trusted_ca_file": str(both)}
     make_pair(other.member(), certificates.member(**trusting)).await_failure("out", "bad_certificate")
     make_pair(other.member(**trusting), certificates.member()).await_failure("in", "bad_certificate")
+
+
+@pytest.mark.parametrize("has_rotated", [False, True])
+def test_refusal_shows_a_missed_rotation_only_with_a_successor_of_our_ca(
+    tmp_path: Path, make_pair: MakePair, monkeypatch: pytest.MonkeyPatch, *, has_rotated: bool
+) -> None:
+    certificates = Certificates(tmp_path)
+    certificates.ca = make_ca("first", 10, path_length=None)
+    certificates.ca_file.write_bytes(certificates.ca.certificate_pem)
+    monkeypatch.setattr(peers, "renews_itself", lambda _path: True)
+    successor = make_ca("successor", 10)
+    own = issue(successor if has_rotated else certificates.ca, "two", ("127.0.0.1",), 10, server=True, client=True)
+    cert_file, key_file = certificates.write("two", own)
+    cert_file.write_bytes(own.certificate_pem + cross_sign(certificates.ca, successor).public_bytes(Encoding.PEM))
+    trusted, _ = certificates.write("successor", successor)
+    other = PeerTlsConfig(cert_file=str(cert_file), key_file=str(key_file), trusted_ca_file=str(trusted))
+    pair = make_pair(certificates.member(), other)
+    wait_until(lambda: pair.exchange() or pair.failures("out"), WAIT_S)
+    assert bool(pair.link_metrics.status.distrusted_time) == has_rotated
 
 
 def test_a_failed_handshake_shows_a_caller_and_a_check_of_the_port_does_not(certificates: Certificates) -> None:
