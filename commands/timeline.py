@@ -105,7 +105,7 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     silent = sorted(absent - {rival.member} if rival is not None else absent)
     rest = f"\nNo answer from {', '.join(silent)}: repeat this there if they return." if silent else ""
     if rival is None:
-        return f"\n{names} will serve this timeline, without the writes of the other one.{rest}"
+        return f"\n{names} will serve this timeline, without the other one's writes, also beside it.{rest}"
     missing = [state for state in states.values() if set(state.peer_urls).isdisjoint(rival.places)]
     if missing:
         rest += f"\nThat cluster has no place for some. They wait until you add them at {rival.member}, one by one:"

@@ -34,7 +34,7 @@ from protocol.entries import LogPosition
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
-from protocol.node import Memory
+from protocol.node import Memory, Sighting
 from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
@@ -809,6 +809,11 @@ class Timelines:
         """Return what an operator is shown of each rival."""
         return tuple([_view(rival) for rival in self.rivals.values()])
 
+    def vanished(self, core: Raft) -> tuple[Sighting, ...]:
+        others = [each for each in core.configuration.members.items() if each[0] != core.member]
+        silent = [url for each, record in others if not self._probes.hears(each, core.now) for url in record.peer_urls]
+        return vanished(self.memory, self.rivals, silent)
+
     def on_repair_request(self, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, request))
 
@@ -839,8 +844,7 @@ class Timelines:
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
         status.vanished_timelines = tuple(
-            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url)
-            for timeline, url in vanished(self.memory, self.rivals)
+            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url) for timeline, url in self.vanished(core)
         )
 
 
