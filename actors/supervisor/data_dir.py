@@ -795,15 +795,13 @@ class DataDirectory:
     def remember_incarnation(self, used: Incarnation) -> None:
         """Let later incarnations be higher than `used`. If the disk is full, the next one stores that."""
         self._incarnation = max(self._incarnation, used)
-        with suppress(StartRefused):
-            self._write()
+        self.rewrite()
 
     def remember_peers(self, peer_urls: tuple[str, ...], voters: tuple[int, ...]) -> None:
         """Store `peers` and `voters`. If the disk is full, the next incarnation stores them."""
         if (peer_urls, voters) != (self.peers, self.voters):
             self.peers, self.voters = peer_urls, voters
-            with suppress(StartRefused):
-                self._write()
+            self.rewrite()
 
     def remember(self, memory: Memory) -> None:
         """Store `memory`. If the disk is full, the actors of this start still get it."""
@@ -814,6 +812,11 @@ class DataDirectory:
                 write_timeline(self.path, memory.timeline)
             if memory[1:] != before[1:]:
                 self._write()
+
+    def rewrite(self) -> None:
+        """Store the identity again, unless the disk is full. That also ends any damage of the file."""
+        with suppress(StartRefused):
+            self._write()
 
     def remember_loss(self, loss: Damaged | None) -> None:
         """Store what other members have shown this directory to lack, if anything. Raises as `write_timeline`."""

@@ -137,6 +137,7 @@ class Supervisor:
         self._restart_group_at: float | None = None
         self._restart_gateway_at: float | None = None
         self._start_feeder_at = 0.0
+        self._rewritten_at = time.monotonic()
         self._checked_at = time.monotonic()
         self._gateway_reported_stalled = False
         """Whether raft was notified that the gateway is stalled or not running."""
@@ -491,6 +492,9 @@ class Supervisor:
             self._start_group()
         if self._restart_gateway_at is not None and now >= self._restart_gateway_at and not self._is_ending:
             self._start_gateway()
+        if 0 < self._config.storage.scrub_interval_ms / 1000 < now - self._rewritten_at:
+            self._rewritten_at = now
+            self._directory.rewrite()
         if now >= self._start_feeder_at and self._children.find(FEEDER) is None:
             self._start_feeder_at = now + FEEDER_INTERVAL_S
             if os.access(self._directory.path / FEEDER_SETTINGS, os.F_OK) and not self._is_ending:

@@ -169,6 +169,8 @@ class Wal:
         crc = 0
         try:
             with closing(self._disk.open(segment.path)) as file:
+                if segment.path == self._segments[-1].path and file.size() < self._allocated_bytes:
+                    return False
                 file.drop_cache()
                 for offset in range(0, segment.size, SCRUB_SLICE_BYTES):
                     crc = google_crc32c.extend(crc, file.read_at(offset, min(SCRUB_SLICE_BYTES, segment.size - offset)))
