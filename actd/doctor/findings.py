@@ -384,8 +384,8 @@ def _second_cluster(reading: Reading) -> Iterator[Finding]:
 def _called(member: MemberReading, reading: Reading) -> Iterator[Finding]:
     """Any stranger can call so. It is likely to be true only for the single member that a repeated `init` makes."""
     if reading.time + member.ahead_s - (member.state.distrusted_time or 0) < DISTRUSTED_S:
-        evidence = "Another member has newer CAs, and refuses it. After a start it elects no leader."
-        remedy = "Stop it, and `actd join` that member with a new token. If that one is a drill, stop that instead."
+        evidence = "Another member has newer CAs, and refuses it."
+        remedy = "Stop the side that is wrong, by the log's peer_tls_failed, and `actd join` it to the other one."
         yield Finding("two_timelines", "bad", f"{member.name} has missed a rotation", evidence, remedy)
     elif reading.time - (member.state.other_cluster_time or 0) < CALLED_S:
         evidence = (
@@ -455,7 +455,8 @@ def _vanished(reading: Reading) -> Iterator[Finding]:
         urls = ", ".join(sorted(url for each, url in seen if each == timeline))
         evidence = f"Timeline {timeline} had writes that this one lacks, at {urls}. Nobody has chosen."
         remedy = (
-            "They are in the directory that has run there, such as one below a mount point; `actd snapshot` saves it. "
+            "They are in the directory that has run there, such as a wrong volume or one below a mount point; "
+            "`actd snapshot` saves it. "
             "Then keep this cluster's own timeline, which ends the finding:"
         )
         steps = ("actd timeline show", "actd timeline keep TIMELINE")

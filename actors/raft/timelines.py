@@ -21,6 +21,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
+from actors.raft.rival import Rival, counted, shared_until, view_of
 from actors.raft.vanished import after_report, after_request, vanished
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
@@ -30,7 +31,6 @@ from actors.runtime.effects import Answer, Halt, Log, Send, SendOperator, SendTo
 from protocol import codec
 from protocol.damage import Damage, Departure
 from protocol.documents.status import DISTRUSTED_S, OtherTimeline, OwnTimeline, VanishedTimeline
-from protocol.entries import LogPosition
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
@@ -54,7 +54,7 @@ from protocol.timeline import (
     may_be_same,
     timeline_text,
 )
-from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, Index, MemberId, Millis
+from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.urls import connect_urls, parse_url
 from protocol.versions import V0_4
 from raft import membership
@@ -90,60 +90,6 @@ UNHEARD: Final = TimelineId(1)
 """Stands for the timeline of a member whose CAs are successors of this one's."""
 CLOSED: Final = -1
 """No sender's timeline."""
-
-
-class Rival:
-    """The last report of another timeline, and what this member has found out about it."""
-
-    def __init__(self, report: peer.TimelineReport, now: Millis) -> None:
-        self.report = report
-        self.met_at = self.heard_at = now
-        self.comparison = Comparison(Relation.UNRELATED)
-        self.writes = WriteCount(Index(0))
-        """Ours, since the two have parted."""
-        self.their_writes: peer.Writes | None = None
-        self.is_vouched = False
-        self.is_removed = False
-        self.is_foreign = False
-        self.is_former = False
-        """It names an address that a member had before this timeline. That is only shown."""
-        self.is_judged = False
-        """Otherwise it is only shown: it has an address of this cluster, but can be a drill or a stranger."""
-        self.is_rolled_back = False
-        """One of the two has used indexes again, and nothing tells since when. So no entry counts as shared."""
-        self.shares_nothing = False
-        """That, or its last member with a leader lacks entries before our branch. It may only be a slow follower."""
-
-    @property
-    def is_left(self) -> bool:
-        """Whether our timeline has left it. One that is still being founded only has the same flags as an ancestor."""
-        return self.is_vouched and bool(self.comparison.ours) and is_named(self.report.timeline)
-
-    @property
-    def joining(self) -> str:
-        """How an operator has this member join it."""
-        other = timeline_text(self.report.timeline)
-        return recovery.JOINING if self.is_foreign else f"`actd timeline keep {other}` here joins that one"
-
-    def successor(self, own: TimelineId) -> Timeline | None:
-        """Return the force or restore from our timeline since which it serves at a member's address.
-
-        Neither awaits a directory. Without descent nothing shows which of two timelines is the later one.
-        """
-        ids = [each.id for each in self.report.lineage]
-        later = self.report.lineage[ids.index(own) + 1 :] if is_named(own) and own in ids else ()
-        new = [each for each in later if each.origin in (Origin.FORCE, Origin.RESTORE)]
-        return new[0] if new and self.is_vouched and self.report.has_leader else None
-
-    def compare_logs(self, core: Raft, *, is_told: bool) -> None:
-        """Count all our writes while the report puts the common past in doubt. `is_told`: it says so itself."""
-        report, comparison, before = self.report, self.comparison, self.shares_nothing
-        self.is_rolled_back = self.is_rolled_back or is_told or _shows_rollback(core, comparison, report)
-        self.shares_nothing = self.is_rolled_back or (
-            _lacks_branch(comparison, report) if report.has_leader else before
-        )
-        if self.shares_nothing != before:
-            self.writes = WriteCount(Index(0) if self.shares_nothing else _shared_until(core, comparison))
 
 
 class Timelines:
@@ -450,7 +396,7 @@ class Timelines:
             unix_ms=self._unix_ms(core),
             addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
-            writes=tuple([(key, _counted(rival.writes)) for key, rival in self.rivals.items()]),
+            writes=tuple([(key, counted(rival.writes)) for key, rival in self.rivals.items()]),
             rolled_back=tuple([key for key, rival in self.rivals.items() if rival.is_rolled_back]),
             ticket=0,
             proofs=tuple([_proof(secret, reported, urls) for secret in secrets if secret]),
@@ -474,7 +420,7 @@ class Timelines:
         if is_foreign := self._is_foreign(core, report):
             is_judged = self._is_called(report) or (is_vouched and is_namesake and _is_relative(core, report))
             is_judged |= self._is_misplaced(core, report, now)
-            if not (is_judged or may_be_source or is_from_restore):
+            if not (is_judged or may_be_source or is_from_restore or (is_vouched and is_namesake)):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
             self._ask_about(core, report, now)
@@ -514,7 +460,8 @@ class Timelines:
             self._hurry(core, now)
         # A restore gives its member a new directory, which the members of its parent cannot know.
         is_meant = self._is_called(report) or report.ticket == OPEN_TICKET
-        may_know = is_proven or may_be_source or (is_relative and is_meant)
+        may_know = is_proven or may_be_source or (is_relative and is_meant) or self._is_misplaced(core, report, now)
+        may_know |= report.timeline == self.memory.withdrawn_for
         if report.ticket and (may_know or self._age_ms(core, now) is not None) and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
@@ -557,7 +504,7 @@ class Timelines:
                 return None
             del self.rivals[doubtful[0]]
         rival = self.rivals[report.timeline] = Rival(report, now)
-        rival.writes = WriteCount(_shared_until(core, comparison))
+        rival.writes = WriteCount(shared_until(core, comparison))
         rival.writes.advance(core.log)
         fields: dict[str, object] = {"own": timeline_text(self.own), "other": timeline_text(report.timeline)}
         fields |= {"relation": comparison.relation.value, "member": report.name, "at": ",".join(report.peer_urls)}
@@ -607,15 +554,18 @@ class Timelines:
     def _is_misplaced(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
         """Whether another cluster calls such a one as its member, and more than the caller speaks for that."""
         identity, (name, url) = self._actor.identity, report.called
-        if not (url and _is_in_place(report) and self._may_be_misplaced(core, now)):
+        if not (url and name in ("", identity.name) and _is_in_place(report) and self._may_be_misplaced(core, now)):
             return False
-        is_relative = _is_relative(core, report)
-        gives_way = report.cluster == identity.cluster and report.age_ms < NEWBORN_MS and not self._has_strayed
-        # A survivor keeps its flags, so its former cluster counts only after a `member add`.
-        by_flags = identity.names_others and name in ("", identity.name) and (url in report.expected or not is_relative)
-        by_quorum = report.has_leader and (self._has_strayed or self.is_elsewhere(core))
-        by_past = self._has_strayed and is_relative
-        return not gives_way and (by_flags or (name == identity.name and (by_quorum or by_past)))
+        known = {each for urls in (self.memory.former_urls, *self._addresses.addresses(core).values()) for each in urls}
+        is_relative, is_known = _is_relative(core, report), not known.isdisjoint(connect_urls(report.peer_urls))
+        if is_known and not is_relative and report.age_ms < NEWBORN_MS:
+            return False  # that one gives way
+        # A survivor or a restored member keeps its flags, and its former machines still call it.
+        is_other = url in report.expected or not is_relative
+        by_flags = identity.names_others and (is_other if report.has_leader else not (is_relative or is_known))
+        by_address = self._has_strayed and is_relative
+        by_address |= report.has_leader and (self._has_strayed or self.is_elsewhere(core))
+        return by_flags or (by_address and bool(name))
 
     def has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at
@@ -677,10 +627,14 @@ class Timelines:
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is not Verdict.STAY
         self._judge_removal(core, now, has_quorum=has_quorum)
         # Members that were lost before a recovery can be a quorum when they return. They must not begin to serve.
+        if self._is_distrusted():
+            if _has_leader(core):
+                self.note_met(UNHEARD)
+            has_gone_on = UNHEARD in (*self.memory.met, *self.memory.kept)
+            if decide(Evidence(is_superseded=not self._has_had_leader, has_gone_on=has_gone_on)) is Verdict.ABSTAIN:
+                self._supersede(UNHEARD)
         if self._has_had_leader:
             self._remember(self.memory._replace(superseded_by=NO_TIMELINE))
-        elif self._is_distrusted() and UNHEARD not in self.memory.kept:
-            self._supersede(UNHEARD)
         self.abstains = (is_about_to_leave or bool(self.memory.superseded_by)) and not self._has_had_leader
         self._update_gate(core)
 
@@ -774,7 +728,7 @@ class Timelines:
         for member, record in core.configuration.members.items():
             if member == core.member or (choice.members is not None and member not in choice.members):
                 continue
-            if rival is not None and set(record.peer_urls).isdisjoint(_view(rival).places):
+            if rival is not None and set(record.peer_urls).isdisjoint(view_of(rival).places):
                 # The other side never calls a machine that has joined since they parted.
                 relayed = codec.encode(rival.report.model_copy(update={"ticket": 0}))
                 for url in addresses.get(member, ()):
@@ -789,7 +743,7 @@ class Timelines:
         if rival is not None:
             rival.writes.advance(core.log)
             verdict = decide(Evidence(is_chosen=True, is_foreign=rival.is_foreign))
-            awaits_add = set(self._actor.identity.peer_urls).isdisjoint(_view(rival).places)
+            awaits_add = set(self._actor.identity.peer_urls).isdisjoint(view_of(rival).places)
             self._act(core, rival, verdict, Damage.REMOVED, awaits_add=awaits_add)
         elif timeline != self.own:
             self._hurry(core, now)  # so far only the leader may have told it of itself; the choice is repeated
@@ -807,7 +761,7 @@ class Timelines:
 
     def views(self) -> tuple[recovery.RivalView, ...]:
         """Return what an operator is shown of each rival."""
-        return tuple([_view(rival) for rival in self.rivals.values()])
+        return tuple([view_of(rival) for rival in self.rivals.values()])
 
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
         others = [each for each in core.configuration.members.items() if each[0] != core.member]
@@ -878,79 +832,6 @@ def _is_from_file(lineage: Lineage) -> bool:
     return any(each.origin in (Origin.RESTORE, Origin.TAKEOVER) for each in lineage)
 
 
-def _shows_rollback(core: Raft, comparison: Comparison, report: peer.TimelineReport) -> bool:
-    """Whether one side contradicts what the other one has taken from their common timeline as committed.
-
-    Terms and indexes repeat after a rollback, and times do not. The side with more of that timeline compares them.
-    """
-    _, ours, theirs = comparison
-    if ours and theirs:
-        return _may_lack_entry(core, ours, (theirs[0].commit, theirs[0].commit_ms), report)
-    if ours:
-        is_alone = report.has_leader and set(report.addresses) <= set(report.peer_urls)
-        is_contradicted = _contradicts(ours[0], report.last, is_alone=is_alone)
-        return is_contradicted or _may_lack_entry(core, ours, report.committed, report)
-    if not theirs:
-        return False
-    child, log = theirs[0], core.log
-    index, is_alone = min(child.commit, log.last.index), core.configuration.all_voters() == (core.member,)
-    if index <= log.mark.index:  # an only voter's image can reach the same terms, so only the entry could tell
-        return (is_alone and index > 0) or _contradicts(child, log.last, is_alone=is_alone)
-    unix_ms, (entry,) = core.log.time_at(min(index, core.commit)), log.between(index, index)
-    is_same_entry = core.commit >= child.commit and child.commit_ms
-    is_other = unix_ms not in (0, child.commit_ms) if is_same_entry else 0 < child.highest_ms < unix_ms
-    return is_other or _contradicts(child, entry.position, is_alone=is_alone)
-
-
-def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report: peer.TimelineReport) -> bool:
-    """Whether the other side's committed entry with this index and time, before our branch, may not be ours."""
-    (index, their_ms), child = theirs, ours[0]
-    if not their_ms or index > child.commit:
-        return False
-    if unix_ms := child.commit_ms if index == child.commit else _is_one_log(ours) and core.log.time_at(index):
-        return unix_ms != their_ms
-    # Nothing can tell. A voter that a recovery awaits is only behind, or none would end without a mark. But without a
-    # learner, the old image of an only voter can have gone on.
-    returning = core.configuration.returning.values() if child.origin == Origin.RECOVERY else ()
-    lost = [each for each in returning if each.auto_promote]
-    return index < child.commit and all(set(each.peer_urls).isdisjoint(report.peer_urls) for each in lost)
-
-
-def _lacks_branch(comparison: Comparison, report: peer.TimelineReport) -> bool:
-    """Whether a member of the parent lacks entries that our timeline has taken from it as committed."""
-    _, ours, theirs = comparison
-    return bool(ours) and not theirs and report.last.index < ours[0].commit
-
-
-def _is_one_log(later: Lineage) -> bool:
-    """A restore from a file begins a new one."""
-    return all(each.first == each.branch.index for each in later)
-
-
-def _contradicts(child: Timeline, last: LogPosition, *, is_alone: bool) -> bool:
-    """Terms never fall along a log, and an only voter has every committed entry."""
-    return (last.index <= child.commit and last.term > child.branch.term) or (is_alone and last.index < child.commit)
-
-
-def _shared_until(core: Raft, comparison: Comparison) -> Index:
-    """Return the index up to which the other history has every entry of this log that can be committed."""
-    _, ours, theirs = comparison
-    if not membership.committed_configuration(core).lineage[-1].is_named:
-        return Index(0)  # every cluster that these flags have founded begins so
-    if not _is_one_log(ours):
-        return ours[0].first if len(ours) == 1 and not theirs else Index(0)
-    ends = [each.commit for each in ours[:1]]  # a recovery commits the later entries, which the others may lack
-    ends += [each.last_inherited if _has_branch(core, each) else each.commit for each in theirs[:1]]
-    shared = min(ends, default=Index(0))
-    # The entry that a restore has added is no write.
-    return next((each.first for each in ours[:1] if each.origin == Origin.RESTORE and shared == each.commit), shared)
-
-
-def _has_branch(core: Raft, child: Timeline) -> bool:
-    """A leader that resumes with its memory fills the same positions again, so only its time confirms an entry."""
-    return core.log.holds(child.branch) and core.log.time_at(child.branch.index) == child.branch_ms > 0
-
-
 def _has_leader(core: Raft) -> bool:
     """A member that is removed keeps its last leader, so that one must also be heard."""
     return core.leading is not None or (core.leader != NO_MEMBER and core.elections.has_heard_leader())
@@ -958,28 +839,3 @@ def _has_leader(core: Raft) -> bool:
 
 def _proof(secret: int, timeline: int, peer_urls: tuple[str, ...]) -> bytes:
     return hashlib.sha256(f"{secret} {timeline} {peer_urls}".encode()).digest()[:8]
-
-
-def _counted(writes: WriteCount) -> peer.Writes:
-    return peer.Writes(writes.count, writes.is_exact)
-
-
-def _writes_text(writes: peer.Writes | None) -> str:
-    return "unknown" if writes is None else f"{'' if writes.is_exact else 'at least '}{writes.number}"
-
-
-def _view(rival: Rival) -> recovery.RivalView:
-    report, parting = rival.report, rival.comparison.parting
-    return recovery.RivalView(
-        timeline=timeline_text(report.timeline),
-        origin=Origin(report.lineage[-1].origin).name.lower(),
-        member=report.name,
-        peer_urls=",".join(report.peer_urls),
-        parted_at="" if parting is None else str(0 if rival.shares_nothing else parting.last_inherited),
-        own_writes=_writes_text(_counted(rival.writes)),
-        their_writes=_writes_text(rival.their_writes),
-        state="serving" if report.has_leader else "waiting",
-        address="member" if rival.is_vouched or rival.is_former else "other",
-        foreign_cluster=f"{report.cluster:x}" if rival.is_foreign else "",
-        places=(*report.addresses, *report.expected),
-    )

@@ -1,7 +1,7 @@
 """Timelines that had writes of their own at a member's address, and are no longer heard.
 
-A directory that leaves its timeline is moved aside and marked. Any other can lie below a mount point or on a lost disk,
-so only those who have heard it can tell a person.
+A directory that leaves its timeline is moved aside and marked. Any other can lie below a mount point, or be the
+volume of another cluster, so only those who have heard it can tell a person.
 """
 
 from collections.abc import Collection
@@ -18,12 +18,11 @@ SIGHTINGS_MAX: Final = 16
 
 def after_report(memory: Memory, table: Configuration, report: TimelineReport) -> Memory:
     """Return `memory` after the report of a timeline that has writes which ours lacks."""
-    urls = set(report.peer_urls).intersection(report.addresses)  # the volume of another machine is not hidden here
     seen = [
         Sighting(report.timeline, url)
         for record in table.members.values()
         for url in record.peer_urls
-        if url in urls and report.timeline not in memory.kept
+        if url in report.peer_urls and report.timeline not in memory.kept
     ]
     return memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
 

@@ -626,8 +626,19 @@ def test_only_member_stops_where_another_cluster_calls_it(
         wrong.start()
         wrong.await_line("serving_stopped")
         wait_until(lambda: timeline_of(wrong)["state"] == "withdrawn", START_S)
+        wait_until(lambda: finding(members[1], "two_timelines") or is_leftover, START_S)
         assert actd("timeline", "keep", timeline_of(wrong)["timeline"], wrong.data, "--yes")[0] == 0
         assert (get(wrong, "precious"), get(members[1], "precious")) == (None, b"data")
+
+
+@pytest.mark.long
+def test_damaged_identity_is_written_anew_while_the_member_runs(running: Running) -> None:
+    (member,) = running(1, "--scrub-interval=1s")
+    (member.data / "identity.json").write_text("damaged")
+    wait_until(lambda: (member.data / "identity.json").read_text() != "damaged", START_S)
+    member.kill()
+    start(member)
+    assert member.value() == "data"
 
 
 @pytest.mark.long

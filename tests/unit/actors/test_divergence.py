@@ -11,7 +11,8 @@ from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.echo import _blank_report
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
-from actors.raft.timelines import NEWBORN_MS, Rival, _has_branch, _shows_rollback
+from actors.raft.rival import Rival, _has_branch, _shows_rollback
+from actors.raft.timelines import NEWBORN_MS
 from actors.runtime.actor import Source
 from actors.runtime.effects import Log, SendToUrl
 from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
