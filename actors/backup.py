@@ -26,7 +26,7 @@ from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay
-from backup.succession import BEAT_MS, BEAT_NAMES, has_write, replacement_of
+from backup.succession import BEAT_MS, BEAT_NAMES, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
@@ -45,6 +45,7 @@ from protocol.messages.raft_backup import (
     CompareStores,
     LogRead,
     ReadLog,
+    WriteOwed,
 )
 from protocol.timeline import Origin, backup_digest, has_fork
 from protocol.types import NO_STORE, ClusterId, MemberId, Millis
@@ -118,15 +119,14 @@ class BackupActor:
         self._checkpoint, self._member = str(arguments["name"]), member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see, self._is_overdue = int(str(arguments.get("revision", 0))), arguments.get("is_overdue")
-        self._term = int(str(arguments.get("term", 0)))
-        self._known_index = int(str(arguments.get("inherited", 0)))
+        self._term, self._known_index = (int(str(arguments.get(key, 0))) for key in ("term", "inherited"))
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._successor, self._skipped = False, 0, 0
         self._hold = self._checked = self._beaten_at = 0
         """raft's present hold, and the fields of `BackupReported` with these names."""
-        self._late_note: tuple[int, int] | None = None
-        """During an upload with a client's write: its first index, and from when on it is late."""
+        self._owed = int(str(arguments.get("index", 0)))
+        """The last write of a client that raft has named."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
@@ -176,6 +176,7 @@ class BackupActor:
         self._handlers.add(BackupCheckpointBuilt, lambda message: self._resume("upkeep", message))
         self._handlers.add(BackupJobEnded, lambda ended: self._resume(ended.task, *self._outcomes.pop(ended.task)))
         self._handlers.add(StopActor, self._on_stop)
+        self._handlers.add(WriteOwed, self._on_owed)
 
     # --- the actor interface, and how tasks run ---------------------------------------------------
 
@@ -288,13 +289,14 @@ class BackupActor:
         history = self._history((yield self._list))
         if not history.files:
             raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
-        is_current = history.end.revision >= self._revision_to_see and history.end.term >= self._term
+        end = history.end
+        is_current = end.revision >= self._revision_to_see and end.term >= self._term and end.index >= self._owed
         is_late = not is_current and waited_ms >= self._config.interval_ms + self._pace.upload_ms
-        lacks_first = waited_ms and history.end.term < self._term  # a leader uploads its first entry at once
+        lacks_first = waited_ms and end.term < self._term  # a leader uploads its first entry at once
         if is_late or lacks_first or (self._is_overdue and not is_current):
             read = yield from self._read(NOWHERE)
             if read.has_leader and read.generation == self._generation.began_ms:  # else nobody could have written them
-                yield partial(self._note_late, history.end.index + 1)
+                yield from self._note_late(max(end.index + 1, self._owed))
                 self._has_noted_late = is_late
         if is_late:
             raise ArchiveError(
@@ -304,8 +306,8 @@ class BackupActor:
         yield partial(self._archive.write_note, self._generation, "seen", self._member)
         return is_current
 
-    def _note_late(self, index: int) -> None:
-        self._archive.write_note(self._generation, "late", index, may_be_old=True)
+    def _note_late(self, index: int) -> Task[None]:
+        yield partial(self._archive.write_note, self._generation, "late", index, may_be_old=True)
 
     # --- the log ---------------------------------------------------------------------------------
 
@@ -317,9 +319,8 @@ class BackupActor:
         yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch(), "late": self._note_late_uploads()}
-        self._wake_at |= dict.fromkeys(("upkeep", "watch", "late"), self._now)
-        self._quiet_since = self._listed_at = self._now
+        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch()}
+        self._wake_at["upkeep"] = self._wake_at["watch"] = self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
             self._tasks["beat"], self._wake_at["beat"] = self._beat(), self._now
         entries: list[Entry] = []
@@ -347,12 +348,8 @@ class BackupActor:
             is_copied = bool(entries) and entries[0].index <= max(self._copied, self._needed)
             is_large = len(entries) > IDLE_ENTRIES_MAX or sum(len(each.data) for each in entries) >= HELD_BYTES_MAX
             is_doubt_new = bool(entries) and last.doubts != self._end.doubts  # only a file's name shows that
-            if (
-                is_copied
-                or is_large
-                or is_doubt_new
-                or (has_writes and (began >= write_at or self._stop_at is not None))
-            ):
+            is_due = has_writes and (began >= write_at or self._stop_at is not None)
+            if is_copied or is_large or is_doubt_new or is_due:
                 if not (yield from self._write_log(entries, last)):
                     return
                 entries, self._end, has_writes, self._quiet_since = [], last, False, self._now
@@ -370,7 +367,6 @@ class BackupActor:
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
         has_jumped = last.is_doubtful and not self._end.is_doubtful
         is_overtaken: bool | None = False
-        self._late_note = (entries[0].index, self._now + self._pace.upload_ms) if has_write(entries) else None
         while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms
         if is_overtaken or self._has_met_clone:
@@ -385,18 +381,20 @@ class BackupActor:
                 yield from self._read_after_hold(self._end)
             if self._is_held:
                 return False
-        self._late_note = None
         return True
 
-    def _note_late_uploads(self) -> Task[None]:
+    def _on_owed(self, message: WriteOwed) -> None:
+        self._owed = max(self._owed, message.index)
+        if "late" not in self._tasks:
+            self._tasks["late"], self._wake_at["late"] = self._note_owed(), Millis(self._now + STOP_MS_MAX // 3)
+
+    def _note_owed(self) -> Task[None]:
         """A note may pass where a log file fails or hangs."""
-        noted = None
-        while True:
+        while self._owed > self._end.index:
+            with suppress(NodeError):
+                if self._generation.began_ms and not self._is_held:
+                    return (yield from self._note_late(self._owed))
             yield self._pace.log_ms
-            if (late := self._late_note) and late != noted and self._now >= late[1] and not self._is_held:
-                with suppress(NodeError):
-                    yield partial(self._note_late, late[0])
-                    noted = late
 
     def _is_overtaken(self) -> Task[bool]:
         """Look for a clone, and return whether a valid file is of a later term."""

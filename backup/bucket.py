@@ -443,7 +443,9 @@ def _check_mount(folder: Path, memory: Path) -> None:
     point = [each for each in (folder, *folder.parents) if _mount_of(each) == mount][-1]
     with suppress(OSError, ValueError):
         old_folder, old_point, old_inode = json.loads(memory.read_bytes())
-        if old_folder == str(folder) and point in Path(old_point).parents and old_inode != inode:
+        # In a container the mount stays, and shows a folder that its runtime has made below the host's mount point.
+        is_gone = point in Path(old_point).parents or (point == folder and not (folder / FORMAT_DIR).exists())
+        if old_folder == str(folder) and is_gone and old_inode != inode:
             raise DiskFailed(
                 f"{folder}: was on a volume at {old_point}; mount that again. If the backup has left it for good, "
                 f"delete the file {memory.name} in the data directory"

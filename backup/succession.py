@@ -18,8 +18,6 @@ from backup.archive import Archive
 from backup.bucket import Bucket, BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, Catalog, History, Target
 from backup.names import FORMAT_DIR, FOUNDING, Generation
-from protocol.commands import CommandKind, decode_batch
-from protocol.entries import Entry, EntryKind
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, has_fork, may_be_same
 from protocol.types import Index
 
@@ -238,12 +236,6 @@ def replacement_of(catalog: Catalog, own: History, lineage: Lineage, revision: i
                     return other.generation.began_ms
                 found = None
     return found
-
-
-def has_write(entries: list[Entry]) -> bool:
-    """Return whether a client can have changed something in them."""
-    batches = (decode_batch(entry.data) for entry in entries if entry.kind == EntryKind.COMMANDS)
-    return any(kind not in (CommandKind.AS_NODE, CommandKind.COMPACT) for each in batches for kind, _ in each.commands)
 
 
 def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:

@@ -11,7 +11,7 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.raft.fence import Fence
 from actors.raft.handover import is_outvoted
-from actors.raft.lag import Lag
+from actors.raft.lag import Lag, last_write
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from backup.names import FILE_ENTRIES_MAX
@@ -31,6 +31,7 @@ from protocol.messages.raft_backup import (
     PointApplied,
     PointFields,
     ReadLog,
+    WriteOwed,
 )
 from protocol.timeline import Origin, has_fork
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
@@ -86,7 +87,7 @@ class BackupFeed:
         self._inherited = 0
         """Up to this index, the files of the term that the last actor has archived can be its own."""
         self._spawned = 0
-        self._spawned_at = self._spawn_at = Millis(0)
+        self._spawned_at = self._spawn_at = self._remind_at = Millis(0)
         self._pause_ms = 0
         self._report = BackupReported(restorable=0, progress={})
         self._is_check = False
@@ -113,7 +114,19 @@ class BackupFeed:
         self._follow_leadership(core, now)
         if self._term is not None:
             self.uploads.on_commit(core.commit, now)
+            if now >= self._remind_at and self.uploads.late_ms(now) >= FAILING_MS:
+                self._remind_at = Millis(now + FAILING_MS)
+                self._remind()
         return True
+
+    def _remind(self) -> None:
+        """Let the actor note what it lacks. It cannot know that, because it reads nothing during an upload."""
+        if (core := self._actor.core) is not None and self._name and not self._is_check:
+            self._actor.emit(Send(BACKUP, WriteOwed(index=last_write(core.log, core.commit))))
+
+    def _stop_actor(self) -> None:
+        self._remind()
+        self._actor.emit(Send(BACKUP, StopActor()))
 
     def _follow_leadership(self, core: Raft, now: Millis) -> None:
         """Start or stop the actor. It starts when the leader has applied an entry of its own term."""
@@ -128,7 +141,7 @@ class BackupFeed:
             self._report = BackupReported(restorable=0, progress={})
             core.backup_needs_after = core.log.mark.index
             if self._name:
-                self._actor.emit(Send(BACKUP, StopActor()))
+                self._stop_actor()
         generation = core.configuration.generation
         if self._name:
             if self._is_check and self._checked not in (0, generation):  # it could wait for ever for an ended one
@@ -140,6 +153,7 @@ class BackupFeed:
             if generation and (generation != self._checked or point[1] != self._checked_term or now >= self._check_at):
                 self._checked, self._checked_term = generation, point[1]
                 wanted = {"check": generation, "term": point[1], "revision": point[2]}
+                wanted["index"] = last_write(core.log, core.commit)  # users and leases raise no revision
                 self._spawn(now, {**wanted, "is_overdue": self._leader_fails})
         elif term == self.points[-1][1] and now >= self._spawn_at and not self._is_outvoted:
             self._spawn(now, {})
@@ -162,7 +176,7 @@ class BackupFeed:
     def finish(self, now: Millis) -> bool:
         """Have the last entries archived, because raft is to stop. Return whether that has ended."""
         if self._name and not self.is_finishing:
-            self._actor.emit(Send(BACKUP, StopActor()))
+            self._stop_actor()
         self.is_finishing = True
         if self._is_owed and not self._name:
             self._spawn(now, {})
@@ -184,8 +198,9 @@ class BackupFeed:
 
     def on_started(self, core: Raft) -> None:
         is_outdated = (core.leading is None) != self._is_check or (self._is_check and not self._checked)
+        self._remind_at = Millis(0)
         if is_outdated or self.is_finishing:  # it had no link yet
-            self._actor.emit(Send(BACKUP, StopActor()))
+            self._stop_actor()
 
     def on_ended(self, failure: str, now: Millis) -> None:
         """Delete what the actor has left, and plan its next start."""

@@ -58,6 +58,12 @@ class LogRead(LocalMessage):
     hold: int = 0
 
 
+class WriteOwed(LocalMessage):
+    """A client's write up to this index is committed, and the uploads are late or about to end."""
+
+    index: int
+
+
 class BeginGeneration(LocalMessage):
     """Propose this generation of the backup, if this member can. `LogRead` shows when it is committed."""
 

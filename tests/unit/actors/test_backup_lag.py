@@ -5,10 +5,18 @@ from unittest.mock import Mock
 import pytest
 
 from actors.raft.backup import FAILING_MS, BackupFeed
-from protocol.messages.raft_backup import BackupReported
-from protocol.types import Millis
+from protocol.commands import CommandKind, Origin, encode_batch
+from protocol.entries import LOG_START, Entry, EntryKind
+from protocol.messages.raft_backup import BackupReported, WriteOwed
+from protocol.types import Index, Millis, Term
+from raft.log import Log
 
 HOUR_MS = 3_600_000
+
+
+def log_of(*kinds: CommandKind) -> Log:
+    batches = [encode_batch(Origin(1, 1, 1), [kind, b""]) for kind in kinds]
+    return Log(LOG_START, [Entry(Term(1), Index(at), EntryKind.COMMANDS, each) for at, each in enumerate(batches, 1)])
 
 
 @pytest.mark.parametrize(
@@ -24,7 +32,8 @@ HOUR_MS = 3_600_000
 def test_leader_fails_by_its_lag_and_not_by_a_report(
     story: str, interval_ms: int, *, is_late: bool, is_stuck: bool
 ) -> None:
-    feed, core = BackupFeed(Mock()), Mock(term=1, version=4)
+    feed, core = BackupFeed(actor := Mock()), Mock(term=1, version=4)
+    actor.core = Mock(commit=3, log=log_of(CommandKind.PUT, CommandKind.USER_DELETE, CommandKind.COMPACT))
     feed.uploads.interval_ms, feed._name = interval_ms, "backup-1"
     for second in range(1, 3 * FAILING_MS // 1000):
         core.commit, now = second, Millis(second * 1000)
@@ -33,6 +42,9 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
         if uploaded is not None:
             feed._on_report(BackupReported(restorable=0, progress={}, uploaded=uploaded), core, now)
     assert (feed.fitness(now).fails_backup, feed.is_stuck(now)) == (is_late, is_stuck)
+    sent = [call.args[0].message for call in actor.emit.call_args_list][2:]  # after those for the change of term
+    assert sent == [WriteOwed(index=2)] * len(sent)
+    assert bool(sent) == is_late
     core.leading = None
     feed._end_turn(core, now)
     assert not feed.fitness(now).fails_backup

@@ -678,7 +678,9 @@ def test_folder_below_a_mount_that_has_gone_gets_no_write(tmp_path: Path) -> Non
         bucket.put("v1/file", b"")
 
 
-@pytest.mark.parametrize("change", ["unmounted", "mounted again", "same folder without its mount", "other URL"])
+@pytest.mark.parametrize(
+    "change", ["unmounted", "mounted again", "mounted again empty", "same folder without its mount", "other URL"]
+)
 def test_mount_that_has_gone_is_missed_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
@@ -686,11 +688,14 @@ def test_mount_that_has_gone_is_missed_after_a_restart(
     monkeypatch.setattr("backup.bucket._mount_of", lambda folder: mounts.get(folder.name, "1"))
     root.mkdir()
     open_bucket(root.as_uri(), memory=memory).put("v1/file", b"")
-    mounts["backup"] = "3" if change == "mounted again" else "1"
+    mounts["backup"] = "3" if "mounted again" in change else "1"
     if "same folder" not in change:
         root.rename(tmp_path / "volume")
-        ((root := tmp_path / "other" if change == "other URL" else root) / "v1").mkdir(parents=True)
-    with pytest.raises(BucketFailed, match="mount that again") if change == "unmounted" else nullcontext():
+        ((root := tmp_path / "other" if change == "other URL" else root) / ("v1" * ("empty" not in change))).mkdir(
+            parents=True
+        )
+    is_gone = change in ("unmounted", "mounted again empty")
+    with pytest.raises(BucketFailed, match="mount that again") if is_gone else nullcontext():
         open_bucket(root.as_uri(), memory=memory).put("v1/file", b"")
     memory.unlink()
     open_bucket(root.as_uri(), memory=memory).put("v1/file", b"")

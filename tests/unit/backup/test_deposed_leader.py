@@ -20,13 +20,18 @@ from backup.names import Point
 from backup.succession import BEAT_MS, replacement_of
 from backup.witnesses import awaits_hash
 from config.backup import BackupConfig
-from protocol import commands
-from protocol.commands import CommandKind, encode_batch
 from protocol.entries import Entry, EntryKind, MemberHash
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import BuildSnapshot
-from protocol.messages.raft_backup import BackupCheckpointBuilt, BackupReported, BeginGeneration, LogRead, ReadLog
+from protocol.messages.raft_backup import (
+    BackupCheckpointBuilt,
+    BackupReported,
+    BeginGeneration,
+    LogRead,
+    ReadLog,
+    WriteOwed,
+)
 from protocol.timeline import Origin
 from protocol.types import Index, MemberId, Millis, Term
 from storage.mvcc.records import KV, LOG
@@ -237,18 +242,18 @@ def test_stop_that_comes_during_an_upload_reads_the_log_once_more_or_says_so(*, 
     assert (reads, bool(left_behind(effects))) == (not hangs, hangs)
 
 
-@pytest.mark.parametrize("kind", [CommandKind.PUT, CommandKind.COMPACT])
-def test_end_is_refused_while_the_upload_of_a_write_hangs(kind: CommandKind) -> None:
+@pytest.mark.parametrize("at_stop", [False, True])
+@pytest.mark.parametrize("is_uploaded", [False, True])
+def test_end_is_refused_while_a_write_waits_behind_an_upload(*, at_stop: bool, is_uploaded: bool) -> None:
     leader = Leader(GENERATION.began_ms)
     leader.run(2000)
     last = leader.store.point._replace(index=leader.store.point.index + 1)
-    batch = encode_batch(commands.Origin(1, 1, 1), [kind, b""])
-    entry = Entry(Term(last.term), Index(last.index), EntryKind.COMMANDS, batch)
+    entry = Entry(Term(last.term), Index(last.index), EntryKind.NOOP, b"")
     leader.read, leader.is_hanging = leader.read.model_copy(update={"entries": (entry,), "end": last}), True
     leader.run(2000)
     leader.is_hanging = False
-    leader.run(Pace().upload_ms + 1000)
-    with pytest.raises(ArchiveError, match="later entries") if kind == CommandKind.PUT else nullcontext():
+    leader.run(2000, WriteOwed(index=last.index + (-1 if is_uploaded else 5)), *[StopActor()] * at_stop)
+    with nullcontext() if is_uploaded else pytest.raises(ArchiveError, match="later entries"):
         Archive(leader.bucket).catalog().choose(Target()).check_seen()
 
 
