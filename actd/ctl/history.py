@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import statistics
 import time
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
@@ -138,13 +139,13 @@ def undo(
 
 
 async def _check_clocks(client: AsyncClient, moment: datetime) -> None:
-    """Refuse a time that means another revision by this machine's clock than by the member's."""
+    """Refuse a time that means another revision by this machine's clock than by that of most members."""
     asked_time, ahead_s = time.time(), 0.0
     with contextlib.suppress(ActdError):
         state = await client.member_status()
-        if all(abs(link.clock_ahead_s or 0) <= CLOCK_SKEW_S for link in state.links):  # else the log has another's
-            ahead_s = clock_ahead_s(state, asked_time)
-    if not ahead_s:
+        others_s = [link.clock_ahead_s for link in state.links if link.clock_ahead_s is not None]
+        ahead_s = clock_ahead_s(state, asked_time) + statistics.median([0, *others_s])
+    if abs(ahead_s) <= CLOCK_SKEW_S:
         return
     revisions = "a revision"
     with contextlib.suppress(Compacted):
@@ -153,7 +154,7 @@ async def _check_clocks(client: AsyncClient, moment: datetime) -> None:
             return
         revisions = f"revision {own} if the time is of this machine, or {theirs} if it is of the cluster"
     differs = f"{duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
-    raise Failure(f"the member's clock is {differs} this machine's; give {revisions}", Exit.REFUSED)
+    raise Failure(f"the cluster's clock is {differs} this machine's; give {revisions}", Exit.REFUSED)
 
 
 async def _read_backup(

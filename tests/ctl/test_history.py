@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 from zoneinfo import ZoneInfo
 
 import pyrage
@@ -20,6 +21,7 @@ from actd.moments import parse_moment
 from actd.watch import AsyncWatch
 from protocol.documents.history import CHANGES
 from protocol.documents.rpc import wrap
+from protocol.documents.status import Link, MemberStatus
 
 sys.path.append(str(Path(__file__).parents[1] / "interop"))
 import client_servers
@@ -150,6 +152,9 @@ def test_undo_refuses_a_time_that_is_another_revision_by_the_members_clock(
     then = moment()
     last = client.put("p/a", "wrong").revision
     behind = earlier - then
+    skewed = MemberStatus(links=(Link(member="2", clock_ahead_s=3), Link(member="3", clock_ahead_s=0)))
+    monkeypatch.setattr(AsyncClient, "member_status", AsyncMock(return_value=skewed))
+    monkeypatch.setattr(history, "CLOCK_SKEW_S", 0)
     monkeypatch.setattr(history, "clock_ahead_s", lambda *_: behind.total_seconds())
     refused = ctl("undo", "p/", "--to", then, "--yes", code=Exit.REFUSED)
     assert f"revision {first} if the time is of this machine, or {last - 1} if" in refused.err
