@@ -251,8 +251,7 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
 
     roles = dict(PRODUCTION_ROLES)
     supervisor = Supervisor(node.config, node.node, node.data_dir, roles, None, node.founding, on_message)
-    if node.names_others:
-        supervisor.note_others()
+    supervisor.note_listed(node.listed_urls)
     supervisor.restore = restore_at_start
     supervisor.on_removed = lambda: erase_keys(settings, node.data_dir)
     status = supervisor.run()

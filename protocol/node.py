@@ -103,8 +103,8 @@ class NodeIdentity(NamedTuple):
     memory: Memory = Memory()
     guesses_peer_urls: bool = False
     """`peer_urls` are only a default; see `InitialCluster.is_guess`."""
-    names_others: bool = False
-    """Its settings list other members, whatever its data says."""
+    listed_urls: tuple[str, ...] = ()
+    """The peer URLs of the other members in its settings, whatever its data says."""
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

@@ -456,8 +456,8 @@ def _vanished(reading: Reading) -> Iterator[Finding]:
         evidence = f"Timeline {timeline} had writes that this one lacks, at {urls}. Nobody has chosen."
         remedy = (
             "They are in the directory that has run there, such as a wrong volume or one below a mount point; "
-            "`actd snapshot` saves it. "
-            "Then keep this cluster's own timeline, which ends the finding:"
+            "`actd snapshot` saves it. A machine that is only down serves that timeline again when it starts. "
+            "If it stays away, keep this cluster's own timeline, which ends the finding:"
         )
         steps = ("actd timeline show", "actd timeline keep TIMELINE")
         yield Finding("vanished_timeline", "bad", "Writes of another timeline have vanished", evidence, remedy, steps)

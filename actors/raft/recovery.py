@@ -13,6 +13,7 @@ from actors.raft.peers import ANNOUNCED_URLS_MAX, PeerAddresses
 from actors.raft.repairs import Repairs
 from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
+from actors.raft.vanished import vanished
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, SendOperator, SendToUrl
 from protocol import codec
@@ -74,7 +75,7 @@ class Recovery:
             repairs=self._repairs.causes(),
             lineage=committed_configuration(core).lineage,
             rivals=timelines.views(),
-            vanished=timelines.vanished(core),
+            vanished=vanished(timelines.memory, timelines.rivals),
         )
         self._actor.emit(SendOperator(circumstances))
         identity = self._actor.identity

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from actors.raft.arrival import Arrival, arrival_of
 from actors.raft.echo import Echo
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
@@ -34,7 +35,7 @@ from protocol.documents.status import DISTRUSTED_S, OtherTimeline, OwnTimeline, 
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
-from protocol.node import Memory, Sighting
+from protocol.node import Memory
 from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
@@ -116,8 +117,7 @@ class Timelines:
         self._started_at = self._eager_until = Millis(0)
         self._founded_at: Millis | None = None
         """When its timeline was founded, if this process has seen that. No step of the time of day changes it."""
-        self._has_strayed = False
-        """It has just come to this address, and no operator has said so. A force keeps the member's address."""
+        self._arrival = Arrival()
         self._quorum_until = Millis(0)
         self._has_had_leader = self._is_at_member = self._has_met_old_release = False
         self._removed_at: Millis | None = None
@@ -155,10 +155,9 @@ class Timelines:
         if claims_arrival and len(core.configuration.voters) == 1 and not self.is_elsewhere(core):
             core.elections.due = Millis(now + 2 * core.config.election_timeout_ms)  # its old node can still speak
         is_reachable = not all(parse_url(url).is_local for url in self._actor.identity.peer_urls)
-        is_forced = core.configuration.lineage[-1].origin == Origin.FORCE
-        self._has_strayed = self.memory.has_moved and (is_forced or self.is_elsewhere(core))
+        self._arrival = arrival_of(self._actor.identity, core.configuration, is_elsewhere=self.is_elsewhere(core))
         listens = _is_unserved_restore(core) and (is_reachable or bool(core.configuration.awaited()))
-        if listens or (is_reachable and self._may_be_misplaced(core, now)):
+        if listens or (is_reachable and any(self._arrival)):
             core.elections.due = self._eager_until = Millis(now + RESTORED_LISTENS_MS)
             self._timer.set(now)
         if self._may_be_left:
@@ -542,30 +541,28 @@ class Timelines:
         is_claimed = _is_in_place(report) and (is_listed or self._is_called(report))
         return is_claimed and (report.has_leader or len(core.configuration.members) == 1)
 
-    def _may_be_misplaced(self, core: Raft, now: Millis) -> bool:
-        """Whether this is an only voter that has just started, with an address or flags that do not fit its data."""
-        table = core.configuration
-        if table.all_voters() != (core.member,) or now - self._started_at >= NEWBORN_MS:
-            return False
-        return (
-            self._has_strayed or self.is_elsewhere(core) or (self._actor.identity.names_others and not table.learners)
-        )
-
     def _is_misplaced(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
-        """Whether another cluster calls such a one as its member, and more than the caller speaks for that."""
-        identity, (name, url) = self._actor.identity, report.called
-        if not (url and name in ("", identity.name) and _is_in_place(report) and self._may_be_misplaced(core, now)):
+        """Whether another cluster calls this only voter as its member, and more than the caller speaks for that."""
+        identity, arrival, (name, url) = self._actor.identity, self._arrival, report.called
+        is_new = any(arrival) and now - self._started_at < NEWBORN_MS and len(core.configuration.all_voters()) == 1
+        is_listed = url in connect_urls((*report.addresses, *report.expected))  # and not only announced or planned
+        if not (is_new and is_listed and name in ("", identity.name) and _is_in_place(report)):
             return False
         known = {each for urls in (self.memory.former_urls, *self._addresses.addresses(core).values()) for each in urls}
         is_relative, is_known = _is_relative(core, report), not known.isdisjoint(connect_urls(report.peer_urls))
         if is_known and not is_relative and report.age_ms < NEWBORN_MS:
             return False  # that one gives way
-        # A survivor or a restored member keeps its flags, and its former machines still call it.
-        is_other = url in report.expected or not is_relative
-        by_flags = identity.names_others and (is_other if report.has_leader else not (is_relative or is_known))
-        by_address = self._has_strayed and is_relative
-        by_address |= report.has_leader and (self._has_strayed or self.is_elsewhere(core))
-        return by_flags or (by_address and bool(name))
+        if (
+            arrival.absent_urls.intersection(report.addresses)
+            and report.has_leader
+            and url in connect_urls(report.expected)
+        ):
+            return True  # a `member add`
+        if arrival.strange_urls.intersection(report.addresses) and not is_relative:
+            return report.has_leader or not is_known
+        if report.has_leader:
+            return bool(name) and (arrival.has_strayed or self.is_elsewhere(core))
+        return bool(name) and arrival.has_strayed and is_relative
 
     def has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at
@@ -763,11 +760,6 @@ class Timelines:
         """Return what an operator is shown of each rival."""
         return tuple([view_of(rival) for rival in self.rivals.values()])
 
-    def vanished(self, core: Raft) -> tuple[Sighting, ...]:
-        others = [each for each in core.configuration.members.items() if each[0] != core.member]
-        silent = [url for each, record in others if not self._probes.hears(each, core.now) for url in record.peer_urls]
-        return vanished(self.memory, self.rivals, silent)
-
     def on_repair_request(self, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, request))
 
@@ -798,7 +790,8 @@ class Timelines:
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
         status.vanished_timelines = tuple(
-            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url) for timeline, url in self.vanished(core)
+            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url)
+            for timeline, url in vanished(self.memory, self.rivals)
         )
 
 

@@ -33,10 +33,9 @@ def after_request(memory: Memory, request: RepairRequest) -> Memory:
     return memory._replace(sightings=tuple([each for each in memory.sightings if each.peer_url not in left]))
 
 
-def vanished(memory: Memory, heard: Collection[TimelineId], silent: Collection[str]) -> tuple[Sighting, ...]:
-    """Return the sightings of timelines that are not `heard`, and cannot be only down at the `silent` URLs.
+def vanished(memory: Memory, heard: Collection[TimelineId]) -> tuple[Sighting, ...]:
+    """Return the sightings of timelines that are not `heard`.
 
     A member that awaits a choice has none, because the command that ends them would also let it serve.
     """
-    gone = [each for each in memory.sightings if each.timeline not in heard and each.peer_url not in silent]
-    return () if memory.awaits_choice else tuple(gone)
+    return tuple([each for each in memory.sightings if each.timeline not in heard and not memory.awaits_choice])

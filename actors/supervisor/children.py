@@ -162,7 +162,7 @@ class ActorProcesses:
             repair=self._directory.last_repair,
             memory=self._directory.memory,
             guesses_peer_urls=self._directory.guesses_peer_urls,
-            names_others=self._directory.names_others,
+            listed_urls=self._directory.listed_urls,
         )
         directory = self._directory
         return ProcessContext(

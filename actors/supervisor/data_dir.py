@@ -385,8 +385,9 @@ class DataDirectory:
         self.founding = founding or config.founding()
         """The initial cluster; after `open`, the one of the directory."""
         self.guesses_peer_urls = self.founding.is_guess
-        self.names_others = len(self.founding.initial_members) > 1
-        """As `NodePlan.names_others`."""
+        others = [each for each in self.founding.initial_members if each.name != name]
+        self.listed_urls = tuple(url for each in others for url in each.peer_urls)
+        """As `NodePlan.listed_urls`."""
         self._prefers_stored_identity = founding is not None or join is not None
         self._join = join
         self._inquire = inquire
@@ -482,7 +483,7 @@ class DataDirectory:
 
     def check_address(self) -> None:
         """Raise `StartRefused` where clients expect another cluster, also while that is down."""
-        log = self.read_log() if self.names_others and self.memory.has_moved else None
+        log = self.read_log() if self.listed_urls and self.memory.has_moved else None
         if log and (table := log.configuration).all_voters() == (self.member,):
             # A force keeps the member's address, wherever it runs.
             urls = self._led_urls if table.lineage[-1].origin == Origin.FORCE else table.members[self.member].peer_urls

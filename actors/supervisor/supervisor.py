@@ -153,9 +153,9 @@ class Supervisor:
         self._failure = ""
         self._signal_read, self._signal_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
-    def note_others(self) -> None:
-        """Note `NodePlan.names_others` before `run`."""
-        self._directory.names_others = True
+    def note_listed(self, urls: tuple[str, ...]) -> None:
+        """Take `NodePlan.listed_urls` before `run`."""
+        self._directory.listed_urls = urls
 
     def run(self) -> int:
         """Run the node until it is stopped or fails; return the exit status."""
@@ -246,7 +246,7 @@ class Supervisor:
         backup, directory = self._config.backup, self._directory
         if backup is None or not backup.restore_at_start:
             return
-        is_cut = directory.names_others and not self._other_peer_urls
+        is_cut = bool(directory.listed_urls) and not self._other_peer_urls
         if self._restores and directory.founding.cluster != self._cluster_of_flags and not is_cut:
             reason = "the initial flags of this node have not founded its cluster"
             self._log.error("no_restore_at_start", reason=reason, remedy="keep its disk, or restore it by hand")

@@ -664,8 +664,8 @@ class NodePlan(NamedTuple):
     data_dir: Path
     log: LogPlan
     force_new_cluster: bool
-    names_others: bool
-    """The settings list other initial members, which `founding` lacks if the node has data."""
+    listed_urls: tuple[str, ...]
+    """The peer URLs of other initial members in the settings, which `founding` lacks if the node has data."""
 
 
 def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
@@ -684,8 +684,9 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
     check_advertised_urls(settings)
     gates = feature_gates_table(settings)
     name, urls = settings.text("name"), advertised_peer_urls(settings)
-    listed = settings.text("initial-cluster").split(",")
-    names_others = len({each.partition("=")[0].strip() for each in listed if each.strip()}) > 1
+    listed = [each.strip().partition("=") for each in settings.text("initial-cluster").split(",") if each.strip()]
+    has_others = len({each for each, _, _ in listed}) > 1
+    listed_urls = tuple(url for each, _, url in listed if has_others and each != name)
     if has_data and "initial-cluster" in settings.given:
         # The stored identity is used. `founding_of` only needs an initial cluster that contains this node.
         settings.given["initial-cluster"] = ",".join(f"{name}={url}" for url in urls)
@@ -716,4 +717,4 @@ def plan(settings: Settings, resolve: Resolve, *, has_data: bool) -> NodePlan:
         )
     warn_about_plain_text(settings, config.nodes[0])
     is_forced, log = settings.boolean("force-new-cluster"), log_plan(settings)
-    return NodePlan(config, config.nodes[0], founding, data_dir_of(settings), log, is_forced, names_others)
+    return NodePlan(config, config.nodes[0], founding, data_dir_of(settings), log, is_forced, listed_urls)

@@ -127,7 +127,7 @@ def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkey
     assert forked.lineage[-1].id != timeline == read_timeline(copy)
     with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()
-        other.names_others = False
+        other.listed_urls = ()
         with pytest.raises(StartRefused, match="is a fork"):
             other.check_address()
 
