@@ -286,8 +286,9 @@ class RaftActor(ActorEffects):
                 return []
             if source.member != NO_MEMBER:
                 # During the last upload, entries that the backup never gets could be committed.
-                if self.core is not None and not self.backup.is_finishing:
-                    self.gate.receive(message, source, self.core, now)
+                core, fence = self.core, self.fence
+                if core is not None and not (self.backup.is_finishing or (fence and fence.drops(message, core, now))):
+                    self.gate.receive(message, source, core, now)
             elif self.core is not None:
                 fence = self.fence
                 if fence is None or not (fence.refuses(message, self.core, now) and self._refuse_batch(message)):

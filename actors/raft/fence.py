@@ -13,6 +13,7 @@ from actors.runtime.effects import Log
 from protocol.commands import EMPTY_BATCH
 from protocol.message import Message
 from protocol.messages.gateway_raft import ProposeBatch
+from protocol.messages.peer import ForwardLeaseRequests, ForwardProposal, RequestReadIndex
 from protocol.messages.raft_backup import BackupReported
 from protocol.types import Millis
 from raft.core import Raft
@@ -22,6 +23,8 @@ LEASE_MS: Final = 14_000
 UPLOAD_MS: Final = 2000
 """While the uploads of the log are later, writes wait. That bounds what a successor can lack."""
 TICK_MS: Final = 1000
+_WRITES: Final = (ProposeBatch, ForwardProposal)
+_FORWARDED: Final = (ForwardProposal, RequestReadIndex, ForwardLeaseRequests)
 
 
 class Fence:
@@ -64,7 +67,11 @@ class Fence:
         return self._uploads.late_ms(now) > UPLOAD_MS and core.configuration.all_voters() == (core.member,)
 
     def refuses(self, message: Message, core: Raft, now: Millis) -> bool:
-        return self.is_closed(core, now) or (isinstance(message, ProposeBatch) and self.holds_writes(core, now))
+        return self.is_closed(core, now) or (isinstance(message, _WRITES) and self.holds_writes(core, now))
+
+    def drops(self, message: Message, core: Raft, now: Millis) -> bool:
+        """Whether this is a request that a learner has forwarded, and must repeat as after a loss."""
+        return isinstance(message, _FORWARDED) and self.refuses(message, core, now)
 
     def is_closed(self, core: Raft, now: Millis) -> bool:
         is_closed = bool(self.successor or self.hold(core, now))

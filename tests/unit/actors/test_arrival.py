@@ -1,6 +1,5 @@
 """What makes an only voter listen for a cluster in whose place it may be."""
 
-
 import pytest
 
 from actors.raft.arrival import Arrival, arrival_of

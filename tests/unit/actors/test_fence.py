@@ -7,6 +7,7 @@ import pytest
 from actors.raft.fence import LEASE_MS, UPLOAD_MS, Fence
 from actors.raft.lag import Lag
 from backup.succession import BEAT_MS, SILENT_BEATS
+from protocol.messages import peer
 from protocol.types import Millis
 
 DAY_MS = 86_400_000
@@ -47,6 +48,15 @@ def test_only_writes_wait_while_an_upload_is_stuck() -> None:
         uploads.on_reached(uploaded, Millis(now))
         assert fence.holds_writes(core, Millis(now)) == is_held
         assert not fence.is_closed(core, Millis(now)), "that would also restart the timers of all leases"
+
+
+@pytest.mark.parametrize("kind", [peer.ForwardSlowProposal, peer.RequestReadIndex, peer.ForwardLeaseRequests])
+def test_no_request_of_a_learner_goes_round_it(kind: type[peer.PeerMessage]) -> None:
+    fence, core, request = Fence(Mock(), lambda: DAY_MS, Lag()), voter_of(1), kind.model_construct()
+    assert fence.drops(request, core, Millis(1))
+    assert not fence.drops(peer.HeartbeatReply.model_construct(), core, Millis(1))
+    report(fence, core, 1, has_looked=True)
+    assert not fence.drops(request, core, Millis(1))
 
 
 def test_late_beat_opens_it_only_with_a_look_and_a_successor_closes_it_for_good() -> None:
