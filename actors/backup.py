@@ -141,7 +141,7 @@ class BackupActor:
         """The point after which the log is archived next."""
         self._last = NOWHERE
         """The point up to which the log is read, or was archived by earlier actors."""
-        self._noted_voters: tuple[object, ...] = ()
+        self._noted = About(keep_ms=0)
         self._read_index = 0
         """Up to here, the entries after `_end` are only hash checks."""
         self._copied = self._hashes_after = self._needed = 0
@@ -424,7 +424,7 @@ class BackupActor:
 
     def _has_its_place(self, catalog: Catalog) -> bool:
         """Stop if a listing shows a successor."""
-        if not self._config.restore_at_start or self._about.voters != (self._member,):
+        if not self._config.restore_at_start or (self._member,) not in (self._about.voters, self._noted.voters):
             return True
         if successor := replacement_of(catalog, self._history(catalog), self._about.lineage, self._last.revision):
             self._successor = successor
@@ -579,7 +579,7 @@ class BackupActor:
             self._archive.write_note(history.generation, "seen", self._member, may_be_old=True)
         if history.about != about and not history.unread_about:
             self._archive.write_about(history, about)
-        self._noted_voters = about.voters, about.peer_urls
+        self._noted = about
         return True
 
     def _on_vanished(self) -> None:
@@ -618,7 +618,7 @@ class BackupActor:
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
                 yield pace.log_ms
                 # A node that is to restore at its start must know whom to wait for.
-                has_other_voters = (self._about.voters, self._about.peer_urls) != self._noted_voters
+                has_other_voters = len({(each.voters, each.peer_urls) for each in (self._about, self._noted)}) > 1
                 if self._is_doubted or has_other_voters or self._now >= self._look_at:
                     break
 
@@ -973,6 +973,7 @@ class BackupActor:
             beaten_at=self._beaten_at,
             uploaded=max(self._end.index, self._read_index),
             checked=self._checked,
+            noted_voters=self._noted.voters,
             has_noted_late=self._has_noted_late,
         )
 

@@ -39,12 +39,15 @@ class Fence:
         self._actor, self._unix_ms, self._uploads = actor, unix_ms, uploads
         self._holds, self._checked = 1, 0
         self._beaten_at = self._beaten_unix_ms = 0
+        self._is_noted_alone = False
+        """The bucket still has this leader as the only voter, so a successor would wait for no other one."""
         self._timer = actor.timer("backup", self._on_timer)
 
     def on_report(self, report: BackupReported, core: Raft, now: Millis) -> None:
         self.hold(core, now)  # a beat that comes late renews no lease
         if report.beaten_at > self._beaten_at:
             self._beaten_at, self._beaten_unix_ms = report.beaten_at, self._unix_ms() - (now - report.beaten_at)
+        self._is_noted_alone = report.noted_voters == (core.member,) if report.noted_voters else self._is_noted_alone
         self._checked, self.successor = max(self._checked, report.checked), report.successor
         self.is_closed(core, now)
 
@@ -52,7 +55,8 @@ class Fence:
         """Return the number of the hold that lasts; 0 if none does."""
         if self._timer.due is None:
             self._timer.set(Millis(now + TICK_MS))
-        is_alone = core.configuration.all_voters() == (core.member,)
+        self._is_noted_alone &= core.leading is not None
+        is_alone = self._is_noted_alone or core.configuration.all_voters() == (core.member,)
         silence_ms = max(now - self._beaten_at, self._unix_ms() - self._beaten_unix_ms)
         if self._checked == self._holds and silence_ms > LEASE_MS:
             self._holds += 1

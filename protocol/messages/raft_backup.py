@@ -93,6 +93,8 @@ class BackupReported(LocalMessage):
     """No entry up to this one waits for its upload; 0 if that is not known yet."""
     checked: int = 0
     """The last `LogRead.hold` after which none was found."""
+    noted_voters: tuple[int, ...] = ()
+    """Those that the bucket has, if this actor has written or found them."""
     has_noted_late: bool = False
     """The last check of a follower has missed the leader's files, and could write that to the bucket."""
 

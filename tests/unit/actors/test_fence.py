@@ -17,10 +17,12 @@ def voter_of(*voters: int) -> Mock:
     return Mock(member=1, configuration=Mock(all_voters=lambda: voters))
 
 
-def report(fence: Fence, core: Mock, now: int, *, has_looked: bool = False, successor: int = 0) -> None:
+def report(
+    fence: Fence, core: Mock, now: int, *, has_looked: bool = False, successor: int = 0, noted: tuple[int, ...] = ()
+) -> None:
     """Tell of a beat that has begun and ended at `now`."""
     checked = fence.hold(core, Millis(now)) if has_looked else 0
-    fence.on_report(Mock(beaten_at=now, checked=checked, successor=successor), core, Millis(now))
+    fence.on_report(Mock(beaten_at=now, checked=checked, successor=successor, noted_voters=noted), core, Millis(now))
 
 
 def test_lease_ends_before_a_successor_can_begin() -> None:
@@ -57,6 +59,14 @@ def test_no_request_of_a_learner_goes_round_it(kind: type[peer.PeerMessage]) -> 
     assert not fence.drops(peer.HeartbeatReply.model_construct(), core, Millis(1))
     report(fence, core, 1, has_looked=True)
     assert not fence.drops(request, core, Millis(1))
+
+
+def test_second_voter_ends_it_only_when_the_bucket_knows_of_that() -> None:
+    fence, grown = Fence(Mock(), lambda: DAY_MS, Lag()), voter_of(1, 2)
+    report(fence, voter_of(1), 1, has_looked=True, noted=(1,))
+    assert fence.is_closed(grown, Millis(2 + LEASE_MS))
+    report(fence, grown, 3 + LEASE_MS, noted=(1, 2))
+    assert not fence.is_closed(grown, Millis(DAY_MS))
 
 
 def test_late_beat_opens_it_only_with_a_look_and_a_successor_closes_it_for_good() -> None:
