@@ -184,13 +184,14 @@ class WalActor:
         else:
             self._plan_scrub(now, SCRUB_SLICE_PERIOD_MS)
             return []
-        self._scrub = None
+        self._scrub = self.metrics.status.damaged_log = None
         self._plan_scrub(now, self._config.scrub_interval_ms)
         return effects if damaged is None else self._retire(wal, damaged, now)
 
     def _retire(self, wal: Wal, damaged: Segment, now: Millis) -> list[Effect]:
         if (until := wal.retire(damaged)) is None:
             self._plan_scrub(now, min(RETRY_SCRUB_MS, self._config.scrub_interval_ms))
+            self.metrics.status.damaged_log = damaged.path
             remedy = "make room on the disk, and do not restart this member before the file is deleted"
             return [Log("error", "log_damaged", {"file": damaged.path, "remedy": remedy})]
         log = Log("error", "log_damaged", {"file": damaged.path, "remedy": "check the disk; a cut deletes this file"})

@@ -319,6 +319,11 @@ def _lost_disks(reading: Reading) -> Iterator[Finding]:
 
 
 def _deleted_log(member: MemberReading) -> Iterator[Finding]:
+    if file := member.state.damaged_log:
+        evidence = f"The scrub has found damage in {file}, and there is no room for a new file. A start would fail."
+        remedy = "Do not restart it. Make room while it runs, and this ends within a minute. Save the data first:"
+        title, steps = f"The log of {member.name} is damaged", ("actdctl snapshot FILE",)
+        yield Finding("log_damaged", "bad", title, evidence, remedy, steps)
     if directory := member.state.deleted_directory:
         evidence = (
             f"Its log is no longer in {directory}, which was emptied, replaced or mounted over. What it has, "

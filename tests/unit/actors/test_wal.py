@@ -234,7 +234,7 @@ def test_scrub_waits_for_room_to_leave_a_damaged_segment() -> None:
     disk.flip_bit(f"wal/{name}", 200)
     with mock.patch.object(disk, "charge", side_effect=DiskFailed("full")):
         assert [type(each) for each in scrub()] == [Log]
-    assert disk.list("wal") == [name]
+    assert (disk.list("wal"), wal.metrics.status.damaged_log) == ([name], f"wal/{name}")
     assert scrub()[-1] == Send("raft", raft_wal.LogDamaged(until=Index(3)))
     wal.handle(raft_wal.CutLog(ticket=1, mark=LogMark(Index(3), Term(2), b"", "")), RAFT, NOW)
     disk.crash()
