@@ -105,6 +105,8 @@ class NodeIdentity(NamedTuple):
     """`peer_urls` are only a default; see `InitialCluster.is_guess`."""
     listed_urls: tuple[str, ...] = ()
     """The peer URLs of the other members in its settings, whatever its data says."""
+    joins: bool = False
+    """Its settings have the initial cluster state `existing`."""
 
 
 def member_id_of(peer_urls: list[str], token: str) -> MemberId:

@@ -67,6 +67,8 @@ QUORUM_ELECTION_TIMEOUTS: Final = 3
 """For so long after its last leader, or its start, a member counts as one of a working quorum."""
 RIVAL_ELECTION_TIMEOUTS: Final = 10
 """A rival that is silent for so long is no longer shown. And so long a member with own writes looks for the others."""
+CALL_ELECTION_TIMEOUTS: Final = 6
+"""Within so many, members that have lost their leader elect one, and that calls a silent member."""
 SKIPPED_TERMS_BITS: Final = 12
 """Two copies of a cluster elect the same first term in one of 4,096 starts."""
 RIVALS_MAX: Final = 8
@@ -84,7 +86,7 @@ OPEN_TICKET: Final = 2
 OLDER_BY_MS: Final = 1000
 """More than two clusters can be wrong about their ages, or both would give way."""
 RESTORED_LISTENS_MS: Final = 4000
-"""For so long an only voter that is restored or new here waits before it serves. It needs none of their votes."""
+"""For so long a restored member asks the others before it first serves. It needs none of their votes."""
 STALE_MS: Final = 500
 """What arrives so soon after a pause has waited in a socket, and shows no present leader."""
 UNHEARD: Final = TimelineId(1)
@@ -156,9 +158,11 @@ class Timelines:
             core.elections.due = Millis(now + 2 * core.config.election_timeout_ms)  # its old node can still speak
         is_reachable = not all(parse_url(url).is_local for url in self._actor.identity.peer_urls)
         self._arrival = arrival_of(self._actor.identity, core.configuration, is_elsewhere=self.is_elsewhere(core))
-        listens = _is_unserved_restore(core) and (is_reachable or bool(core.configuration.awaited()))
-        if listens or (is_reachable and any(self._arrival)):
-            core.elections.due = self._eager_until = Millis(now + RESTORED_LISTENS_MS)
+        if self._arrival.has_strayed:
+            self._remember(self.memory._replace(kept=()))  # a choice holds where it was made
+        listens_ms = CALL_ELECTION_TIMEOUTS * core.config.election_timeout_ms * (is_reachable and any(self._arrival))
+        if listens_ms or (_is_unserved_restore(core) and (is_reachable or core.configuration.awaited())):
+            core.elections.due = self._eager_until = Millis(now + max(listens_ms, RESTORED_LISTENS_MS))
             self._timer.set(now)
         if self._may_be_left:
             self._deaf_until = Millis(now + (ANNOUNCED_ELECTION_TIMEOUTS + 1) * core.config.election_timeout_ms)
@@ -418,7 +422,7 @@ class Timelines:
         is_judged, is_namesake = True, report.name in [each.name for each in records.values()]
         if is_foreign := self._is_foreign(core, report):
             is_judged = self._is_called(report) or (is_vouched and is_namesake and _is_relative(core, report))
-            is_judged |= self._is_misplaced(core, report, now)
+            is_judged |= self._is_misplaced(core, report, now) or (is_vouched and self._is_founder(core, report, now))
             if not (is_judged or may_be_source or is_from_restore or (is_vouched and is_namesake)):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
@@ -461,6 +465,7 @@ class Timelines:
         is_meant = self._is_called(report) or report.ticket == OPEN_TICKET
         may_know = is_proven or may_be_source or (is_relative and is_meant) or self._is_misplaced(core, report, now)
         may_know |= report.timeline == self.memory.withdrawn_for
+        may_know |= report.age_ms < NEWBORN_MS and self._is_called(report)  # it is to give way
         if report.ticket and (may_know or self._age_ms(core, now) is not None) and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
@@ -485,6 +490,11 @@ class Timelines:
     def _is_called(self, report: peer.TimelineReport) -> bool:
         identity = self._actor.identity
         return report.calls(identity.cluster, identity.name, identity.peer_urls, is_guess=identity.guesses_peer_urls)
+
+    def _is_founder(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
+        """Whether this newborn's settings name the sender, which serves in its own place, and calls nobody of them."""
+        is_named_here = report.name in [each.name for each in self._actor.identity.initial_members]
+        return is_named_here and report.has_leader and _is_in_place(report) and self._age_ms(core, now) is not None
 
     def _is_foreign(self, core: Raft, report: peer.TimelineReport) -> bool:
         """Whether no repair can lead there: it has another cluster id, or only one of the two was founded at 0.4."""
@@ -550,8 +560,9 @@ class Timelines:
             return False
         known = {each for urls in (self.memory.former_urls, *self._addresses.addresses(core).values()) for each in urls}
         is_relative, is_known = _is_relative(core, report), not known.isdisjoint(connect_urls(report.peer_urls))
-        if is_known and not is_relative and report.age_ms < NEWBORN_MS:
-            return False  # that one gives way
+        is_newborn, is_away = report.age_ms < NEWBORN_MS, arrival.has_strayed or self.is_elsewhere(core)
+        if is_newborn and not (is_relative or identity.joins) and (is_known or not is_away):
+            return False  # it can be the empty machines of this one, and then gives way
         if (
             arrival.absent_urls.intersection(report.addresses)
             and report.has_leader
@@ -561,7 +572,7 @@ class Timelines:
         if arrival.strange_urls.intersection(report.addresses) and not is_relative:
             return report.has_leader or not is_known
         if report.has_leader:
-            return bool(name) and (arrival.has_strayed or self.is_elsewhere(core))
+            return bool(name) and is_away
         return bool(name) and arrival.has_strayed and is_relative
 
     def has_quorum(self, core: Raft, now: Millis) -> bool:

@@ -163,6 +163,7 @@ class ActorProcesses:
             memory=self._directory.memory,
             guesses_peer_urls=self._directory.guesses_peer_urls,
             listed_urls=self._directory.listed_urls,
+            joins=self._config.initial_cluster_state == "existing",
         )
         directory = self._directory
         return ProcessContext(

@@ -622,13 +622,28 @@ def test_only_member_stops_where_another_cluster_calls_it(
     else:
         members[0].stop()
         peers = {name: members[0].peer_url}
-    with closing(Member(trial.directory, name, peers)) as wrong:
+    with closing(Member(trial.directory, name, peers, *["--initial-cluster-state=existing"] * is_leftover)) as wrong:
         wrong.start()
         wrong.await_line("serving_stopped")
         wait_until(lambda: timeline_of(wrong)["state"] == "withdrawn", START_S)
         wait_until(lambda: finding(members[1], "two_timelines") or is_leftover, START_S)
         assert actd("timeline", "keep", timeline_of(wrong)["timeline"], wrong.data, "--yes")[0] == 0
         assert (get(wrong, "precious"), get(members[1], "precious")) == (None, b"data")
+
+
+@pytest.mark.long
+def test_empty_members_stop_for_an_older_only_member_that_their_flags_name(running: Running, tmp_path: Path) -> None:
+    (old,) = running(1, *QUICK)
+    old.stop()
+    peers = {old.name: old.peer_url, **{name: f"http://127.0.0.1:{free_ports(1)[0]}" for name in ("m2", "m3")}}
+    with ExitStack() as stack:
+        empty = [stack.enter_context(closing(Member(tmp_path, name, peers, *QUICK))) for name in ("m2", "m3")]
+        start(*empty)
+        old.arguments.append(f"--initial-cluster={','.join(map('='.join, peers.items()))}")
+        start(old)
+        for member in empty:
+            member.await_line("serving_stopped")
+        assert old.value() == "data"
 
 
 @pytest.mark.long
