@@ -11,10 +11,9 @@ in memory; it takes at most half of the free disk.
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import cycle
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
@@ -22,15 +21,16 @@ from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive, KeyMissing
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.checkpoint import Checkpoint, describe, is_consistent
+from backup.entries import last_write, without_secrets
 from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay
-from backup.succession import BEAT_MS, BEAT_NAMES, replacement_of
+from backup.succession import BEAT_MS, BEAT_NAMES, ceding, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
-from protocol.entries import Entry, EntryKind, MemberHash, time_of
+from protocol.entries import Entry, MemberHash, time_of
 from protocol.errors import Corruption, DiskFailed, NodeError
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
@@ -48,8 +48,7 @@ from protocol.messages.raft_backup import (
     WriteOwed,
 )
 from protocol.timeline import Origin, backup_digest, has_fork
-from protocol.types import NO_STORE, ClusterId, MemberId, Millis
-from raft.configuration import Configuration
+from protocol.types import ClusterId, MemberId, Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from storage.snapshot_dirs import snapshot_path
@@ -150,6 +149,8 @@ class BackupActor:
         """Whether a verification has failed since that copy; whether a comparison with the log has."""
         self._hashes: list[MemberHash] | None = None
         """While a copy awaits its witness: the members' hashes of their whole stores that the log has brought."""
+        self._served = 0
+        """No client has written after this entry, up to `_last`."""
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
@@ -185,7 +186,7 @@ class BackupActor:
         return min([*self._wake_at.values(), *filter(None, [self._stop_at])], default=None)
 
     def start(self, now: Millis) -> list[Effect]:
-        self._tasks["log"] = self._check() if self._generation.began_ms else self._archive_log()
+        self._tasks["log"] = self._check() if self._generation.began_ms else self._lead()
         self._tasks["silence"] = self._report_silence("check" if self._generation.began_ms else "log")
         self._wake_at |= dict.fromkeys(self._tasks, now)
         return []
@@ -311,6 +312,11 @@ class BackupActor:
 
     # --- the log ---------------------------------------------------------------------------------
 
+    def _lead(self) -> Task[None]:
+        yield from self._archive_log()
+        if self._successor:  # a request that was on its way can have arrived after that one's restore
+            yield from self._attempt("log", self._note_drills(is_last=True))
+
     def _archive_log(self) -> Task[None]:
         while (catalog := (yield from self._attempt("log", self._list_before_writing()))) is None:
             if self._stop_at is not None:
@@ -340,8 +346,10 @@ class BackupActor:
                 note = partial(self._archive.write_note, self._generation, "cut", last.index, may_be_old=True)
                 while not (yield from self._attempt("log", _call(note))):
                     yield self._pace.log_ms
-            self._has_matched = True
-            entries += map(_without_secrets, more)
+            if read.is_cut or not self._has_matched:
+                self._served = self._end.index
+            self._has_matched, self._served = True, max(self._served, last_write(more))
+            entries += map(without_secrets, more)
             if self._hashes is not None:
                 self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]
             has_writes = bool(entries) and (has_writes or is_needed(more))
@@ -648,7 +656,7 @@ class BackupActor:
         is_last = read.is_finishing and not self._is_relieved
         self._is_relieved = not (is_last and self._config.restore_at_start)
         with suppress(NodeError):
-            own = yield from self._note_drills(is_fresh=not self._is_relieved)
+            own = yield from self._note_drills(is_fresh=not self._is_relieved, is_last=read.is_finishing)
             self._has_met_clone |= own is None and read.is_finishing and read.voters == (self._member,)
             if own is not None and is_last:
                 self._spans, self._resumed = own.spans, self._end.index
@@ -658,8 +666,8 @@ class BackupActor:
                     yield partial(self._introduce, own)
             self._is_relieved = own is None or not is_last or self._is_sound(read)
 
-    def _note_drills(self, *, is_fresh: bool = False) -> Task[History | None]:
-        """Note the descendants as branches. Return this generation, or None if somebody else writes it."""
+    def _note_drills(self, *, is_fresh: bool = False, is_last: bool = False) -> Task[History | None]:
+        """Note descendants as branches; if `is_last`, cede. Return this generation; None if another writes it."""
         archive = self._archive.twin()
         if is_fresh:
             archive.forget()
@@ -668,6 +676,9 @@ class BackupActor:
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return None
+        if is_last and (ceded := ceding(catalog, history, self._successor, self._served)):
+            yield partial(archive.write_about, history, ceded)
+            return history
         others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
         lines = {each.generation.began_ms: each.timelines_after(history) for each in others}
         drills = {key: line[-1].id for key, line in lines.items() if line}
@@ -681,7 +692,8 @@ class BackupActor:
 
     def _has_replaced(self, other: History, own: History) -> bool:
         """Whether `other` has taken this leader's place during its pause. If it goes on, `other` is a branch."""
-        return self._was_paused and other.about is not None and other.about.is_successor and other.continues(own)
+        is_next = other.generation.began_ms == self._successor or other.continues(own)
+        return self._was_paused and other.about is not None and other.about.is_successor and is_next
 
     @property
     def _was_paused(self) -> bool:
@@ -979,19 +991,9 @@ class BackupActor:
 
 
 def _call(call: Callable[[], Result]) -> Task[Result]:
-    result: Result = yield call
-    return result
+    return cast("Result", (yield call))
 
 
 def _step_by_step(steps: Iterator[None], check: Callable[[], None] = lambda: None) -> Task[None]:
     while (yield partial(next, steps, True)) is None:
         check()
-
-
-def _without_secrets(entry: Entry) -> Entry:
-    """Remove the ids of the members' data directories, with which members show each other that they are ones."""
-    if entry.kind != EntryKind.CONFIGURATION:
-        return entry
-    configuration = Configuration.decode(entry.data)
-    members = {member: record._replace(store=NO_STORE) for member, record in configuration.members.items()}
-    return entry._replace(data=replace(configuration, members=members, returning={}).encode())

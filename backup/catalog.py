@@ -98,6 +98,8 @@ class About(BaseModel):
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     is_successor: bool = False
     """A restore at the start has begun it, after its parent's silence. So it is no drill if that wakes up."""
+    ceded_at: Count = 0
+    """The entry after which a successor has taken its place. No client has made a later one, so they are no branch."""
     is_encrypted: bool = False
     """Whether it has recipients. Merged log files do not show that."""
     vanished_ms: Count = 0
@@ -423,7 +425,14 @@ class History:
     def continues(self, other: "History") -> bool:
         """Return whether its timeline descends from that of `other` with all its entries, and that one has ended."""
         later = self.timelines_after(other)
-        return bool(later) and not other.has_run_beside(self) and _has_all(later, other.named_end)
+        return bool(later) and not other.has_run_beside(self) and other.is_within(later)
+
+    def is_within(self, later: Lineage) -> bool:
+        """Return whether a line of timelines that branches from it has all entries that it has not ceded."""
+        ceded_at = self.about.ceded_at if self.about else 0
+        is_ceded = 0 < ceded_at == later[0].last_inherited and later[0].origin == Origin.RESTORE
+        kept = [point for point in self.points if is_ceded and point.index == ceded_at]
+        return _has_all(later, kept[0] if kept else self.named_end)
 
     def has_run_beside(self, child: "History") -> bool:
         """Return whether it has noted a later generation as its branch, or an ancestor of that."""
@@ -574,7 +583,7 @@ class Catalog:
             if timeline not in ids:
                 return timeline in line
             later = lineage[ids.index(timeline) + 1 :]
-            return bool(later) and _has_all(later, history.named_end) and len(self.of_timeline(timeline)) <= 1
+            return bool(later) and history.is_within(later) and len(self.of_timeline(timeline)) <= 1
 
         used = [each for each in self.histories.values() if each.named_end != NOWHERE or (each.is_lost and each.about)]
         return [each for each in used if not is_inherited(each)]

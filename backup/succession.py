@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from backup.archive import Archive
 from backup.bucket import Bucket, BucketFailed
-from backup.catalog import NOWHERE, ArchiveError, Catalog, History, Target
+from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
 from backup.names import FORMAT_DIR, FOUNDING, Generation
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, has_fork, may_be_same
 from protocol.types import Index
@@ -236,6 +236,15 @@ def replacement_of(catalog: Catalog, own: History, lineage: Lineage, revision: i
                     return other.generation.began_ms
                 found = None
     return found
+
+
+def ceding(catalog: Catalog, own: History, successor: int, written: int) -> About | None:
+    """Return the note of a replaced node; None if its successor lacks the entry `written`, its `last_write`."""
+    other = catalog.histories.get(own.generation._replace(began_ms=successor))
+    later = other.timelines_after(own) if other else ()
+    if not (own.about and later and written <= later[0].last_inherited):
+        return None
+    return own.about.model_copy(update={"ceded_at": later[0].last_inherited})
 
 
 def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], None]) -> bool:

@@ -81,7 +81,8 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
         raise ConfigError(f"{node.path}: belongs to another cluster; give this node its own --dir")
     if known and node.authorities().has_ended(authority):
         raise ConfigError(
-            f"{keeper.host}: has keys that a rotation has replaced here; run `actd token` here, and `actd join` there"
+            f"{keeper.host}: has keys that a rotation has replaced here; run `actd token` here, and `actd join` there. "
+            "If that side is the right one, save this one with `actd snapshot`, and join it with an empty directory"
         )
     with listen(listen_address(own.peer_urls[0])):  # the member connects before it changes anything
         request = Join(token=token.text, peer_url=None if node.has_data else own.peer_urls[0])

@@ -11,9 +11,10 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.raft.fence import Fence
 from actors.raft.handover import is_outvoted
-from actors.raft.lag import Lag, last_write
+from actors.raft.lag import Lag
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
+from backup.entries import last_write
 from backup.names import FILE_ENTRIES_MAX
 from protocol.documents.status import BackupProgress
 from protocol.entries import highest_time, time_of
@@ -122,7 +123,7 @@ class BackupFeed:
     def _remind(self) -> None:
         """Let the actor note what it lacks. It cannot know that, because it reads nothing during an upload."""
         if (core := self._actor.core) is not None and self._name and not self._is_check:
-            self._actor.emit(Send(BACKUP, WriteOwed(index=last_write(core.log, core.commit))))
+            self._actor.emit(Send(BACKUP, WriteOwed(index=_last_write(core))))
 
     def _stop_actor(self) -> None:
         self._remind()
@@ -153,7 +154,7 @@ class BackupFeed:
             if generation and (generation != self._checked or point[1] != self._checked_term or now >= self._check_at):
                 self._checked, self._checked_term = generation, point[1]
                 wanted = {"check": generation, "term": point[1], "revision": point[2]}
-                wanted["index"] = last_write(core.log, core.commit)  # users and leases raise no revision
+                wanted["index"] = _last_write(core)  # users and leases raise no revision
                 self._spawn(now, {**wanted, "is_overdue": self._leader_fails})
         elif term == self.points[-1][1] and now >= self._spawn_at and not self._is_outvoted:
             self._spawn(now, {})
@@ -299,6 +300,10 @@ class BackupFeed:
         pauses = self.fence and (self.fence.was_closed or self.fence.holds_writes(core, core.now))
         own = {"lag_s": lag_s, "pauses_serving": pauses}
         self._actor.metrics.status.backup = BackupProgress.model_validate(self._report.progress | own)
+
+
+def _last_write(core: Raft) -> int:
+    return last_write(core.log.between(Index(core.log.mark.index + 1), core.commit))
 
 
 def _is_too_much(log: RaftLog, after: Index, last: Index) -> bool:

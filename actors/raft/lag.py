@@ -3,10 +3,7 @@
 from collections import deque
 from typing import Final
 
-from protocol.commands import CommandKind, decode_batch
-from protocol.entries import EntryKind
-from protocol.types import Index, Millis
-from raft.log import Log
+from protocol.types import Millis
 
 SAMPLE_MS: Final = 250
 """The lag can be higher by so much."""
@@ -41,13 +38,3 @@ class Lag:
 
     def late_ms(self, now: Millis) -> int:
         return max(now - self._awaited[0][1] - self.interval_ms, 0) if self._awaited else 0
-
-
-def last_write(log: Log, commit: Index) -> int:
-    """Return the index of the last committed entry in which a client can have changed something; 0 if it is cut."""
-    for index in map(Index, range(min(commit, log.last.index), log.mark.index, -1)):
-        (entry,) = log.between(index, index)
-        commands = decode_batch(entry.data).commands if entry.kind == EntryKind.COMMANDS else ()
-        if any(kind not in (CommandKind.AS_NODE, CommandKind.COMPACT) for kind, _ in commands):
-            return index
-    return 0

@@ -16,6 +16,7 @@ from backup import plans, succession
 from backup.archive import THREADS, Archive, FileDamaged
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
+from backup.entries import last_write
 from commands import standby
 from commands.backup import END, Source
 from config.backup import BackupConfig
@@ -926,3 +927,16 @@ def test_an_empty_file_stops_a_restore_only_if_its_name_says_that_it_was_cut(pla
         world.bucket.put(f"{generation.folder}/{name.replace('|', f'{size}-00000000')}", b"")
     with pytest.raises(ArchiveError) if size else nullcontext():
         Archive(world.bucket).catalog().choose(Target()).base(Target())
+
+
+@pytest.mark.parametrize("is_ceded", [True, False])
+def test_a_replaced_node_cedes_no_write_of_a_client(*, is_ceded: bool) -> None:
+    old, new = production_and_child(Origin.RESTORE, lost=not is_ceded)
+    old.compact(2)
+    old.log()
+    written = last_write(old.entries)
+    if about := succession.ceding(old.archive.catalog(), old.history(), new.generation.began_ms, written):
+        old.archive.write_about(old.history(), about)
+    assert len(new.archive.catalog().tips()) == (1 if is_ceded else 2)
+    assert (succession.successor_of(new.archive, directory_of(new)) is None) == is_ceded
+    assert succession.successor_of(old.archive, directory_of(old)) == new.generation
