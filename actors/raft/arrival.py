@@ -1,4 +1,4 @@
-"""What suggests at the start of an only voter that it is on a wrong volume. None of it is a proof."""
+"""Whether an only voter is on a wrong volume. Neither its start nor a caller shows that alone (decision 54)."""
 
 from typing import NamedTuple
 
@@ -7,8 +7,25 @@ from protocol.timeline import Origin
 from raft.configuration import Configuration
 
 
+class Call(NamedTuple):
+    """Another cluster has a member at this node's address."""
+
+    has_leader: bool = False
+    has_name: bool = True
+    """That member has this node's name. Otherwise it has none yet."""
+    is_first: bool = False
+    """That member has never run."""
+    is_relative: bool = False
+    """The two have a timeline in common."""
+    is_known: bool = False
+    """The caller is at the address of a member that this node has, awaits or has gone on without."""
+    is_newborn: bool = False
+    addresses: tuple[str, ...] = ()
+    """Those of its members that have run."""
+
+
 class Arrival(NamedTuple):
-    """All fields are false or empty if nothing does."""
+    """What does not fit at the start."""
 
     is_elsewhere: bool = False
     """It is not at the address in its member table."""
@@ -18,6 +35,23 @@ class Arrival(NamedTuple):
     """Those of other members in its settings that its table lacks. A survivor keeps its settings, and has some too."""
     strange_urls: frozenset[str] = frozenset()
     """Those of them with which its directory has not begun."""
+    joins: bool = False
+    """As in `NodeIdentity`."""
+
+    @property
+    def is_doubtful(self) -> bool:
+        return self.is_elsewhere or self.has_strayed or bool(self.absent_urls)
+
+    def is_refuted_by(self, call: Call) -> bool:
+        """Return whether the node is to stop until a person has chosen."""
+        is_away = self.has_strayed or self.is_elsewhere
+        if call.is_newborn and not (call.is_relative or self.joins) and (call.is_known or not is_away):
+            return False  # those can be its own emptied machines, and then they give way
+        if call.has_leader and call.is_first and self.absent_urls.intersection(call.addresses):
+            return True
+        if self.strange_urls.intersection(call.addresses) and not call.is_relative:
+            return call.has_leader or not call.is_known
+        return call.has_name and (is_away if call.has_leader else self.has_strayed and call.is_relative)
 
 
 def arrival_of(identity: NodeIdentity, table: Configuration, *, is_elsewhere: bool) -> Arrival:
@@ -26,4 +60,5 @@ def arrival_of(identity: NodeIdentity, table: Configuration, *, is_elsewhere: bo
     is_forced = table.lineage[-1].origin == Origin.FORCE  # that keeps the member's address, wherever it runs
     absent = frozenset(identity.listed_urls).difference(*[each.peer_urls for each in table.members.values()])
     strange = absent.difference(*[each.peer_urls for each in identity.initial_members])
-    return Arrival(is_elsewhere, identity.memory.has_moved and (is_forced or is_elsewhere), absent, strange)
+    has_strayed = identity.memory.has_moved and (is_forced or is_elsewhere)
+    return Arrival(is_elsewhere, has_strayed, absent, strange, identity.joins)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from actors.raft.arrival import Arrival, arrival_of
+from actors.raft.arrival import Arrival, Call, arrival_of
 from actors.raft.echo import Echo
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
@@ -160,8 +160,9 @@ class Timelines:
         self._arrival = arrival_of(self._actor.identity, core.configuration, is_elsewhere=self.is_elsewhere(core))
         if self._arrival.has_strayed:
             self._remember(self.memory._replace(kept=()))  # a choice holds where it was made
-        listens_ms = CALL_ELECTION_TIMEOUTS * core.config.election_timeout_ms * (is_reachable and any(self._arrival))
-        if listens_ms or (_is_unserved_restore(core) and (is_reachable or core.configuration.awaited())):
+        listens = is_reachable and self._arrival.is_doubtful
+        listens_ms = CALL_ELECTION_TIMEOUTS * core.config.election_timeout_ms if listens else 0
+        if listens or (_is_unserved_restore(core) and (is_reachable or core.configuration.awaited())):
             core.elections.due = self._eager_until = Millis(now + max(listens_ms, RESTORED_LISTENS_MS))
             self._timer.set(now)
         if self._may_be_left:
@@ -554,26 +555,23 @@ class Timelines:
     def _is_misplaced(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
         """Whether another cluster calls this only voter as its member, and more than the caller speaks for that."""
         identity, arrival, (name, url) = self._actor.identity, self._arrival, report.called
-        is_new = any(arrival) and now - self._started_at < NEWBORN_MS and len(core.configuration.all_voters()) == 1
+        is_new = (
+            arrival.is_doubtful and now - self._started_at < NEWBORN_MS and len(core.configuration.all_voters()) == 1
+        )
         is_listed = url in connect_urls((*report.addresses, *report.expected))  # and not only announced or planned
         if not (is_new and is_listed and name in ("", identity.name) and _is_in_place(report)):
             return False
         known = {each for urls in (self.memory.former_urls, *self._addresses.addresses(core).values()) for each in urls}
-        is_relative, is_known = _is_relative(core, report), not known.isdisjoint(connect_urls(report.peer_urls))
-        is_newborn, is_away = report.age_ms < NEWBORN_MS, arrival.has_strayed or self.is_elsewhere(core)
-        if is_newborn and not (is_relative or identity.joins) and (is_known or not is_away):
-            return False  # it can be the empty machines of this one, and then gives way
-        if (
-            arrival.absent_urls.intersection(report.addresses)
-            and report.has_leader
-            and url in connect_urls(report.expected)
-        ):
-            return True  # a `member add`
-        if arrival.strange_urls.intersection(report.addresses) and not is_relative:
-            return report.has_leader or not is_known
-        if report.has_leader:
-            return bool(name) and is_away
-        return bool(name) and arrival.has_strayed and is_relative
+        call = Call(
+            has_leader=report.has_leader,
+            has_name=bool(name),
+            is_first=url in connect_urls(report.expected),
+            is_relative=_is_relative(core, report),
+            is_known=not known.isdisjoint(connect_urls(report.peer_urls)),
+            is_newborn=report.age_ms < NEWBORN_MS,
+            addresses=report.addresses,
+        )
+        return arrival._replace(is_elsewhere=self.is_elsewhere(core)).is_refuted_by(call)
 
     def has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.raft.arrival import Arrival, arrival_of
+from actors.raft.arrival import Arrival, Call, arrival_of
 from protocol.node import InitialMember, Memory, NodeIdentity
 from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from raft.configuration import founding_configuration
@@ -26,3 +26,31 @@ def test_only_what_the_directory_cannot_explain_counts(
     identity = NodeIdentity(ClusterId(1), OWN, "n1", StoreId(1), Incarnation(1), FOUNDERS[:founders])
     identity = identity._replace(memory=Memory(has_moved=has_moved), listed_urls=tuple(OTHERS))
     assert arrival_of(identity, founding_configuration(FOUNDERS[:voters]), is_elsewhere=has_moved) == expected
+
+
+MOVED = Arrival(is_elsewhere=True, has_strayed=True)
+SURVIVOR, LEFTOVER = Arrival(absent_urls=OTHERS), Arrival(absent_urls=OTHERS, strange_urls=OTHERS)
+LISTED = Call(addresses=tuple(OTHERS))
+ADDED = LISTED._replace(has_leader=True, has_name=False, is_first=True)
+CASES = {
+    "staging's volume in production": (MOVED, Call(has_leader=True), True),
+    "the same at its second start": (Arrival(is_elsewhere=True), Call(has_leader=True), True),
+    "a drill's volume where the quorum needs it": (MOVED, Call(is_relative=True), True),
+    "a move to the address of a forgotten machine's member": (MOVED, Call(), False),
+    "a move to a mistyped member add": (MOVED, Call(has_leader=True, has_name=False, is_first=True), False),
+    "a force with another member's directory": (Arrival(is_elsewhere=True), Call(is_relative=True), False),
+    "a survivor beside its old majority": (SURVIVOR, LISTED._replace(has_leader=True, is_relative=True), False),
+    "a survivor beside a forgotten machine": (SURVIVOR, LISTED, False),
+    "a survivor that its old majority adds anew": (SURVIVOR, ADDED._replace(is_relative=True), True),
+    "a leftover that is added": (LEFTOVER, ADDED, True),
+    "the same in a cluster's first minutes": (LEFTOVER._replace(joins=True), ADDED._replace(is_newborn=True), True),
+    "a restore beside its emptied machines": (LEFTOVER, ADDED._replace(is_newborn=True), False),
+    "a restore beside one old member": (LEFTOVER, LISTED._replace(is_known=True), False),
+    "a leftover below a member's mount point": (LEFTOVER, LISTED, True),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_it_stops_only_if_its_start_and_the_caller_agree(case: str) -> None:
+    arrival, call, stops = CASES[case]
+    assert arrival.is_refuted_by(call) == stops
