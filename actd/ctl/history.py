@@ -143,8 +143,9 @@ async def _check_clocks(client: AsyncClient, moment: datetime) -> None:
     asked_time, ahead_s = time.time(), 0.0
     with contextlib.suppress(ActdError):
         state = await client.member_status()
-        others_s = [link.clock_ahead_s for link in state.links if link.clock_ahead_s is not None]
-        ahead_s = clock_ahead_s(state, asked_time) + statistics.median([0, *others_s])
+        clocks_s = [0, *(link.clock_ahead_s for link in state.links if link.clock_ahead_s is not None)]
+        middle_s = statistics.median_low(clocks_s), statistics.median_high(clocks_s)  # two clocks show no majority
+        ahead_s = min((clock_ahead_s(state, asked_time) + each for each in middle_s), key=abs)
     if abs(ahead_s) <= CLOCK_SKEW_S:
         return
     revisions = "a revision"
