@@ -18,7 +18,7 @@ class Call(NamedTuple):
     is_relative: bool = False
     """The two have a timeline in common."""
     is_known: bool = False
-    """The caller is at the address of a member that this node has, awaits or has gone on without."""
+    """The caller is at the address of a member that this node has, or can have had."""
     is_newborn: bool = False
     addresses: tuple[str, ...] = ()
     """Those of its members that have run."""
@@ -37,6 +37,8 @@ class Arrival(NamedTuple):
     """Those of them with which its directory has not begun."""
     joins: bool = False
     """As in `NodeIdentity`."""
+    urls: tuple[str, ...] = ()
+    """Its own, by its settings."""
 
     @property
     def is_doubtful(self) -> bool:
@@ -45,7 +47,7 @@ class Arrival(NamedTuple):
     def is_refuted_by(self, call: Call) -> bool:
         """Return whether the node is to stop until a person has chosen."""
         is_away = self.has_strayed or self.is_elsewhere
-        if call.is_newborn and not (call.is_relative or self.joins) and (call.is_known or not is_away):
+        if call.is_newborn and not call.is_relative and (call.is_known or not (is_away or self.joins)):
             return False  # those can be its own emptied machines, and then they give way
         if call.has_leader and call.is_first and self.absent_urls.intersection(call.addresses):
             return True
@@ -61,4 +63,4 @@ def arrival_of(identity: NodeIdentity, table: Configuration, *, is_elsewhere: bo
     absent = frozenset(identity.listed_urls).difference(*[each.peer_urls for each in table.members.values()])
     strange = absent.difference(*[each.peer_urls for each in identity.initial_members])
     has_strayed = identity.memory.has_moved and (is_forced or is_elsewhere)
-    return Arrival(is_elsewhere, has_strayed, absent, strange, identity.joins)
+    return Arrival(is_elsewhere, has_strayed, absent, strange, identity.joins, identity.peer_urls)

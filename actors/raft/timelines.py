@@ -558,10 +558,13 @@ class Timelines:
         is_new = (
             arrival.is_doubtful and now - self._started_at < NEWBORN_MS and len(core.configuration.all_voters()) == 1
         )
-        is_listed = url in connect_urls((*report.addresses, *report.expected))  # and not only announced or planned
+        # Not at another name of this machine, nor at an address that is only announced or planned.
+        is_listed = url in connect_urls(arrival.urls) and url in connect_urls((*report.addresses, *report.expected))
         if not (is_new and is_listed and name in ("", identity.name) and _is_in_place(report)):
             return False
         known = {each for urls in (self.memory.former_urls, *self._addresses.addresses(core).values()) for each in urls}
+        known.update(*[connect_urls(each.peer_urls) for each in identity.initial_members])
+        known.update(connect_urls(identity.listed_urls) if core.configuration.removed else ())  # no table keeps theirs
         call = Call(
             has_leader=report.has_leader,
             has_name=bool(name),
@@ -571,7 +574,8 @@ class Timelines:
             is_newborn=report.age_ms < NEWBORN_MS,
             addresses=report.addresses,
         )
-        return arrival._replace(is_elsewhere=self.is_elsewhere(core)).is_refuted_by(call)
+        is_updated = arrival.is_elsewhere and not self.is_elsewhere(core)
+        return (arrival._replace(is_elsewhere=False, has_strayed=False) if is_updated else arrival).is_refuted_by(call)
 
     def has_quorum(self, core: Raft, now: Millis) -> bool:
         heard_at = now if core.leading is not None else core.elections.last_leader_message_at

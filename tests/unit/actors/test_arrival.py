@@ -45,6 +45,11 @@ CASES = {
     "a leftover that is added": (LEFTOVER, ADDED, True),
     "the same in a cluster's first minutes": (LEFTOVER._replace(joins=True), ADDED._replace(is_newborn=True), True),
     "a restore beside its emptied machines": (LEFTOVER, ADDED._replace(is_newborn=True), False),
+    "a survivor that had joined, likewise": (
+        SURVIVOR._replace(joins=True),
+        ADDED._replace(is_newborn=True, is_known=True),
+        False,
+    ),
     "a restore beside one old member": (LEFTOVER, LISTED._replace(is_known=True), False),
     "a leftover below a member's mount point": (LEFTOVER, LISTED, True),
 }
