@@ -42,7 +42,10 @@ def test_killed_run_leaves_no_process(tmp_path: Path) -> None:
     with cluster_slot(), subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL) as process:
         wait_until(lambda: len(processes_in(tmp_path)) >= 15, 60, "three launchers and their actors run")
         started = psutil.Process(process.pid).children(recursive=True)
-        send_signal([each for each in started if each.name().startswith("actd: ")], signal.SIGSTOP)
+        nodes = [each for each in started if each.name().startswith("actd: ")]
+        send_signal(nodes, signal.SIGSTOP)
+        # The kernel resumes an orphaned group only if it has stopped already, which takes a while on a busy machine.
+        wait_until(lambda: all(not is_alive(each) or each.status() == psutil.STATUS_STOPPED for each in nodes), 20)
         process.send_signal(signal.SIGKILL)
         process.wait()
         wait_until(lambda: not any(map(is_alive, started)), 20, "no process is left")
