@@ -63,4 +63,5 @@ def arrival_of(identity: NodeIdentity, table: Configuration, *, is_elsewhere: bo
     absent = frozenset(identity.listed_urls).difference(*[each.peer_urls for each in table.members.values()])
     strange = absent.difference(*[each.peer_urls for each in identity.initial_members])
     has_strayed = identity.memory.has_moved and (is_forced or is_elsewhere)
-    return Arrival(is_elsewhere, has_strayed, absent, strange, identity.joins, identity.peer_urls)
+    joins = identity.joins and table.lineage[-1].origin != Origin.RESTORE  # its flags are older than its data
+    return Arrival(is_elsewhere, has_strayed, absent, strange, joins, identity.peer_urls)
