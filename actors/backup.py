@@ -21,7 +21,7 @@ from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive, KeyMissing
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.checkpoint import Checkpoint, describe, is_consistent
-from backup.entries import last_write, without_secrets
+from backup.entries import last_write
 from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
@@ -349,7 +349,7 @@ class BackupActor:
             if read.is_cut or not self._has_matched:
                 self._served = self._end.index
             self._has_matched, self._served = True, max(self._served, last_write(more))
-            entries += map(without_secrets, more)
+            entries += more
             if self._hashes is not None:
                 self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]
             has_writes = bool(entries) and (has_writes or is_needed(more))

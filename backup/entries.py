@@ -1,12 +1,9 @@
-"""What the backup needs to know of the contents of entries."""
+"""Which entries a client has written."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from protocol.commands import CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind
-from protocol.types import NO_STORE
-from raft.configuration import Configuration
 
 
 def last_write(entries: Sequence[Entry]) -> int:
@@ -16,12 +13,3 @@ def last_write(entries: Sequence[Entry]) -> int:
         if any(kind not in (CommandKind.AS_NODE, CommandKind.COMPACT) for kind, _ in commands):
             return entry.index
     return 0
-
-
-def without_secrets(entry: Entry) -> Entry:
-    """Remove the ids of the members' data directories, with which members show each other that they are ones."""
-    if entry.kind != EntryKind.CONFIGURATION:
-        return entry
-    configuration = Configuration.decode(entry.data)
-    members = {member: record._replace(store=NO_STORE) for member, record in configuration.members.items()}
-    return entry._replace(data=replace(configuration, members=members, returning={}).encode())

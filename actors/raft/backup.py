@@ -6,6 +6,7 @@ check that they could take over.
 """
 
 from collections import deque
+from dataclasses import replace
 from typing import Final
 
 from actors.raft.effects import ActorEffects
@@ -17,7 +18,7 @@ from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from backup.entries import last_write
 from backup.names import FILE_ENTRIES_MAX
 from protocol.documents.status import BackupProgress
-from protocol.entries import highest_time, time_of
+from protocol.entries import Entry, EntryKind, highest_time, time_of
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.peer import Fitness
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
@@ -35,7 +36,7 @@ from protocol.messages.raft_backup import (
     WriteOwed,
 )
 from protocol.timeline import Origin, has_fork
-from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -258,6 +259,7 @@ class BackupFeed:
             found = {"is_cut": True, "end": self.points[-1]}
         elif end:
             entries = log.slice(Index(after + 1), end[0] - after, READ_BYTES_MAX)
+            entries = tuple(map(_without_secrets, entries))
             found = {"entries": entries, "end": end if entries[-1].index == end[0] else None}
         if "is_cut" in found and message.after[1] and core.leading is None and not self.is_finishing:
             found = {"is_foreign": True}  # the next leader may have these entries, and a noted gap would stay
@@ -304,6 +306,15 @@ class BackupFeed:
 
 def _last_write(core: Raft) -> int:
     return last_write(core.log.between(Index(core.log.mark.index + 1), core.commit))
+
+
+def _without_secrets(entry: Entry) -> Entry:
+    """Remove the ids of the members' data directories, with which members show each other that they are ones."""
+    if entry.kind != EntryKind.CONFIGURATION:
+        return entry
+    configuration = Configuration.decode(entry.data)
+    members = {member: record._replace(store=NO_STORE) for member, record in configuration.members.items()}
+    return entry._replace(data=replace(configuration, members=members, returning={}).encode())
 
 
 def _is_too_much(log: RaftLog, after: Index, last: Index) -> bool:
