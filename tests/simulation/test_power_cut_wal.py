@@ -48,6 +48,8 @@ def script(rng: random.Random, writes: int) -> tuple[list[Write], list[Image]]:
             mark = LogMark(Index(last - rng.randint(0, 3)), Term(number), b"conf%d" % number, "")
             log = {index: entry for index, entry in log.items() if index > mark.index}
             done.append(lambda wal, mark=mark: wal.set_mark(mark))  # type: ignore[misc]
+        elif chance > 0.92:  # as after a scrub that has found damage in the newest segment
+            done.append(lambda wal: wal.retire(wal._segments[-1]))
         elif chance < 0.12:
             # The new mark may be inside the log or after its end: the log is empty in both cases.
             index = rng.randint(mark.index + 1, last + 10)
