@@ -228,6 +228,7 @@ class PeerGate:
         self._step(message, source, core, now)
         if is_bound:
             self._addresses.on_announced(core, source.member, message)
+            self._timelines.on_announced(core, source.member, message)
 
     def _on_ping(self, message: peer.Ping | peer.PingReply, source: Source, core: Raft, now: Millis) -> None:
         self._note_return(source.member, core, now)
@@ -259,7 +260,7 @@ class PeerGate:
 
     def _on_description(self, message: peer.ClusterDescription, source: Source, core: Raft, _now: Millis) -> None:
         self._addresses.on_described(core, source.member, message)
-        self._timelines.on_described(core, message)
+        self._timelines.on_described(core, source.member, message)
 
     def _on_refusal(self, message: peer.PeerRefused, source: Source, core: Raft, now: Millis) -> None:
         self.admission.on_refused(core, source.member, message, now)

@@ -129,6 +129,8 @@ class Timelines:
         """At cluster version 0.3: who says so, and when it last did. That can be the survivor of any recovery."""
         self._may_be_left = False
         """It can be at an address that its member has left, and nothing has reached it at the new one yet."""
+        self._informed = NO_MEMBER
+        """The last member that has reached this node with a log that is at least as new as ours."""
         self._deaf_until: Millis | None = None
         """For so long the others can still try the address that it has left, so what reaches it shows nothing.
         Also for `STALE_MS`."""
@@ -293,11 +295,18 @@ class Timelines:
             self._deaf_until = None
             self._update_gate(core)
 
-    def on_described(self, core: Raft, described: peer.ClusterDescription) -> None:
+    def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
+        if isinstance(message, peer.Announcement) and message.last >= core.log.last:
+            self._informed = sender
+
+    def on_described(self, core: Raft, sender: MemberId, described: peer.ClusterDescription) -> None:
         """Take part if a member that knows of the move has reached this node. One that has missed it would elect it."""
         own, listed = core.configuration.members.get(core.member), {each.member: each for each in described.members}
-        if self._may_be_left and own and core.member in listed and listed[core.member].peer_urls == own.peer_urls:
-            self.speak(core)
+        if self._may_be_left and own and core.member in listed:
+            theirs = own._replace(peer_urls=listed[core.member].peer_urls)
+            is_moved_back = moved_urls(theirs, self._actor.identity.peer_urls) == theirs.peer_urls
+            if theirs == own or (is_moved_back and sender == self._informed):
+                self.speak(core)
 
     # --- reports ------------------------------------------------------------------------------------
 

@@ -639,8 +639,12 @@ def test_only_a_leader_that_hears_a_voter_keeps_it_from_elections(*, hears: bool
     assert (bool(driver.to_peers(peer.RequestVote)), core.leader) == (not hears, N3)
 
 
-@pytest.mark.parametrize("knows", [False, True])
-def test_node_at_an_address_that_its_member_has_left_waits_for_one_that_knows_that(*, knows: bool) -> None:
+@pytest.mark.parametrize(
+    ("knows", "their_index"), [(False, 0), (True, 1), (False, 2)], ids=["missed", "knows", "undone"]
+)
+def test_node_at_an_address_that_its_member_has_left_waits_for_one_that_knows_that(
+    their_index: int, *, knows: bool
+) -> None:
     driver, before = RaftDriver(), raft_of(bound_driver()).configuration
     driver.actor.identity = driver.actor.identity._replace(peer_urls=before.members[N1].peer_urls)
     moved = replace(before, members=before.members | {N1: before.members[N1]._replace(peer_urls=("http://new:2380",))})
@@ -649,8 +653,10 @@ def test_node_at_an_address_that_its_member_has_left_waits_for_one_that_knows_th
     driver.turn(peer.Heartbeat(term=Term(2), commit=Index(1), round=0), sender=N3)
     assert not raft_of(driver).leader, "at first the others still try the old address"
     driver.wait(Millis(driver.now + (ANNOUNCED_ELECTION_TIMEOUTS + 2) * driver.config.election_timeout_ms))
+    last, urls = LogPosition(Term(1), Index(their_index)), before.members[N3].peer_urls
+    driver.turn(peer.Announcement(term=Term(1), peer_urls=urls, store=STORES[N1], last=last, is_moving=True), sender=N3)
     driver.turn(peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=N3)
-    assert raft_of(driver).elections.is_barred != knows
+    assert raft_of(driver).elections.is_barred == (their_index == 0)
 
 
 def test_new_settings_allow_no_election_until_the_node_has_reached_itself_there() -> None:
