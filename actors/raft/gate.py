@@ -114,7 +114,7 @@ class PeerGate:
         """Register the kinds of `Trust.ANYONE`. They name no sender, so they arrive as those of this node do."""
 
         def on_repair_request(request: peer.RepairRequest, core: Raft, now: Millis) -> None:
-            self._timelines.on_repair_request(request)
+            self._timelines.on_repair_request(core, request)
             repairs.on_request(request, core, now)
 
         self._add_anonymous(handlers, members.on_join_request, peer.JoinRequest)

@@ -782,8 +782,8 @@ class Timelines:
         """Return what an operator is shown of each rival."""
         return tuple([view_of(rival) for rival in self.rivals.values()])
 
-    def on_repair_request(self, request: peer.RepairRequest) -> None:
-        self._remember(after_request(self.memory, request))
+    def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
+        self._remember(after_request(self.memory, core.configuration, request))
 
     @property
     def is_replaced(self) -> bool:

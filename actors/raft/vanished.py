@@ -27,9 +27,10 @@ def after_report(memory: Memory, table: Configuration, report: TimelineReport) -
     return memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
 
 
-def after_request(memory: Memory, request: RepairRequest) -> Memory:
-    """Return `memory` after a node has asked for its repair."""
-    left = request.peer_urls if request.damage == Damage.REMOVED.value else ()
+def after_request(memory: Memory, table: Configuration, request: RepairRequest) -> Memory:
+    """Return `memory` after a node has asked for its repair. A directory that a repair has replaced leaves nothing."""
+    is_replaced = request.member in table.returning and request.member not in table.awaited()
+    left = request.peer_urls if request.damage == Damage.REMOVED.value and not is_replaced else ()
     return memory._replace(sightings=tuple([each for each in memory.sightings if each.peer_url not in left]))
 
 

@@ -672,9 +672,14 @@ def test_writes_below_the_mount_points_are_a_finding_until_a_person_chooses(runn
         wait_until(lambda: json.loads((members[0].data / "identity.json").read_text())["sightings"], 120)
     members[0].stop()
     start(members[0])
-    members[2].lose_disk()  # its repair moves nothing aside
-    members[2].start()
-    members[2].await_line("repair_finished")
+    members[2].stop()
+    members[2].data.rename(tmp_path / "unmounted")
+    for _ in "without its volume", "with it":  # neither repair moves the hidden write aside
+        members[2].start()
+        members[2].await_line("repair_finished")
+        if (tmp_path / "unmounted").exists():
+            members[2].lose_disk()
+            (tmp_path / "unmounted").rename(members[2].data)
     wait_until(lambda: members[2].peer_url in finding(members[0], "vanished_timeline"), 120)
     assert actd("timeline", "keep", timeline_of(members[0])["timeline"], members[0].data, "--yes")[0] == 0
     wait_until(lambda: not finding(members[0], "vanished_timeline"), 120)
