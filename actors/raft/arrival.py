@@ -45,7 +45,7 @@ class Arrival(NamedTuple):
         return self.is_elsewhere or self.has_strayed or bool(self.absent_urls)
 
     def is_refuted_by(self, call: Call) -> bool:
-        """Return whether the node is to stop until a person has chosen."""
+        """Return whether the node is on a wrong volume."""
         is_away = self.has_strayed or self.is_elsewhere
         if call.is_newborn and not call.is_relative and (call.is_known or not (is_away or self.joins)):
             return False  # those can be its own emptied machines, and then they give way

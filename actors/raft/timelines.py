@@ -74,7 +74,7 @@ SKIPPED_TERMS_BITS: Final = 12
 RIVALS_MAX: Final = 8
 TICKETS_MAX: Final = 32
 NEWBORN_MS: Final = 10 * 60_000
-"""For so long a cluster that was founded empty gives way to an older one, and an only voter to one at its address."""
+"""For so long a cluster that was founded empty gives way to an older one."""
 FORMER_MS: Final = 24 * 3_600_000
 """For so long a forced member reports to its former ones all the time."""
 FORMER_PAUSE_MS: Final = 10 * 60_000
@@ -122,6 +122,8 @@ class Timelines:
         self._arrival = Arrival()
         self._quorum_until = Millis(0)
         self._has_had_leader = self._is_at_member = self._has_met_old_release = False
+        self._has_served = False
+        """As `_has_had_leader`, but no absence ends it."""
         self._removed_at: Millis | None = None
         """Since when it is known that the log of this timeline has replaced this directory."""
         self._served_while_removed = False
@@ -211,7 +213,7 @@ class Timelines:
             self._actor.emit(UpdateTimeline(own))
             self._actor.emit(Send("wal", raft_wal.TimelineChanged(timeline=own)))
         if core.leader != NO_MEMBER:
-            self._has_had_leader, self._may_be_left = True, False
+            self._has_had_leader, self._has_served, self._may_be_left = True, True, False
             core.pending_writes.needs_commit |= self._has_left(core)
         has_joined = core.commit > 0 and core.member in committed.members and not committed.is_joining(core.member)
         if has_joined and not self.memory.has_caught_up:
@@ -430,9 +432,10 @@ class Timelines:
         is_from_restore = is_vouched and _is_from_file(tuple([each for each in report.lineage if each not in lineage]))
         records = core.configuration.awaited() | core.configuration.members
         is_judged, is_namesake = True, report.name in [each.name for each in records.values()]
+        is_founder = is_vouched and self._is_founder(core, report, now)
         if is_foreign := self._is_foreign(core, report):
             is_judged = self._is_called(report) or (is_vouched and is_namesake and _is_relative(core, report))
-            is_judged |= self._is_misplaced(core, report, now) or (is_vouched and self._is_founder(core, report, now))
+            is_judged |= self._is_misplaced(core, report) or is_founder
             if not (is_judged or may_be_source or is_from_restore or (is_vouched and is_namesake)):
                 return
         elif may_be_same(report.timeline, self.own) or report.timeline == BEFORE_UPGRADE.id:
@@ -448,7 +451,7 @@ class Timelines:
             comparison = compare(History(lineage, core.log.last), History(report.lineage, report.last))
         is_relative = comparison.parting is not None or _is_relative(core, report)
         if is_from_restore and not (report.ticket or store_proof in report.proofs):  # it answers anybody
-            is_judged = is_relative and is_namesake
+            is_judged = (is_relative and is_namesake) or is_founder
         if have_parted_by_fork(lineage, report.lineage) and not (report.has_leader and self._claims_us(core, report)):
             return  # a fork is another cluster on purpose, but not at an address of the other one
         is_proven = is_vouched or store_proof in report.proofs
@@ -473,7 +476,7 @@ class Timelines:
             self._hurry(core, now)
         # A restore gives its member a new directory, which the members of its parent cannot know.
         is_meant = self._is_called(report) or report.ticket == OPEN_TICKET
-        may_know = is_proven or may_be_source or (is_relative and is_meant) or self._is_misplaced(core, report, now)
+        may_know = is_proven or may_be_source or (is_relative and is_meant) or self._is_misplaced(core, report)
         may_know |= report.timeline == self.memory.withdrawn_for
         may_know |= report.age_ms < NEWBORN_MS and self._is_called(report)  # it is to give way
         if report.ticket and (may_know or self._age_ms(core, now) is not None) and self._can_report(core):
@@ -561,15 +564,13 @@ class Timelines:
         is_claimed = _is_in_place(report) and (is_listed or self._is_called(report))
         return is_claimed and (report.has_leader or len(core.configuration.members) == 1)
 
-    def _is_misplaced(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
+    def _is_misplaced(self, core: Raft, report: peer.TimelineReport) -> bool:
         """Whether another cluster calls this only voter as its member, and more than the caller speaks for that."""
         identity, arrival, (name, url) = self._actor.identity, self._arrival, report.called
-        is_new = (
-            arrival.is_doubtful and now - self._started_at < NEWBORN_MS and len(core.configuration.all_voters()) == 1
-        )
+        is_doubtful = arrival.is_doubtful and len(core.configuration.all_voters()) == 1
         # Not at another name of this machine, nor at an address that is only announced or planned.
         is_listed = url in connect_urls(arrival.urls) and url in connect_urls((*report.addresses, *report.expected))
-        if not (is_new and is_listed and name in ("", identity.name) and _is_in_place(report)):
+        if not (is_doubtful and is_listed and name in ("", identity.name) and _is_in_place(report)):
             return False
         known = {each for urls in (self.memory.former_urls, *self._addresses.addresses(core).values()) for each in urls}
         known.update(*[connect_urls(each.peer_urls) for each in identity.initial_members])
@@ -615,7 +616,7 @@ class Timelines:
         is_new = is_unplanned and now - rival.met_at < RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
         is_looking = not hears_majority if rival.writes.may_have_some else len(core.configuration.voters) > 3
         is_second = (rival.is_vouched or claims_us) and _is_second(core, report)
-        is_second |= self._is_misplaced(core, report, now)
+        is_second |= not self._has_served and self._is_misplaced(core, report)
         return Evidence(
             has_quorum=has_quorum or (is_new and is_looking) or (hears_majority and self._has_had_leader),
             is_removed=rival.is_removed and not rival.comparison.ours,
@@ -726,7 +727,7 @@ class Timelines:
             reason = f"this cluster was founded empty minutes ago, and {they} has the older timeline {other}"
             if _is_unserved_restore(core):
                 reason = f"a restore makes a new cluster, and {they} runs another one, with the timeline {other}"
-            elif self._is_misplaced(core, report, core.now):
+            elif self._is_misplaced(core, report):
                 reason = f"this directory is a cluster of one voter, and {they} has a member of timeline {other} here"
             remedy = f"{rival.joining}; `actd timeline keep {own}` serves this one"
             self._remember(self.memory._replace(withdrawn_for=report.timeline))

@@ -1,9 +1,8 @@
 """Whether a member stops serving or gives up its data because of what others say: one function of the evidence.
 
 docs/repair.md has it as a table, and a test runs that table. Invariants: a member of a working quorum is never stopped,
-unless its cluster was founded empty minutes ago, or it is an only voter that has just started on an older copy or
-at a new address; between two timelines that have both gone on, or against a majority with writes of its own, only a
-person chooses.
+unless its cluster was founded empty minutes ago, or it is an only voter that has just started on an older copy;
+between two timelines that have both gone on, or against a majority with writes of its own, only a person chooses.
 """
 
 from enum import StrEnum
@@ -51,7 +50,7 @@ class Evidence(NamedTuple):
     """This member is the only voter in its log, has just started, and its cluster has gone on with other voters."""
     is_second: bool = False
     """This member is restored and has never served; at its members' addresses, a relative serves or is restored too.
-    Or it is an only voter that has come here minutes ago, and another cluster calls it as its member."""
+    Or it is an only voter that has not served since its start, and another cluster calls it as its member."""
     is_superseded: bool = False
     """This member returns, has had no leader since, and a force or restore of it serves at a member's address."""
     is_of_majority: bool = False

@@ -27,6 +27,9 @@ BOOTSTRAPPED = "has already been bootstrapped"
 NO_REPAIRS = "--max-repairs=0"
 """So a node ends with its reason. `test_repair.py` has what it does otherwise."""
 
+REMOTE = "127.1"
+"""The loopback address, spelled so that a node takes it for one that other machines reach."""
+
 
 class Member(FlagNode):
     """A node with its addresses and its data directory."""
@@ -36,7 +39,8 @@ class Member(FlagNode):
         flags = {
             "name": name, "data-dir": self.data, "initial-cluster": ",".join(map("=".join, peers.items())),
             "listen-client-urls": f"http://{self.endpoint}", "advertise-client-urls": f"http://{self.endpoint}",
-            "listen-peer-urls": self.peer_url, "initial-advertise-peer-urls": self.peer_url,
+            "listen-peer-urls": self.peer_url.replace(REMOTE, "127.0.0.1"),
+            "initial-advertise-peer-urls": self.peer_url,
         }  # fmt: skip
         super().__init__(directory, name, [*(f"--{flag}={value}" for flag, value in flags.items()), *more])
 
@@ -88,8 +92,8 @@ def running(tmp_path: Path) -> Iterator[Running]:
     """A function that starts a cluster with one key. Every log then binds every member to its directory."""
     members: list[Member] = []
 
-    def make(size: int, *more: str, scheme: str = "http") -> list[Member]:
-        peers = {f"m{at}": f"{scheme}://127.0.0.1:{port}" for at, port in enumerate(free_ports(size), 1)}
+    def make(size: int, *more: str, scheme: str = "http", host: str = "127.0.0.1") -> list[Member]:
+        peers = {f"m{at}": f"{scheme}://{host}:{port}" for at, port in enumerate(free_ports(size), 1)}
         members.extend(Member(tmp_path, name, peers, *more) for name in peers)
         start(*members)
         etcdctl(members[0].endpoint, "put", "precious", "data")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from clusters import START_S, wait_until
 from flag_nodes import ACTD, READY, FlagNode, etcdctl
-from test_never_empty import Member, Running, running, start
+from test_never_empty import REMOTE, Member, Running, running, start
 from test_repair import lead
 
 from actd import ActdError, Client
@@ -604,17 +604,23 @@ def test_volume_of_an_only_member_does_not_serve_in_the_place_of_one_of_several(
         wrong.await_refusal("is a cluster of one voter")
 
 
+def tried(directory: Path, name: str, url: str) -> Path:
+    """Return where an only member has run. Call it first, or that cluster gives way as the younger one."""
+    (directory / "trial").mkdir()
+    with closing(Member(directory / "trial", name, {name: url})) as trial:
+        start(trial)
+        trial.stop()
+    return trial.directory
+
+
 @pytest.mark.parametrize("is_leftover", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_only_member_stops_where_another_cluster_calls_it(
+def test_only_member_does_not_begin_to_serve_where_another_cluster_calls_it(
     running: Running, tmp_path: Path, *, is_leftover: bool
 ) -> None:
     """It has come to the place of a member, with flags that name nobody else. Or it was a trial before `member add`."""
-    members = running(3, *QUICK)
-    name, url = "new" if is_leftover else members[0].name, f"http://127.0.0.1:{free_ports(1)[0]}"
-    (tmp_path / "trial").mkdir()
-    with closing(Member(tmp_path / "trial", name, {name: url})) as trial:
-        start(trial)
-        trial.stop()
+    name, url = "new" if is_leftover else "m1", f"http://{REMOTE}:{free_ports(1)[0]}"
+    trial = tried(tmp_path, name, url)
+    members = running(3, *QUICK, host=REMOTE)
     if is_leftover:
         add = [ACTD.with_name("actdctl"), "member", "add", name, url, "--endpoints", f"http://{members[1].endpoint}"]
         wait_until(lambda: subprocess.run(add, check=False).returncode == 0, 120)
@@ -622,7 +628,7 @@ def test_only_member_stops_where_another_cluster_calls_it(
     else:
         members[0].stop()
         peers = {name: members[0].peer_url}
-    with closing(Member(trial.directory, name, peers, *["--initial-cluster-state=existing"] * is_leftover)) as wrong:
+    with closing(Member(trial, name, peers, *["--initial-cluster-state=existing"] * is_leftover)) as wrong:
         wrong.start()
         wrong.await_line("serving_stopped")
         wait_until(lambda: timeline_of(wrong)["state"] == "withdrawn", START_S)
@@ -632,9 +638,33 @@ def test_only_member_stops_where_another_cluster_calls_it(
 
 
 @pytest.mark.long
-def test_empty_members_stop_for_an_older_only_member_that_their_flags_name(running: Running, tmp_path: Path) -> None:
+def test_only_member_that_serves_is_only_reported_when_another_cluster_calls_it(
+    running: Running, tmp_path: Path
+) -> None:
+    trial = tried(tmp_path, "m1", f"http://127.0.0.1:{free_ports(1)[0]}")
+    first, *others = members = running(3, *QUICK, host=REMOTE)
+    for member in members:
+        member.kill()
+    with closing(Member(trial, first.name, {first.name: first.peer_url}, *QUICK)) as moved:
+        start(moved)
+        start(*others)
+        for member in moved, others[0]:
+            wait_until(lambda member=member: finding(member, "two_timelines"), START_S)
+        etcdctl(moved.endpoint, "put", "still", "serving")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_empty_members_stop_for_an_older_only_member_that_their_flags_name(
+    running: Running, tmp_path: Path, *, is_restored: bool
+) -> None:
     (old,) = running(1, *QUICK)
     old.stop()
+    if is_restored:
+        assert actd("snapshot", old.data, tmp_path / "saved")[0] == 0
+        shutil.rmtree(old.data)
+        flags = [each for each in old.arguments if each.startswith(("--name", "--data-dir", "--initial"))]
+        assert actd("restore", tmp_path / "saved", *flags)[0] == 0
     peers = {old.name: old.peer_url, **{name: f"http://127.0.0.1:{free_ports(1)[0]}" for name in ("m2", "m3")}}
     with ExitStack() as stack:
         empty = [stack.enter_context(closing(Member(tmp_path, name, peers, *QUICK))) for name in ("m2", "m3")]
