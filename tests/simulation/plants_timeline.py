@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 from plants import planted
 
-from actors.raft import timelines
+from actors.raft import repairs, timelines
 from actors.raft.verdict import decide
 from actors.runtime import bootstrap
 from protocol.damage import Departure
@@ -22,16 +22,19 @@ class Accident:
 
     name: str
     kind: str
+    ticks: int = Options().ticks
 
     def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
         assert actor_factory is None, "runs with timelines have their own actor factory"
-        return run_timeline_seed(seed, Options(nodes=3, faults=frozenset()), accidents=(self.kind,))
+        options = Options(nodes=3, faults=frozenset(), ticks=self.ticks)
+        return run_timeline_seed(seed, options, accidents=(self.kind,))
 
 
 COPY = Accident("timelines, with a copy", "copy")
 LOST_DISK = Accident("timelines, with a lost disk", "lost_disk")
 RESTORE = Accident("timelines, with a restore", "restore")
 PARTITION = Accident("timelines, with a recovery in a partition", "recovery_in_partition")
+ROLLOUT = Accident("timelines, with volumes that are not mounted", "unmounted_volumes", ticks=300)
 
 
 def assume(monkeypatch: pytest.MonkeyPatch, **facts: bool) -> None:
@@ -63,3 +66,8 @@ def ignores_its_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("writes that only a leaving member has are not marked", PARTITION, WRITES_STAY)
 def marks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timelines, "Departure", lambda timeline, urls, *_: Departure(timeline, urls, None))
+
+
+@planted("every member repairs itself onto a bare directory", ROLLOUT, WRITES_STAY)
+def never_holds_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(repairs, "disk_verdict", lambda *_, **__: "exempt")

@@ -84,6 +84,13 @@ class Accidents:
             play(self._world, self._cut_off([site], 5 + self._pause(6)))
         yield from self._absence(site, self._pause(5), is_wiped=True)
 
+    def unmounted_volumes(self) -> Script:
+        """Machines restart on the directories below their mount points, and later on their volumes again."""
+        sites, step = self._some(self._rng.randint(1, len(self._world.sites))), self._pause(5)
+        for done, site in enumerate(sites):
+            play(self._world, self._without_volume(site, (len(sites) - done) * step + self._pause(2)))
+            yield step
+
     def restore(self) -> Script:
         """All disks are emptied, one machine gets a backup, and they start in any order."""
         world = self._world
@@ -117,6 +124,24 @@ class Accidents:
         yield timeouts
         site.come_back()
 
+    def _without_volume(self, site: Site, timeouts: float) -> Script:
+        world = self._world
+        if site.core is None or not (keys := world.keys_of(site)):
+            return
+        self._note(f"unmounted:{site.node.name}")
+        site.node.lose_power("absent")
+        volume, timeline = site.directory(), site.timeline
+        was_excused, world.excused = keys & world.excused, world.excused | keys
+        site.replace_directory(None)
+        site.come_back()
+        yield timeouts
+        self._note(f"mounted:{site.node.name}")
+        world.excused -= keys - was_excused
+        if site.timeline != timeline:
+            world.excused |= world.keys_of(site)
+        site.replace_directory(volume)
+        site.come_back()
+
     def _cut_off(self, side: Sequence[Site], timeouts: float) -> Script:
         network, inside = self._world.network, [site.node.link for site in side]
         pairs = [(one, node.link) for one in inside for node in self._world.nodes if node.link not in inside]
@@ -145,6 +170,7 @@ ACCIDENTS: Final[dict[str, Callable[[Accidents], Script]]] = {
     "recovery_after_loss": Accidents.recovery_after_loss,
     "force_in_place": Accidents.force_in_place,
     "lost_disk": Accidents.lost_disk,
+    "unmounted_volumes": Accidents.unmounted_volumes,
     "restore": Accidents.restore,
     "choice": Accidents.choice,
 }
