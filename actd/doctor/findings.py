@@ -134,7 +134,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
         found += [*_space(member, full_in_s(member.name)), *_ports(member), *_certificates(member, now.time)]
-        found += [*_slow_disk(member, old), *_deleted_log(member), *_unshared(member), *_scrub(member, now.time)]
+        found += [*_slow_disk(member, old), *_broken_log(member), *_unshared(member), *_scrub(member, now.time)]
         found += _called(member, now)
         if old is not None:
             found += [*_behind(member, before, now), *_stalled_watchers(member, old)]
@@ -318,7 +318,7 @@ def _lost_disks(reading: Reading) -> Iterator[Finding]:
         yield Finding("rolled_back", "bad", f"{member.name} has started on an older directory", evidence, remedy)
 
 
-def _deleted_log(member: MemberReading) -> Iterator[Finding]:
+def _broken_log(member: MemberReading) -> Iterator[Finding]:
     if file := member.state.damaged_log:
         evidence = f"The scrub has found damage in {file}, and there is no room for a new file. A start would fail."
         remedy = "Do not restart it. Make room while it runs, and this ends within a minute. Save the data first:"

@@ -13,10 +13,8 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.runtime.effects import Log, SendToUrl
 from protocol import codec
-from protocol.entries import LOG_START
-from protocol.messages.peer import TimelineReport
-from protocol.timeline import NO_TIMELINE
-from protocol.types import ClusterId, Millis
+from protocol.messages.peer import BLANK_REPORT
+from protocol.types import Millis
 from protocol.urls import connect_urls
 from raft.core import Raft
 
@@ -53,7 +51,7 @@ class Echo:
         if now < self._until or self._actor.is_mute or (is_in_doubt and not self._has_echo):
             for urls, ticket in self._tickets.items():
                 for url in connect_urls(urls):
-                    self._actor.emit(SendToUrl(url, codec.encode(_blank_report(ticket))))
+                    self._actor.emit(SendToUrl(url, codec.encode(BLANK_REPORT.model_copy(update={"ticket": ticket}))))
             return
         self._until, own = None, self._actor.identity.peer_urls
         if own != self._advertised:
@@ -80,10 +78,3 @@ class Echo:
         own = self._advertised if self._is_at_advertised else urls
         self._actor.identity = self._actor.identity._replace(peer_urls=own)
         return urls == self._listed
-
-
-def _blank_report(ticket: int) -> TimelineReport:
-    return TimelineReport(
-        cluster=ClusterId(0), name="", peer_urls=(), timeline=NO_TIMELINE, lineage=(), last=LOG_START, has_leader=False,
-        age_ms=0, unix_ms=0, addresses=(), expected=(), writes=(), ticket=ticket, proofs=(), removed=(),
-    )  # fmt: skip

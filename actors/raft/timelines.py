@@ -11,7 +11,6 @@ ticket, which this member sends only to the addresses in its member table.
 Invariant: the state is bounded, whatever strangers send.
 """
 
-import hashlib
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -398,7 +397,7 @@ class Timelines:
         has_age = timeline.is_named and self.memory.withdrawn_for == NO_TIMELINE
         age_ms = self._since_founding(timeline, self._unix_ms(core), core.now) * has_age
         is_age_known = timeline.origin == Origin.FOUNDING and age_ms > -OLDER_BY_MS
-        return peer.TimelineReport(
+        report = peer.TimelineReport(
             cluster=identity.cluster,
             name=identity.name,
             peer_urls=urls,
@@ -414,9 +413,12 @@ class Timelines:
             writes=tuple([(key, counted(rival.writes)) for key, rival in self.rivals.items()]),
             rolled_back=tuple([key for key, rival in self.rivals.items() if rival.is_rolled_back]),
             ticket=0,
-            proofs=tuple([_proof(secret, reported, urls) for secret in secrets if secret]),
-            removed=tuple([_proof(each.store, reported, urls) for each in configuration.returning.values()]),
+            proofs=(),
+            removed=(),
         )
+        proofs = tuple([report.proof(secret) for secret in secrets if secret])
+        removed = tuple([report.proof(each.store) for each in configuration.returning.values()])
+        return report.model_copy(update={"proofs": proofs, "removed": removed})
 
     def on_report(self, report: peer.TimelineReport, core: Raft, now: Millis) -> None:
         identity, lineage = self._actor.identity, membership.committed_configuration(core).lineage
@@ -426,8 +428,8 @@ class Timelines:
             self.speak(core)
         if report.cluster == identity.cluster:
             self._halt_if_lost(core, report)
-        is_vouched = self._ticket != 0 and _proof(self._ticket, report.timeline, report.peer_urls) in report.proofs
-        store_proof = _proof(identity.store, report.timeline, report.peer_urls)
+        is_vouched = self._ticket != 0 and report.proof(self._ticket) in report.proofs
+        store_proof = report.proof(identity.store)
         may_be_source = bool(report.called[1]) and _is_from_file(lineage)
         is_from_restore = is_vouched and _is_from_file(tuple([each for each in report.lineage if each not in lineage]))
         records = core.configuration.awaited() | core.configuration.members
@@ -496,7 +498,7 @@ class Timelines:
         # A start script can restore the cluster's first snapshot again. But one old member must not spoil a restore.
         is_restored = core.log.last.index == core.log.mark.index > 0 and not is_named(self.own) and report.has_leader
         if is_empty or (is_restored and is_named(report.timeline) and may_be_same(report.timeline, self.own)):
-            is_known = _proof(identity.store, report.timeline, report.peer_urls) in report.proofs
+            is_known = report.proof(identity.store) in report.proofs
             if not is_known and set(identity.peer_urls) & set(report.addresses):
                 self._actor.halt(halt_for_loss(core, PeerFault(f"{report.name} knows it with another one")))
 
@@ -626,7 +628,7 @@ class Timelines:
             may_have_gone_on=any(is_later) or is_set_back,
             is_copy=self._actor.is_mute and memory.is_copy,
             is_newborn=is_younger and is_unrelated and (rival.is_vouched or claims_us),
-            is_foreign=rival.is_foreign,
+            is_foreign=rival.is_foreign or not report.last.index,
             is_superseded=successor is not None and not (self._has_had_leader or report.timeline in memory.kept),
             is_second=is_second and report.timeline not in memory.kept,
             is_of_majority=memory.superseded_by == report.timeline or hears_majority,
@@ -851,7 +853,3 @@ def _is_from_file(lineage: Lineage) -> bool:
 def _has_leader(core: Raft) -> bool:
     """A member that is removed keeps its last leader, so that one must also be heard."""
     return core.leading is not None or (core.leader != NO_MEMBER and core.elections.has_heard_leader())
-
-
-def _proof(secret: int, timeline: int, peer_urls: tuple[str, ...]) -> bytes:
-    return hashlib.sha256(f"{secret} {timeline} {peer_urls}".encode()).digest()[:8]

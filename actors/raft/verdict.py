@@ -45,7 +45,7 @@ class Evidence(NamedTuple):
     is_newborn: bool = False
     """This cluster was founded empty minutes ago, and the other one, which has its addresses, is older."""
     is_foreign: bool = False
-    """No repair can lead to the other cluster: it has another id, or one of the two has no timeline yet."""
+    """No repair can lead to the other cluster: it has another id or no log, or one of the two has no timeline yet."""
     is_outgrown: bool = False
     """This member is the only voter in its log, has just started, and its cluster has gone on with other voters."""
     is_second: bool = False

@@ -25,8 +25,8 @@ from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_mem
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
-from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, TimelineId, is_named, may_be_same
-from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
+from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, Origin, Timeline, TimelineId, is_named, may_be_same
+from protocol.types import COUNT_MAX, NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
 from storage.engine.disk import Disk
@@ -131,6 +131,10 @@ class Repair:
         self._reports = self._unanswered = self._without_leader = 0
         self._successors: dict[int, int] = {}
         """Later timelines that may repair the node, each with the last entry that they surely have of its log."""
+        self._strangers_ticket = 0
+        """That of the last call by an unrelated cluster, until the call is answered."""
+        self._is_reporting = False
+        """At most every second question gives way to that answer."""
         self._add_contacts(contacts)
 
     def check_allowed(self, disk: Disk, config: RaftConfig, unix_s: int) -> None:
@@ -153,6 +157,9 @@ class Repair:
 
     def next_request(self) -> bytes:
         """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""
+        self._is_reporting = bool(self._strangers_ticket) and not self._is_reporting
+        if self._is_reporting:
+            return self._own_report()
         self._tickets.rotate()
         self._unanswered += 1
         self._without_leader += 1
@@ -167,6 +174,16 @@ class Repair:
             old_store=self._old_store,
         )
         return codec.encode(request)
+
+    def _own_report(self) -> bytes:
+        """Tell an unrelated cluster that there is another history at its member's address. Only its id is known."""
+        timeline, urls = self._timeline, self._peer_urls
+        own = {"cluster": self._cluster, "name": self._name, "peer_urls": urls, "addresses": urls, "age_ms": COUNT_MAX}
+        report = peer.BLANK_REPORT.model_copy(
+            update=own | {"timeline": timeline, "lineage": (Timeline(timeline, Origin.FOUNDING),)}
+        )
+        proof, self._strangers_ticket = report.proof(self._strangers_ticket), 0
+        return codec.encode(report.model_copy(update={"proofs": (proof,)}))
 
     def receive(self, packet: bytes) -> None:
         """Note the answer in a packet; ignore other packets.
@@ -213,6 +230,9 @@ class Repair:
         A node with data asks only at the addresses that it knows, where a recovered copy is not.
         """
         ids = [each.id for each in report.lineage]
+        is_unrelated = is_named(self._timeline) and not any(may_be_same(each, self._timeline) for each in ids)
+        if is_unrelated and self._leaves is None and report.called[1]:
+            self._strangers_ticket = report.ticket
         if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
             return  # the timeline that it gives up is a successor of the chosen one
         places = (*report.addresses, *(() if self._leaves is None else report.expected))  # it waits for a `member add`

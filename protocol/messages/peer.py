@@ -3,15 +3,16 @@
 The network can lose, duplicate, delay and reorder messages; every kind here tolerates all four.
 """
 
+import hashlib
 from typing import Annotated, ClassVar, Final, Literal, NamedTuple
 
 from pydantic import AfterValidator, Field
 
-from protocol.entries import Entry, LogPosition, validated_by_position
+from protocol.entries import LOG_START, Entry, LogPosition, validated_by_position
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
-from protocol.timeline import LINEAGE_MAX, Lineage, TimelineId
+from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Lineage, TimelineId
 from protocol.types import COUNT_MAX, NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
 
@@ -471,6 +472,17 @@ class TimelineReport(Message):
         So the name alone counts only if the node has the caller's cluster id, or its URLs are a guess.
         """
         return self.called[0] == name and (is_guess or self.cluster == cluster or self.called[1] in peer_urls)
+
+    def proof(self, secret: int) -> bytes:
+        """Return what shows that its sender knows `secret`. It fits no report of another timeline or address."""
+        return hashlib.sha256(f"{secret} {self.timeline} {self.peer_urls}".encode()).digest()[:8]
+
+
+BLANK_REPORT: Final = TimelineReport(
+    cluster=ClusterId(0), name="", peer_urls=(), timeline=NO_TIMELINE, lineage=(), last=LOG_START, has_leader=False,
+    age_ms=0, unix_ms=0, addresses=(), expected=(), writes=(), ticket=0, proofs=(), removed=(),
+)  # fmt: skip
+"""It claims nothing."""
 
 
 class TimelineChosen(Message):

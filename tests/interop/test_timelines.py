@@ -677,6 +677,20 @@ def test_empty_members_stop_for_an_older_only_member_that_their_flags_name(
 
 
 @pytest.mark.long
+def test_empty_members_stop_for_an_older_one_whose_log_is_damaged(running: Running) -> None:
+    old, *empty = members = running(3, *QUICK)
+    for member in members:
+        member.kill()
+    for member in empty:
+        member.lose_disk()
+    shutil.rmtree(old.data / "wal")
+    start(*empty)
+    old.start()
+    wait_until(lambda: any("serving_stopped" in member.log for member in empty), START_S, lambda: old.log)
+    assert old.peer_url in finding(next(each for each in empty if "serving_stopped" in each.log), "two_timelines")
+
+
+@pytest.mark.long
 def test_damaged_identity_is_written_anew_while_the_member_runs(running: Running) -> None:
     (member,) = running(1, "--scrub-interval=1s")
     (member.data / "identity.json").write_text("damaged")

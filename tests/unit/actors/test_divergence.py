@@ -9,7 +9,6 @@ import pytest
 from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
-from actors.raft.echo import _blank_report
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
 from actors.raft.rival import Rival, _has_branch, _shows_rollback
 from actors.raft.timelines import NEWBORN_MS
@@ -299,7 +298,7 @@ def child_at(commit: int, times: Times = NO_TIMES) -> Timeline:
 
 @pytest.mark.parametrize("commit", [2, 3])
 def test_an_only_voter_shares_nothing_for_sure_with_a_timeline_that_has_entries_which_it_lacks(commit: int) -> None:
-    core, child, report = raft_of(with_two_entries(N1)), child_at(commit), _blank_report(0)
+    core, child, report = raft_of(with_two_entries(N1)), child_at(commit), peer.BLANK_REPORT
     assert _shows_rollback(core, Comparison(Relation.IS_CONTINUED, (), (child,)), report) is (commit > 2)
     report = report.model_copy(update={"has_leader": True, "last": LogPosition(Term(1), Index(2))})
     assert _shows_rollback(core, Comparison(Relation.CONTINUES, (child,)), report) is (commit > 2)
@@ -320,7 +319,7 @@ def test_an_entry_of_another_time_shows_a_rollback_although_index_and_term_agree
     times: Times, *, is_rolled_back: bool
 ) -> None:
     comparison = Comparison(Relation.DIVERGED, (), (child_at(2, times),))
-    assert _shows_rollback(raft_of(with_two_entries(N1, N2, N3)), comparison, _blank_report(0)) is is_rolled_back
+    assert _shows_rollback(raft_of(with_two_entries(N1, N2, N3)), comparison, peer.BLANK_REPORT) is is_rolled_back
 
 
 @pytest.mark.parametrize(
@@ -329,7 +328,7 @@ def test_an_entry_of_another_time_shows_a_rollback_although_index_and_term_agree
 def test_a_parent_that_ends_before_the_branch_is_only_behind_if_the_child_has_its_entry(
     committed: tuple[int, int], *, is_rolled_back: bool
 ) -> None:
-    report = _blank_report(0).model_copy(update={"committed": committed})
+    report = peer.BLANK_REPORT.model_copy(update={"committed": committed})
     core, branch = raft_of(with_two_entries(N1)), child_at(committed[0], Times(commit_ms=committed[1]))
     for theirs in ((), (branch,)):
         assert _shows_rollback(core, Comparison(Relation.DIVERGED, (child_at(3),), theirs), report) is is_rolled_back
@@ -341,14 +340,14 @@ def test_a_parent_that_ends_before_the_branch_is_only_behind_if_the_child_has_it
 def test_only_a_recovery_takes_an_awaited_voter_for_behind_without_a_look(origin: Origin, *, votes: bool) -> None:
     core, lost = raft_of(with_two_entries(N1)), MemberRecord("n2", ("http://n2:1",), (), STORES[N2])
     core.configuration.returning[N2] = lost._replace(auto_promote=votes)
-    report = _blank_report(0).model_copy(update={"committed": (1, 99_999), "peer_urls": lost.peer_urls})
+    report = peer.BLANK_REPORT.model_copy(update={"committed": (1, 99_999), "peer_urls": lost.peer_urls})
     comparison = Comparison(Relation.CONTINUES, (child_at(3)._replace(origin=int(origin)),))
     assert _shows_rollback(core, comparison, report) is (origin is Origin.RESTORE or not votes)
 
 
 def test_nothing_counts_as_shared_while_the_parent_serves_without_the_branch() -> None:
     """Its majority is an old image; or this is a slow follower, and the next report knows better."""
-    core, rival = raft_of(with_two_entries(N1)), Rival(_blank_report(0), Millis(0))
+    core, rival = raft_of(with_two_entries(N1)), Rival(peer.BLANK_REPORT, Millis(0))
     rival.comparison, doubts = Comparison(Relation.CONTINUES, (child_at(2),)), []
     for last, has_leader in ((1, True), (2, False), (2, True)):
         update = {"last": LogPosition(Term(1), Index(last)), "has_leader": has_leader, "addresses": ("a", "b")}
@@ -391,7 +390,7 @@ def test_a_node_follows_a_successor_of_the_chosen_timeline_unless_it_gives_that_
     repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), urls, (), (ClusterId(0), parent.id), leaves=own)
     update = {"timeline": child_at(2).id, "lineage": (parent, child_at(2)), "has_leader": True, "addresses": urls}
     for _ in range(SUCCESSOR_REPORTS):
-        repair._on_report(_blank_report(0).model_copy(update=update))
+        repair._on_report(peer.BLANK_REPORT.model_copy(update=update))
     assert bool(repair._successors) is (leaves != "the child")
 
 
@@ -403,7 +402,7 @@ def test_a_majority_with_a_later_term_before_the_branch_point_was_rolled_back(
     child = Timeline(TimelineId(1), int(Origin.RECOVERY), 1, LogPosition(Term(5), Index(90)), Index(90))
     last, driver = LogPosition(Term(term), Index(1)), RaftDriver()
     driver.open((Entry(*last, EntryKind.NOOP, b""),), term=last.term)
-    report = _blank_report(0).model_copy(update={"last": last})
+    report = peer.BLANK_REPORT.model_copy(update={"last": last})
     for comparison in (Comparison(Relation.IS_CONTINUED, (), (child,)), Comparison(Relation.CONTINUES, (child,))):
         assert _shows_rollback(raft_of(driver), comparison, report) is is_rolled_back
 
@@ -526,7 +525,7 @@ def test_new_cluster_is_not_younger_than_a_restore_of_its_own_backup(*, is_own_b
     driver = only_voter()
     core, timelines = raft_of(driver), driver.actor.timelines
     lineage = (*core.configuration.lineage * is_own_backup, child_at(2))
-    report = _blank_report(0).model_copy(update={"lineage": lineage, "timeline": lineage[-1].id, "age_ms": NEWBORN_MS})
+    report = peer.BLANK_REPORT.model_copy(update={"lineage": lineage, "timeline": lineage[-1].id, "age_ms": NEWBORN_MS})
     with mock.patch.object(timelines, "_age_ms", return_value=0):
         assert timelines._is_younger(core, report, driver.now) != is_own_backup
 
@@ -570,7 +569,7 @@ def test_copy_of_an_only_voter_that_speaks_leads_only_at_its_members_address(*, 
     core, timelines = raft_of(driver), driver.actor.timelines
     timelines.memory = timelines.memory._replace(is_copy=True)
     with mock.patch.object(timelines.echo, "is_at_member", return_value=has_echo):
-        timelines.on_report(_blank_report(1), core, driver.now)
+        timelines.on_report(peer.BLANK_REPORT.model_copy(update={"ticket": 1}), core, driver.now)
     timelines.speak(core)
     assert core.elections.is_barred != has_echo
 
@@ -594,7 +593,7 @@ def test_a_restored_member_takes_nothing_from_release_0_3(version: int) -> None:
     )
     core, timelines = raft_of(driver), driver.actor.timelines
     admits = [
-        timelines.admits(core, _blank_report(0), Source("raft", N2, timeline=each), driver.now) for each in (0, 7)
+        timelines.admits(core, peer.BLANK_REPORT, Source("raft", N2, timeline=each), driver.now) for each in (0, 7)
     ]
     assert admits == [True, version == V0_3]
 

@@ -8,7 +8,6 @@ from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.links.zmtp import CALLER_REFUSES, check_greeting, pack_packet
-from actors.raft.echo import _blank_report
 from actors.runtime.bootstrap import ClusterStarted, Inquiry, Reach, listening_ms
 from actors.runtime.effects import Halt, Log, SendPeer
 from protocol import codec
@@ -67,7 +66,7 @@ def test_a_call_by_its_name_keeps_a_node_from_founding_whatever_id_and_url_its_f
     own = THREE.initial_members[1]._replace(member=MemberId(77), name=name, peer_urls=(url,))
     header = PeerHeader(PEER_WIRE_VERSION, ClusterId(9), N1, N2, STORES[N1], NO_TIMELINE, "raft")
     described = peer.ClusterDescription(members=FIRST.views(), store=STORES[N2], refusal="")
-    report = _blank_report(0).model_copy(update={"cluster": 9, "called": ("n2", "http://n2:2380")})
+    report = peer.BLANK_REPORT.model_copy(update={"cluster": 9, "called": ("n2", "http://n2:2380")})
     for call in (described, report):
         inquiry = Inquiry(InitialCluster(ClusterId(10), (own,)), own.member)
         inquiry.receive(pack_packet(header.pack(), [codec.encode(call)]))
@@ -79,7 +78,7 @@ def test_a_call_by_its_name_keeps_a_node_from_founding_whatever_id_and_url_its_f
 
 @pytest.mark.parametrize("cluster", [THREE.cluster, ClusterId(10)])
 def test_a_call_for_an_added_member_is_remembered_whatever_its_id_and_url(cluster: ClusterId) -> None:
-    report = _blank_report(0).model_copy(update={"cluster": cluster, "called": ("", "http://added:2380")})
+    report = peer.BLANK_REPORT.model_copy(update={"cluster": cluster, "called": ("", "http://added:2380")})
     inquiry = Inquiry(THREE, N2)
     inquiry.receive(pack_packet(ANONYMOUS_HEADER, [codec.encode(report)]))
     with pytest.raises(ClusterStarted):
@@ -132,7 +131,7 @@ def test_a_cluster_with_the_nodes_own_id_knows_it_by_its_name_at_a_later_url() -
     update = {"cluster": THREE.cluster, "called": ("n2", later), "addresses": (later,)}
     with pytest.raises(Damaged):
         Inquiry(THREE, N2).receive(
-            pack_packet(ANONYMOUS_HEADER, [codec.encode(_blank_report(0).model_copy(update=update))])
+            pack_packet(ANONYMOUS_HEADER, [codec.encode(peer.BLANK_REPORT.model_copy(update=update))])
         )
 
 
