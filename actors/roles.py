@@ -99,7 +99,7 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
 
 
 def run_backup(context: ProcessContext) -> int:
-    from actors.backup import BackupActor, Pace
+    from actors.backup.actor import BackupActor, Pace
     from actors.supervisor.data_dir import BACKUP_MOUNT_FILE
     from backup.archive import THREADS, Archive, read_identities
     from backup.bucket import open_bucket

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from seeds import first_failure, run_until
 
-from actors.backup import BackupActor
+from actors.backup.actor import BackupActor
 from actors.raft import probes
 from backup import catalog as catalogs
 from backup import plans

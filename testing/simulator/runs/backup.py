@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from actors.backup import BackupActor, Pace
+from actors.backup.actor import BackupActor, Pace
 from actors.runtime.actor import Actor
 from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target

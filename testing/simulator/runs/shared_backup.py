@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from actors.backup import BackupActor, Pace
+from actors.backup.actor import BackupActor, Pace
 from actors.runtime.actor import Actor
 from backup import names
 from backup.archive import Archive

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pyrage
 import pytest
 
-from actors.backup import SOON_MS, BackupActor, Pace
+from actors.backup.actor import SOON_MS, BackupActor, Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive

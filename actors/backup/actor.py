@@ -1,23 +1,23 @@
 """The backup actor: archives the applied log every second, and from time to time a checkpoint of the store.
 
 It is a helper of raft, and runs on the leader (docs/decisions/0047). Two tasks run side by side, so that a long copy
-never delays the log. Each is a generator that yields what it waits for: a pause, an answer of raft, or a blocking call,
-which runs in a thread.
+never delays the log.
 
 Invariants: it writes only committed entries, and only into the generation that the log has committed, so a second
 actor does no harm; no file ends in a later term than its writer has led; it holds one log file and one piece of a copy
 in memory; it takes at most half of the free disk.
 """
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import cycle
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple
 
+from actors.backup.beats import PAUSE_MS, Beats
+from actors.backup.tasks import Result, Task, Tasks, call, step_by_step
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
-from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
+from actors.runtime.effects import Effect, Halt, Log, Send
 from backup.archive import Archive, KeyMissing
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.checkpoint import Checkpoint, describe, is_consistent
@@ -26,7 +26,7 @@ from backup.losses import find_losses
 from backup.names import Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay
-from backup.succession import BEAT_MS, BEAT_NAMES, ceding, replacement_of
+from backup.succession import BEAT_MS, ceding, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
@@ -53,10 +53,6 @@ from storage.engine.disk import Disk
 from storage.engine.engine import Engine
 from storage.snapshot_dirs import snapshot_path
 
-Result = TypeVar("Result")
-Task = Generator[int | Message | Callable[[], Any], Any, Result]
-"""Yields a pause in milliseconds, a request to raft or a blocking call, and gets the answer or the result."""
-
 STOP_MS_MAX: Final = 1500
 """An actor that is to stop archives the last entries for at most this long."""
 STOP_WITHOUT_DISK_MS_MAX: Final = 8000
@@ -64,8 +60,6 @@ STOP_WITHOUT_DISK_MS_MAX: Final = 8000
 SOON_MS: Final = 50
 NAME_JITTER_MS: Final = 251
 """Two drills that start together see no file of each other, and still are to name different generations."""
-PAUSE_MS: Final = 2 * BEAT_MS
-"""A longer time without a turn is a pause, because after its first listing a leader has a turn at each beat."""
 IDLE_ENTRIES_MAX: Final = 2000
 """Entries that are held back. Fewer than a log keeps by default, so that the next leader has them too."""
 HELD_BYTES_MAX: Final = 4 << 20
@@ -115,15 +109,15 @@ class BackupActor:
         self.metrics = ActorMetrics()
         self._config, self._pace = config, pace
         self._archive, self._disk, self._open_engine = archive, disk, open_engine
+        self._tasks = Tasks()
+        self._beats = Beats(self._tasks, archive, config.url, pace.log_ms)
         self._checkpoint, self._member = str(arguments["name"]), member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see, self._is_overdue = int(str(arguments.get("revision", 0))), arguments.get("is_overdue")
         self._term, self._known_index = (int(str(arguments.get(key, 0))) for key in ("term", "inherited"))
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
-        self._has_met_clone, self._successor, self._skipped = False, 0, 0
-        self._hold = self._checked = self._beaten_at = 0
-        """raft's present hold, and the fields of `BackupReported` with these names."""
+        self._has_met_clone, self._skipped = False, 0
         self._owed = int(str(arguments.get("index", 0)))
         """The last write of a client that raft has named."""
         self._is_old_version = bool(arguments.get("began_old"))
@@ -156,39 +150,31 @@ class BackupActor:
         self._spans: list[Span] = []
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
-        self._now, self._clock_offset_ms = Millis(0), 0
+        self._clock_offset_ms = 0
         self._quiet_since, self._listed_at, self._listing_ms = Millis(0), Millis(0), 0
         """When a log file was last written or the bucket listed; when it was listed, and how long that took."""
-        self._paused_at = -PAUSE_MS
-        """When one of its two clocks has last jumped, as after a pause of the machine."""
         self._stop_at: Millis | None = None
-        self._tasks: dict[str, Task[None]] = {}
-        self._wake_at: dict[str, Millis] = {}
-        self._outcomes: dict[str, tuple[Any, Exception | None]] = {}
-        self._failures: set[str] = set()
         self._verified_s, self._has_failed_verification = 0, False
         self._reported: BackupReported | None = None
-        self._effects: list[Effect] = []
         self._handlers: Handlers[[], None] = Handlers()
         self._add_handlers()
 
     def _add_handlers(self) -> None:
-        self._handlers.add(LogRead, lambda message: self._resume("log", message))
-        self._handlers.add(BackupCheckpointBuilt, lambda message: self._resume("upkeep", message))
-        self._handlers.add(BackupJobEnded, lambda ended: self._resume(ended.task, *self._outcomes.pop(ended.task)))
+        self._handlers.add(LogRead, lambda message: self._tasks.resume("log", message))
+        self._handlers.add(BackupCheckpointBuilt, lambda message: self._tasks.resume("upkeep", message))
+        self._handlers.add(BackupJobEnded, self._tasks.on_job_ended)
         self._handlers.add(StopActor, self._on_stop)
         self._handlers.add(WriteOwed, self._on_owed)
 
-    # --- the actor interface, and how tasks run ---------------------------------------------------
+    # --- the actor interface ----------------------------------------------------------------------
 
     @property
     def deadline(self) -> Millis | None:
-        return min([*self._wake_at.values(), *filter(None, [self._stop_at])], default=None)
+        return min([*self._tasks.wake_at.values(), *filter(None, [self._stop_at])], default=None)
 
     def start(self, now: Millis) -> list[Effect]:
-        self._tasks["log"] = self._check() if self._generation.began_ms else self._lead()
-        self._tasks["silence"] = self._report_silence("check" if self._generation.began_ms else "log")
-        self._wake_at |= dict.fromkeys(self._tasks, now)
+        self._tasks.add("log", self._check() if self._generation.began_ms else self._lead(), now)
+        self._tasks.add("silence", self._report_silence("check" if self._generation.began_ms else "log"), now)
         return []
 
     def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
@@ -198,13 +184,11 @@ class BackupActor:
 
     def wake(self, now: Millis) -> list[Effect]:
         self._set_time(now)
-        for task in [task for task, at in self._wake_at.items() if at <= now]:
-            del self._wake_at[task]
-            self._resume(task)
+        self._tasks.wake()
         return []
 
     def end_turn(self, now: Millis) -> list[Effect]:
-        effects, self._effects = self._effects, []
+        effects = self._tasks.take_effects()
         report = self._report()
         if report != self._reported:
             self._reported = report
@@ -221,67 +205,31 @@ class BackupActor:
         assert self._resumed <= self._end.index, "the log is archived from where it was resumed"
 
     def _set_time(self, now: Millis) -> None:
-        self._paused_at = now if 0 < self._now < now - PAUSE_MS else self._paused_at
-        self._now = now
+        if 0 < self._now < now - PAUSE_MS:
+            self._beats.paused_at = now
+        self._tasks.now = now
+
+    @property
+    def _now(self) -> Millis:
+        return self._tasks.now
 
     def _on_stop(self, _message: StopActor) -> None:
         wait_ms = STOP_WITHOUT_DISK_MS_MAX if self._config.restore_at_start else STOP_MS_MAX
         self._stop_at = self._stop_at or Millis(self._now + wait_ms)
-        if "log" in self._wake_at:
-            self._wake_at["log"] = self._now
-
-    def _resume(self, task: str, result: object = None, error: Exception | None = None) -> None:
-        try:
-            awaited = self._tasks[task].send(result) if error is None else self._tasks[task].throw(error)
-        except StopIteration:
-            del self._tasks[task]
-            return
-        if isinstance(awaited, int):
-            self._wake_at[task] = Millis(self._now + awaited)
-        elif isinstance(awaited, Message):
-            self._effects.append(Send("raft", awaited))
-        else:
-            self._effects.append(RunInBackground(partial(self._run, task, awaited), f"backup_{task}"))
-
-    def _run(self, task: str, call: Callable[[], Any]) -> Message:
-        try:
-            self._outcomes[task] = call(), None
-        except NodeError as error:
-            self._outcomes[task] = None, error
-        return BackupJobEnded(task=task)
-
-    def _attempt(self, what: str, task: Task[Result]) -> Task[Result | None]:
-        """Return the result of a task, or None after a failure, which is reported until `what` succeeds."""
-        try:
-            result = yield from task
-        except NodeError as error:
-            self._fail(what, str(error))
-            return None
-        if what in self._failures:
-            self._failures.remove(what)
-            self._log("info", "backup_recovered", task=what)
-        return result
-
-    def _fail(self, what: str, reason: str) -> None:
-        if what not in self._failures:
-            self._log("error", "backup_failed", task=what, reason=reason)
-        self._failures.add(what)
+        self._tasks.hurry("log")
 
     def _report_silence(self, what: str) -> Task[None]:
         """A mount that hangs fails no call. After the first listing, the lag shows that."""
         yield self._pace.tidy_ms // 2
         if not self._has_listed:
-            self._fail(what, "the bucket does not answer")
-
-    def _log(self, level: str, event: str, **fields: object) -> None:
-        self._effects.append(Log(level, event, fields))
+            self._tasks.fail(what, "the bucket does not answer")
 
     # --- a member that does not lead ---------------------------------------------------------------
 
     def _check(self) -> Task[None]:
         """Show that this member reaches the leader's files, and no older copy of them; and that it can write there."""
         pause_ms, began = self._pace.log_ms, self._now
-        while self._stop_at is None and not (yield from self._attempt("check", self._see(self._now - began))):
+        while self._stop_at is None and not (yield from self._tasks.attempt("check", self._see(self._now - began))):
             yield pause_ms
             pause_ms = min(2 * pause_ms, self._pace.tidy_ms)
 
@@ -314,21 +262,22 @@ class BackupActor:
 
     def _lead(self) -> Task[None]:
         yield from self._archive_log()
-        if self._successor:  # a request that was on its way can have arrived after that one's restore
-            yield from self._attempt("log", self._note_drills(is_last=True))
+        if self._beats.successor:  # a request that was on its way can have arrived after that one's restore
+            yield from self._tasks.attempt("log", self._note_drills(is_last=True))
 
     def _archive_log(self) -> Task[None]:
-        while (catalog := (yield from self._attempt("log", self._list_before_writing()))) is None:
+        while (catalog := (yield from self._tasks.attempt("log", self._list_before_writing()))) is None:
             if self._stop_at is not None:
                 return
             yield self._pace.log_ms
         yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        self._tasks |= {"upkeep": self._upkeep(), "watch": self._keep_watch()}
-        self._wake_at["upkeep"] = self._wake_at["watch"] = self._quiet_since = self._listed_at = self._now
+        self._tasks.add("upkeep", self._upkeep(), self._now)
+        self._tasks.add("watch", self._keep_watch(), self._now)
+        self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
-            self._tasks["beat"], self._wake_at["beat"] = self._beat(), self._now
+            self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)
         entries: list[Entry] = []
         last, has_writes, write_at = self._end, False, self._now
         while True:
@@ -341,10 +290,10 @@ class BackupActor:
                 return  # the next actor chooses anew
             self._last = max(self._last, last)
             if read.is_cut:
-                self._log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
+                self._tasks.log("warning", "backup_log_resumed", archived=self._end.index, index=last.index)
                 entries, self._end, self._resumed = [], last, last.index
                 note = partial(self._archive.write_note, self._generation, "cut", last.index, may_be_old=True)
-                while not (yield from self._attempt("log", _call(note))):
+                while not (yield from self._tasks.attempt("log", call(note))):
                     yield self._pace.log_ms
             if read.is_cut or not self._has_matched:
                 self._served = self._end.index
@@ -375,14 +324,14 @@ class BackupActor:
         # The time jumps when a machine resumes with its memory. A file would then spoil those that were written since.
         has_jumped = last.is_doubtful and not self._end.is_doubtful
         is_overtaken: bool | None = False
-        while has_jumped and (is_overtaken := (yield from self._attempt("log", self._is_overtaken()))) is None:
+        while has_jumped and (is_overtaken := (yield from self._tasks.attempt("log", self._is_overtaken()))) is None:
             yield self._pace.log_ms
         if is_overtaken or self._has_met_clone:
             self._is_relieved = True
             return False
         self._sent.add(last)
         write = partial(self._archive.write_log, self._generation, entries, last)
-        while (yield from self._attempt("log", _call(write))) is None:
+        while (yield from self._tasks.attempt("log", call(write))) is None:
             yield self._pace.log_ms
             if self._config.restore_at_start:
                 yield from self._read(self._end)
@@ -394,7 +343,7 @@ class BackupActor:
     def _on_owed(self, message: WriteOwed) -> None:
         self._owed = max(self._owed, message.index)
         if "late" not in self._tasks:
-            self._tasks["late"], self._wake_at["late"] = self._note_owed(), Millis(self._now + STOP_MS_MAX // 3)
+            self._tasks.add("late", self._note_owed(), Millis(self._now + STOP_MS_MAX // 3))
 
     def _note_owed(self) -> Task[None]:
         """A note may pass where a log file fails or hangs."""
@@ -411,36 +360,17 @@ class BackupActor:
         later = [name for name, end in ends.items() if end.term > self._term > 0]
         return bool(later and (yield partial(self._archive.has_intact, later)))
 
-    def _beat(self) -> Task[None]:
-        beat = partial(self._archive.write_note, self._generation, "seen", 0)
-        for number in cycle(range(1, BEAT_NAMES + 1)):
-            began, hold = self._now, self._hold
-            has_beaten = yield from self._attempt("beat", _call(beat))
-            if self._config.url.startswith("file:"):  # a mount can cache the times of files, so a name changes too
-                with suppress(NodeError):
-                    yield partial(self._archive.move_note, self._generation, number - 1 or BEAT_NAMES, number)
-            if has_beaten and hold > self._checked and "place" not in self._tasks:
-                self._tasks["place"], self._wake_at["place"] = self._confirm_place(hold), self._now
-            self._beaten_at = began if has_beaten else self._beaten_at
-            yield max(0, began + BEAT_MS - self._now) if has_beaten and not self._is_held else self._pace.log_ms
-
-    def _confirm_place(self, hold: int) -> Task[None]:
-        """End a hold after a beat. No beat waits for this listing."""
-        with suppress(NodeError):
-            if self._has_its_place((yield partial(self._archive.twin().catalog, self._generation.cluster))):
-                self._checked = max(self._checked, hold)
-
     def _has_its_place(self, catalog: Catalog) -> bool:
         """Stop if a listing shows a successor."""
         if not self._config.restore_at_start or (self._member,) not in (self._about.voters, self._noted.voters):
             return True
         if successor := replacement_of(catalog, self._history(catalog), self._about.lineage, self._last.revision):
-            self._successor = successor
+            self._beats.successor = successor
             self._on_stop(StopActor())
         return successor == 0
 
     def _read_after_hold(self, after: Point) -> Task[None]:
-        while self._is_held and not self._successor:
+        while self._is_held and not self._beats.successor:
             yield SOON_MS
             yield from self._read(after)
 
@@ -448,7 +378,7 @@ class BackupActor:
     def _is_held(self) -> bool:
         """Then a file could make a branch beside a successor. Late in a stop, that is better than its loss."""
         is_late = self._stop_at is not None and self._stop_at - self._now < STOP_WITHOUT_DISK_MS_MAX // 2
-        return self._hold > self._checked and (bool(self._successor) or not is_late)
+        return self._beats.has_hold and (bool(self._beats.successor) or not is_late)
 
     def _list(self) -> Catalog:
         catalog, self._has_listed = self._archive.catalog(self._generation.cluster), True
@@ -489,7 +419,7 @@ class BackupActor:
         strange = [name for name, end in later.items() if end.term == self._term and end not in self._sent]
         if strange and not self._has_met_clone and (yield partial(self._archive.has_intact, strange)):
             self._has_met_clone = True
-            self._log("warning", "backup_clone_found", term=self._term)
+            self._tasks.log("warning", "backup_clone_found", term=self._term)
         return not strange
 
     def _history(self, catalog: Catalog) -> History:
@@ -498,12 +428,11 @@ class BackupActor:
     def _read(self, after: Point) -> Task[LogRead]:
         read: LogRead = yield ReadLog(after=after)
         if read.unix_ms is not None:
-            has_jumped = self._clock_offset_ms and read.unix_ms > self._unix_ms + PAUSE_MS
-            self._paused_at = self._now if has_jumped else self._paused_at
+            if self._clock_offset_ms and read.unix_ms > self._unix_ms + PAUSE_MS:
+                self._beats.paused_at = self._now
             self._clock_offset_ms = read.unix_ms - self._now
-        if read.hold > self._hold and "beat" in self._wake_at:
-            self._wake_at["beat"] = self._now
-        self._is_time_sure, self._skipped, self._hold = read.is_sure, read.skipped, read.hold
+        self._beats.on_hold(read.hold)
+        self._is_time_sure, self._skipped = read.is_sure, read.skipped
         if self._is_old_version:
             self._known_index = max(self._known_index, read.commit)
         self._is_old_version = not read.voters
@@ -539,8 +468,8 @@ class BackupActor:
             is_own = is_own and not (yield from self._read(end)).is_foreign
         for log in history.covered():  # a clone's file that the next tidying would delete
             if is_own and (yield from self._read(log.last)).is_foreign:
-                is_intact = _call(partial(self._archive.has_intact, [log.name]))
-                is_own = (yield from self._attempt("log", is_intact)) is False
+                is_intact = call(partial(self._archive.has_intact, [log.name]))
+                is_own = (yield from self._tasks.attempt("log", is_intact)) is False
         if is_own:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
@@ -550,14 +479,14 @@ class BackupActor:
             # The next leader may have the old recipients again, and must not trust a log that is for these.
             ask = partial(self._archive.write_note, self._generation, "wanted", self._unix_ms, may_be_old=True)
             is_rekeyed = bool(history.copies) and history.recipients != self._archive.recipients
-            while is_rekeyed and not (yield from self._attempt("log", _call(ask))):
+            while is_rekeyed and not (yield from self._tasks.attempt("log", call(ask))):
                 yield self._pace.log_ms
         else:
             yield from self._begin_generation(catalog, read.generation)
         if self._end == NOWHERE:
             self._end = Point(*read.end or NOWHERE)
             self._resumed, self._last = self._end.index, self._end
-        self._log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
+        self._tasks.log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
 
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""
@@ -567,10 +496,10 @@ class BackupActor:
             generation = generation._replace(began_ms=generation.began_ms + 1)
         self._generation = generation._replace(began_ms=0)
         history = History(generation, [])
-        while self._may_lead and not (yield from self._attempt("log", _call(partial(self._introduce, history)))):
+        while self._may_lead and not (yield from self._tasks.attempt("log", call(partial(self._introduce, history)))):
             yield self._pace.log_ms
         while self._may_lead and not self._generation.began_ms:
-            self._effects.append(Send("raft", BeginGeneration(generation=generation.began_ms)))
+            self._tasks.tell_raft(BeginGeneration(generation=generation.began_ms))
             yield SOON_MS
             if (yield from self._read(NOWHERE)).generation == generation.began_ms:
                 self._generation, self._has_met_clone = generation, False
@@ -591,7 +520,7 @@ class BackupActor:
         return True
 
     def _on_vanished(self) -> None:
-        self._log("error", "backup_vanished", generation=self._generation.began_ms)
+        self._tasks.log("error", "backup_vanished", generation=self._generation.began_ms)
         self._about = self._about.model_copy(update={"vanished_ms": self._unix_ms})
 
     # --- copies, merging, thinning and verification ----------------------------------------------
@@ -614,15 +543,15 @@ class BackupActor:
             while self._is_held:
                 yield SOON_MS
             if not (yield from self._tend()):
-                began, failures = self._now, set(self._failures)
-                while self._now - began < retry_ms and self._failures >= failures:  # or the bucket is back
+                began, failures = self._now, set(self._tasks.failures)
+                while self._now - began < retry_ms and self._tasks.failures >= failures:  # or the bucket is back
                     yield pace.log_ms
                 retry_ms = min(2 * retry_ms, pace.retry_ms_max)
                 continue
             retry_ms, began = pace.log_ms, self._now
             while self._is_whole and self._now - began < pace.tidy_ms:
                 if every_ms and self._now >= verify_at:
-                    has_result = yield from self._attempt("verify", self._verify())
+                    has_result = yield from self._tasks.attempt("verify", self._verify())
                     verify_at = self._now + (every_ms if has_result else min(every_ms, pace.retry_ms_max))
                 yield pace.log_ms
                 # A node that is to restore at its start must know whom to wait for.
@@ -676,7 +605,7 @@ class BackupActor:
         history = self._history(catalog)
         if history.is_forked or self._is_behind(history):
             return None
-        if is_last and (ceded := ceding(catalog, history, self._successor, self._served)):
+        if is_last and (ceded := ceding(catalog, history, self._beats.successor, self._served)):
             yield partial(archive.write_about, history, ceded)
             return history
         others = [each for each in catalog.histories.values() if not self._has_replaced(each, history)]
@@ -692,13 +621,13 @@ class BackupActor:
 
     def _has_replaced(self, other: History, own: History) -> bool:
         """Whether `other` has taken this leader's place during its pause. If it goes on, `other` is a branch."""
-        is_next = other.generation.began_ms == self._successor or other.continues(own)
+        is_next = other.generation.began_ms == self._beats.successor or other.continues(own)
         return self._was_paused and other.about is not None and other.about.is_successor and is_next
 
     @property
     def _was_paused(self) -> bool:
         """Then it can find the recovery that has replaced it, before it learns that it no longer leads."""
-        return self._now < self._paused_at + PAUSE_MS or self._is_held or bool(self._successor)
+        return self._now < self._beats.paused_at + PAUSE_MS or self._is_held or bool(self._beats.successor)
 
     def _is_behind(self, history: History) -> bool:
         return history.end.index > self._last.index or history.end.term > self._last.term > 0
@@ -713,7 +642,7 @@ class BackupActor:
         written, restorable, began = self._end.index, self._restorable.index, self._now
         catalog: Catalog = yield self._list
         self._quiet_since, self._listed_at, self._listing_ms = self._now, self._now, self._now - began
-        if not self._has_its_place(catalog) and self._successor:
+        if not self._has_its_place(catalog) and self._beats.successor:
             raise ArchiveError("another node has taken this one's place")
         history = self._history(catalog)
         if max((span.last.index for span in history.spans), default=0) < restorable:
@@ -758,17 +687,17 @@ class BackupActor:
 
     def _tend(self) -> Task[bool]:
         """Make a copy if one is due, then merge and thin out; return whether the backup is whole."""
-        catalog = yield from self._attempt("copy", self._copy_if_due())
+        catalog = yield from self._tasks.attempt("copy", self._copy_if_due())
         if catalog is None:
             # A full bucket gets room only by this.
-            catalog = yield from self._attempt("tidy", self._look())
+            catalog = yield from self._tasks.attempt("tidy", self._look())
         if catalog is not None:
             if self._is_whole:  # an added file can claim to be a later one
-                yield from self._attempt("end", _call(partial(self._history(catalog).base, Target())))
+                yield from self._tasks.attempt("end", call(partial(self._history(catalog).base, Target())))
             keep_ms, files = self._about.keep_ms, self._pace.files_per_merge
             steps = self._archive.tidy(catalog, self._generation, self._unix_ms * self._is_time_sure, keep_ms, files)
-            yield from self._attempt("tidy", _step_by_step(steps))
-        return self._is_whole and "copy" not in self._failures
+            yield from self._tasks.attempt("tidy", step_by_step(steps))
+        return self._is_whole and "copy" not in self._tasks.failures
 
     def _copy_if_due(self) -> Task[Catalog]:
         catalog = yield from self._look()
@@ -780,7 +709,7 @@ class BackupActor:
             is_sound &= history.manifests[history.copies[-1]].only_witness in (0, self._member)
         is_sound &= history.knows_skip(self._skipped) or self._copied > 0  # raft can have that of a replaced store
         is_leaving = self._stop_at is not None and self._is_whole and not self._is_doubted
-        if "log" in self._failures or self._is_relieved or is_leaving:
+        if "log" in self._tasks.failures or self._is_relieved or is_leaving:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]
         wanted = [note for note in requests if note.number not in self._about.served]
@@ -816,16 +745,16 @@ class BackupActor:
                 only_witness=only,
                 is_old_version=self._is_old_version,
             )
-            yield from _step_by_step(steps, check_space)
+            yield from step_by_step(steps, check_space)
         finally:
-            self._effects.append(Send("raft", DropSnapshot(name=self._checkpoint)))
-        self._log("info", "backup_copied", index=point.index, revision=point.revision)
+            self._tasks.tell_raft(DropSnapshot(name=self._checkpoint))
+        self._tasks.log("info", "backup_copied", index=point.index, revision=point.revision)
         self._copied, self._is_doubted = point.index, False
         self._about = self._about.model_copy(update={"served": tuple(note.number for note in requests)})
         for note in wanted:
             with suppress(NodeError):  # the bucket may refuse deletions
                 yield partial(self._archive.delete, note)
-        while self._end.index < point.index and "log" not in self._failures:
+        while self._end.index < point.index and "log" not in self._tasks.failures:
             yield SOON_MS  # or a listing would show a gap before the copy
         catalog = yield from self._look()
         yield partial(self._introduce, self._history(catalog))
@@ -838,12 +767,12 @@ class BackupActor:
         A wrong value with a valid checksum would stay in the backup after the cluster has repaired it.
         """
         if len(self._about.voters) < 2:
-            return (yield from _call(partial(describe, self._open_engine, path)))
+            return (yield from call(partial(describe, self._open_engine, path)))
         began, hashes = self._now, list[MemberHash]()
         self._hashes, self._hashes_after = hashes, index
-        self._effects.append(Send("raft", CompareStores()))
+        self._tasks.tell_raft(CompareStores())
         try:
-            described = yield from _call(partial(describe, self._open_engine, path))
+            described = yield from call(partial(describe, self._open_engine, path))
             patience_ms = WITNESS_PATIENCE * (self._now - began)
             self._rest_until = self._now + patience_ms
             while self._now < self._rest_until + self._pace.upload_ms and not is_confirmed(self._member, hashes):
@@ -897,12 +826,12 @@ class BackupActor:
         self._needed, damaged = store.point.index, set(self._archive.damaged)
         while self._end.index < self._needed:
             yield SOON_MS
-            if "log" in self._failures:
+            if "log" in self._tasks.failures:
                 raise ArchiveError("the log is not uploaded yet; the copy is tried again")
         try:
             is_equal = yield partial(self._replay, Replay.confirms, store.point.index, store.hash, store.auth)
         except (ArchiveError, Corruption) as error:
-            self._log("info" if store.is_compared else "warning", "backup_copy_unchecked", reason=str(error))
+            self._tasks.log("info" if store.is_compared else "warning", "backup_copy_unchecked", reason=str(error))
             return False
         finally:
             self._is_doubted |= not damaged.issuperset(self._archive.damaged)  # so the copy shares no piece
@@ -953,10 +882,10 @@ class BackupActor:
                 return False
             self._has_failed_verification = True
             self._is_doubted |= not isinstance(error, KeyMissing)  # no copy helps a wrong key
-            self._log("error", "backup_verification_failed", reason=str(error))
+            self._tasks.log("error", "backup_verification_failed", reason=str(error))
         else:
             self._verified_s, self._has_failed_verification = self._unix_ms // 1000, False
-            self._log("info", "backup_verified", index=last.index, revision=last.revision)
+            self._tasks.log("info", "backup_verified", index=last.index, revision=last.revision)
         yield from self._look()  # it now knows the damaged files
         return True
 
@@ -968,7 +897,7 @@ class BackupActor:
             to_revision=last.revision if first else None,
             to_time=max(last.unix_ms, first.unix_ms) / 1000 if first else None,
             gap_time=self._spans[-2].last.unix_ms / 1000 if len(self._spans) > 1 else None,
-            failing=tuple(sorted(self._failures)),
+            failing=tuple(sorted(self._tasks.failures)),
             verified_time=self._verified_s or None,
             has_failed_verification=self._has_failed_verification or None,
             interval_s=self._config.interval_ms // 1000 if self._config.interval_ms > 1000 else None,
@@ -981,19 +910,10 @@ class BackupActor:
             restorable=restorable,
             progress=dict(progress),
             has_met_clone=self._has_met_clone,
-            successor=self._successor,
-            beaten_at=self._beaten_at,
+            successor=self._beats.successor,
+            beaten_at=self._beats.beaten_at,
             uploaded=max(self._end.index, self._read_index),
-            checked=self._checked,
+            checked=self._beats.checked,
             noted_voters=self._noted.voters,
             has_noted_late=self._has_noted_late,
         )
-
-
-def _call(call: Callable[[], Result]) -> Task[Result]:
-    return cast("Result", (yield call))
-
-
-def _step_by_step(steps: Iterator[None], check: Callable[[], None] = lambda: None) -> Task[None]:
-    while (yield partial(next, steps, True)) is None:
-        check()

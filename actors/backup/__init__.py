@@ -1,0 +1,1 @@
+"""The backup actor, which writes the log and copies of the store into a bucket."""
