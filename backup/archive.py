@@ -10,7 +10,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from copy import copy
 from io import BytesIO
 from itertools import accumulate, filterfalse
@@ -23,7 +23,7 @@ import pyrage
 from pydantic import ValidationError
 
 from backup import names, plans
-from backup.bucket import Bucket, BucketFailed, Stored
+from backup.bucket import Bucket, BucketFailed, BucketFull, Directory, Stored
 from backup.catalog import (
     ABOUT_COPIES,
     UNREADABLE,
@@ -286,18 +286,22 @@ class Archive:
 
         Pieces that `catalog` shows are not sent again, so a call with a new catalog continues one that has failed.
         A copy that `is_fresh` takes only those of such attempts. Release 0.3 reads one that `is_old_version`.
+        A call that finds no room deletes the pieces that it has added, because the log needs that room.
         """
         present: dict[str, str] = {}
+        listed: set[str] = set()
         if history := catalog.histories.get(generation):
+            listed = {file.name for file in history.files}  # a fresh copy can write the same name again
             newest = history.copies[-1] if history.copies else None
             shared, since = (history.pieces_of(newest), newest.point.index) if newest else (set(), 0)
             pieces = sorted(history.pieces.items(), key=lambda each: each[0] in shared)  # of two, the one in use
             pieces = [(name, each) for name, each in pieces if not is_fresh or name in self._unused]
             present = {each.fingerprint: name for name, each in pieces if name in shared or each.copy_index >= since}
-        files = []
+        files: list[StoreFile] = []
+        added: set[str] = set()
         for path in paths:
             name = path.rpartition("/")[2]
-            with closing(disk.open(path)) as file:
+            with closing(disk.open(path)) as file, self._deleting_if_full(added):
                 stored = StoreFile(name=name, size=file.size(), pieces=[])
                 for offset in range(0, stored.size, PIECE_BYTES):
                     fingerprint = self._fingerprint(name, file, offset)
@@ -307,6 +311,7 @@ class Archive:
                         if data != file.read_at(offset, PIECE_BYTES):  # its seal would vouch for a flipped bit
                             raise DiskFailed(f"{path}: two reads differ; check the memory and the disk")
                         written = self._put_encoded(stem, data)
+                        added |= {written} - listed
                         present[fingerprint] = written.rpartition("/")[2]
                         self._unused.add(present[fingerprint])
                         yield
@@ -326,6 +331,21 @@ class Archive:
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST
         )
         self._unused.clear()
+
+    @contextmanager
+    def _deleting_if_full(self, added: set[str]) -> Iterator[None]:
+        try:
+            yield
+        except BucketFull:
+            with suppress(BucketFailed):
+                for name in sorted(added):
+                    self._bucket.delete(name)
+            raise
+
+    def check_room(self, size: int) -> None:
+        """Raise `BucketFull` if a copy of `size` bytes would not fit. Only a directory can tell."""
+        if isinstance(self._bucket, Directory):
+            self._bucket.check_room(size)
 
     def _hidden(self, hashes: Hashes, *, is_old_version: bool) -> dict[str, Any]:
         """Return these fields of a manifest. The CRCs of two copies would give away a short value between them."""

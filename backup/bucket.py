@@ -67,6 +67,10 @@ class BucketFailed(NodeError):
     """A request has failed, or its outcome is unknown. It can be repeated."""
 
 
+class BucketFull(BucketFailed):
+    """A directory has no room for a file."""
+
+
 class Stored(NamedTuple):
     """What a listing says of a file. `unix_ms` is when it was written, by the clock of the bucket."""
 
@@ -107,7 +111,13 @@ def check_url(url: str) -> None:
 
 
 def open_bucket(
-    url: str, *, probes: bool = False, must_exist: bool = False, is_pinned: bool = False, memory: Path | None = None
+    url: str,
+    *,
+    probes: bool = False,
+    must_exist: bool = False,
+    is_pinned: bool = False,
+    memory: Path | None = None,
+    spares_log: bool = True,
 ) -> Bucket:
     """Return the bucket at `url`. Call this in the process that uses it: an object store does not survive a fork.
 
@@ -115,11 +125,12 @@ def open_bucket(
     for an empty listing. With `must_exist` a missing directory is a failure, because its volume may not be mounted.
     If it `is_pinned`, so is another directory than the first one, for which a caller has checked whose files it has.
     So is the folder below a mount that the file `memory` has seen at this URL.
+    Unless it `spares_log`, a copy can also take the room that a directory keeps for the log.
     """
     check_url(url)
     if url.startswith("file:"):
         root = Path(unquote(url.removeprefix("file://")))
-        return Directory(root, must_exist=must_exist, is_pinned=is_pinned, memory=memory)
+        return Directory(root, must_exist=must_exist, is_pinned=is_pinned, memory=memory, spares_log=spares_log)
     return ObjectStore(url, probes=probes)
 
 
@@ -303,12 +314,18 @@ class Directory:
     """A directory that only its owner can read. obstore has one too, but does not sync its files."""
 
     def __init__(
-        self, root: Path, *, must_exist: bool = False, is_pinned: bool = False, memory: Path | None = None
+        self,
+        root: Path,
+        *,
+        must_exist: bool = False,
+        is_pinned: bool = False,
+        memory: Path | None = None,
+        spares_log: bool = True,
     ) -> None:
         self.root, self._must_exist, self._is_pinned = root, must_exist or is_pinned, is_pinned
         self._first: os.stat_result | None = None
         self._mount = self._remembered_mount = ""
-        self._memory = memory
+        self._memory, self._spares_log = memory, spares_log
 
     def _check_root(self) -> None:
         with _failing(self.root):
@@ -387,6 +404,11 @@ class Directory:
     def put(self, name: str, data: bytes) -> None:
         self._call(partial(self._write, name, data), len(data))
 
+    def check_room(self, size: int) -> None:
+        """Raise `BucketFull` if a copy with pieces of `size` bytes would be refused."""
+        if (missing := size - self._call(partial(_room_bytes, self.root, 1))) > 0:
+            raise BucketFull(f"{self.root}: lacks about {missing // 10**6 + 1} MB for the next full copy; make room")
+
     def _read(self, name: str) -> bytes:
         with _failing(self.root, passes=FileNotFoundError):
             try:
@@ -400,15 +422,15 @@ class Directory:
     def _write(self, name: str, data: bytes) -> None:
         self._check_root()
         path = self.root / name
-        with _failing(self.root):
+        with _failing(self.root, passes=BucketFull):
             for folder in reversed([each for each in path.parents if not each.exists()]):
                 folder.mkdir(mode=0o700, exist_ok=True)
                 _inherit_owner(folder)
                 PosixDisk(folder.parent).sync_dir(".")
-            usage = shutil.disk_usage(path.parent)
-            share = 0 if data == NOTE else 0.5 if "/log/" in name else 1  # a copy stops neither the log nor beats
-            if usage.free < share * (min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX) + len(data)):
-                raise DiskFailed(f"{self.root}: its file system is nearly full; make room")
+            # A copy stops neither the log nor beats.
+            share = 0 if data == NOTE else 1 if "/pieces/" in name and self._spares_log else 0.5
+            if _room_bytes(path.parent, share) < share * len(data):
+                raise BucketFull(f"{self.root}: its file system is nearly full; make room")
             descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as file:
@@ -421,6 +443,13 @@ class Directory:
     def delete(self, name: str) -> None:
         self._call(self._check_root)
         self._call(partial((self.root / name).unlink, missing_ok=True))
+
+
+def _room_bytes(folder: Path, share: float) -> int:
+    """Return what is free beyond this share of the spared room; it can be negative."""
+    with _failing(folder):
+        usage = shutil.disk_usage(folder)
+    return int(usage.free - share * min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX))
 
 
 def _mount_of(folder: Path) -> str:

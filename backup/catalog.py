@@ -297,6 +297,12 @@ class History:
     def pieces_of(self, copy: Copy) -> set[str]:
         return {name for file in self.manifests[copy].files for name in file.pieces}
 
+    def copy_bytes(self, copy: Copy) -> int:
+        return sum(self.pieces[name].size for name in self.pieces_of(copy))
+
+    def log_bytes_after(self, copy: Copy) -> int:
+        return sum(log.size for log in self.logs_after(copy.point.index))
+
     @property
     def recipients(self) -> list[str]:
         """Those of the newest copy."""

@@ -290,7 +290,8 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
     """Write the restored store in `work` to the configuration's generation of the node's backup."""
     backup, now_ms = node.config.backup, time.time_ns() // 1_000_000
     assert backup is not None, "it has just been restored from that"
-    archive = Archive(open_bucket(backup.url), backup.recipients, threads=THREADS)
+    # No log is written before this copy, so room that is kept for one would only stop the start.
+    archive = Archive(open_bucket(backup.url, spares_log=False), backup.recipients, threads=THREADS)
     catalog = archive.catalog(node.founding.cluster)
     if not backup.recipients and (folder := archive.find_encrypted(catalog)):
         raise ConfigError(f"{folder} is encrypted, but this node has no recipients; set them")

@@ -697,7 +697,16 @@ class BackupActor:
             keep_ms, files = self._about.keep_ms, self._pace.files_per_merge
             steps = self._archive.tidy(catalog, self._generation, self._unix_ms * self._is_time_sure, keep_ms, files)
             yield from self._tasks.attempt("tidy", step_by_step(steps))
+            if self._config.url.startswith("file:"):
+                yield from self._tasks.attempt("room", self._check_room(self._history(catalog)))
         return self._is_whole and "copy" not in self._tasks.failures
+
+    def _check_room(self, history: History) -> Task[None]:
+        """Fail before a copy does. A successor serves only after its own, which shares no piece."""
+        last = history.copies[-1:] if self._config.restore_at_start else ()
+        yield partial(
+            self._archive.check_room, sum(history.copy_bytes(at) + history.log_bytes_after(at) for at in last)
+        )
 
     def _copy_if_due(self) -> Task[Catalog]:
         catalog = yield from self._look()
@@ -843,11 +852,10 @@ class BackupActor:
         if is_resting or not history.copies or self._end.revision <= history.copies[-1].point.revision:
             return False
         copy, pace = history.copies[-1], self._pace
-        copy_bytes = sum(history.pieces[name].size for name in history.pieces_of(copy))
         return (
             self._end.unix_ms - history.latest_ms(start_of(copy)) >= min(pace.copy_ms, self._about.keep_ms)
             or self._end.index - copy.point.index >= pace.copy_entries
-            or sum(log.size for log in history.logs_after(copy.point.index)) >= max(copy_bytes, pace.copy_bytes_min)
+            or history.log_bytes_after(copy) >= max(history.copy_bytes(copy), pace.copy_bytes_min)
         )
 
     def _space_check(self) -> Callable[..., None]:

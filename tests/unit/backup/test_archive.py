@@ -11,13 +11,14 @@ from collections.abc import Iterator
 from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pyrage
 import pytest
 
 from backup import plans
 from backup.archive import Archive
-from backup.bucket import BucketFailed, check_url, open_bucket
+from backup.bucket import BucketFailed, BucketFull, check_url, open_bucket
 from backup.catalog import ArchiveError, History, Target
 from backup.names import Generation, Point
 from backup.replay import Replay, finish, store_hash_slices
@@ -413,6 +414,41 @@ def test_a_directory_leaves_room_on_its_file_system(tmp_path: Path, monkeypatch:
     with pytest.raises(BucketFailed, match="nearly full"):
         bucket.put("second", b"2")
     assert list(bucket.list("")) == ["v1/first"]
+
+
+def test_only_the_copy_of_a_successor_takes_the_room_of_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket, usage = open_bucket(tmp_path.as_uri()), shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**9, free=4 * 10**7))
+    for folder in ("log", "about", "copies"):
+        bucket.put(f"{GENERATION.folder}/{folder}/1", b"1")
+    with pytest.raises(BucketFailed, match="nearly full"):
+        bucket.put(f"{GENERATION.folder}/pieces/1", b"1")
+    open_bucket(tmp_path.as_uri(), spares_log=False).put(f"{GENERATION.folder}/pieces/1", b"1")
+
+
+@pytest.mark.parametrize(("error", "has_changed"), [(BucketFull, True), (BucketFull, False), (BucketFailed, True)])
+def test_only_a_copy_without_room_deletes_pieces_and_only_those_that_it_has_added(
+    monkeypatch: pytest.MonkeyPatch, error: type[BucketFailed], *, has_changed: bool
+) -> None:
+    """A fresh copy of an unchanged store writes the names of the last one."""
+    monkeypatch.setattr("backup.archive.PIECE_BYTES", 16)
+    world, sent = World(), itertools.count()
+    world.seconds(int(has_changed))
+    before, put = set(world.bucket), world.bucket.put
+
+    def put_two(name: str, data: bytes) -> None:
+        if next(sent) >= 2:
+            world.bucket.get = Mock(side_effect=FileNotFoundError)  # type: ignore[method-assign]
+            raise error("no")
+        put(name, data)
+
+    monkeypatch.setattr(world.bucket, "put", put_two)
+    with pytest.raises(error):
+        world.copy(is_fresh=True)
+    assert before <= set(world.bucket)
+    assert len(world.bucket) - len(before) == (0 if error is BucketFull else 2)
 
 
 def test_a_directory_follows_a_link_for_its_format_and_ignores_what_is_beside_it(tmp_path: Path) -> None:

@@ -1,11 +1,13 @@
 """The backup actor of a leader that has been deposed, with a script in the place of raft."""
 
 import random
+import shutil
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
-from unittest.mock import patch
+from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pyrage
 import pytest
@@ -14,7 +16,7 @@ from actors.backup.actor import SOON_MS, BackupActor, Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
-from backup.bucket import BucketFailed
+from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError, History, Target
 from backup.names import Point
 from backup.succession import BEAT_MS, replacement_of
@@ -451,6 +453,19 @@ def test_hold_ends_only_with_a_listing_that_has_no_successor(*, is_successor: bo
     assert not leader._actor._report().checked
     assert isinstance(leader.run(2000)[-1], Halt) == is_successor
     assert leader._actor._report().checked == (0 if is_successor else 2)
+
+
+@pytest.mark.parametrize("restores", [True, False])
+def test_directory_without_room_for_the_next_copy_is_reported_before_that_is_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, restores: bool
+) -> None:
+    """Only a successor needs room for all of it."""
+    leader, usage = Leader(GENERATION.began_ms, restores=restores, url="file:///scripted"), shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(leader._actor._archive, "check_room", Archive(open_bucket(tmp_path.as_uri())).check_room)
+    for free, fails in ((4 * 10**7, True), (5 * 10**7 + 1, restores), (6 * 10**7, False)):
+        monkeypatch.setattr(shutil, "disk_usage", Mock(return_value=usage._replace(total=10**9, free=free)))
+        leader.run(Pace().tidy_ms + 2000)
+        assert leader._actor._report().progress["failing"] == ("room",) * fails
 
 
 @pytest.mark.parametrize("fault", ["", "damaged", "no listing"])

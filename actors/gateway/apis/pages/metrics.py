@@ -332,7 +332,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_backup_restorable_revision": "The revisions `from` and `to` which every one can be restored.",
             "actd_backup_restorable_timestamp_seconds": "The Unix times of these two revisions.",
             "actd_backup_gap_timestamp_seconds": "Unix time at which the latest gap began; it ends at `from`.",
-            "actd_backup_failing": "1 for each task that fails: log, copy, end, tidy, verify, process, check, beat.",
+            "actd_backup_failing": "1 for each failing task: log, copy, end, tidy, room, verify, process, check, beat.",
             "actd_backup_vanished_timestamp_seconds": "Unix time at which a leader found restorable moments gone.",
             "actd_backup_generation": "The generation that the leader writes, once it has compared it with its log.",
             "actd_backup_pauses_serving": "1 while an only voter with restore_at_start waits for the bucket.",
