@@ -82,6 +82,7 @@ from protocol.messages.raft_applier import (
     StoreScrubbed,
     UpkeepRefused,
     WorkFlushed,
+    WritesHeld,
 )
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT
@@ -106,7 +107,7 @@ _ALARM: Final = "etcd_debugging_server_alarms{"
 
 BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, WorkFlushed, TableDefragmented, StoreJobFailed)
 """Results of background jobs; other messages may wait for them."""
-DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ScrubStore, ServeLeaseRequests)
+DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ScrubStore, ServeLeaseRequests, WritesHeld)
 """Raft sends these until it has heard of the damage."""
 
 
@@ -269,6 +270,7 @@ class ApplierActor:
         handlers.add(OpenStore, self._on_open_store)
         handlers.add(OwnLeadershipChanged, self._on_own_leadership_changed)
         handlers.add(ServeLeaseRequests, self._on_serve_lease_requests)
+        handlers.add(WritesHeld, self._on_writes_held)
         handlers.add(UpkeepRefused, self._on_upkeep_refused)
         handlers.add(StoreFlushed, self._on_store_flushed)
         handlers.add(CheckpointAttempted, self._on_checkpoint_attempted)
@@ -825,6 +827,10 @@ class ApplierActor:
 
     def _on_own_leadership_changed(self, message: OwnLeadershipChanged) -> list[Effect]:
         self._leases.on_own_leadership_changed(message, self._require_store())
+        return []
+
+    def _on_writes_held(self, message: WritesHeld) -> list[Effect]:
+        self._leases.on_writes_held(message, self._require_store())
         return []
 
     def _on_serve_lease_requests(self, message: ServeLeaseRequests) -> list[Effect]:

@@ -14,6 +14,8 @@ How it works:
   Leases that are renewed more often than they are checkpointed need no entry.
 * While this process is paused, or applies a long entry, clients cannot renew their leases. After a pause longer than an
   election timeout, no lease expires for another election timeout.
+* While an only voter holds writes for its backup, nobody gets a simple token. Where clients need one, that time does
+  not count for any lease.
 
 `LeaseRequests` connects the lessor with the store, with raft and with the requests of clients.
 
@@ -32,6 +34,7 @@ from google.protobuf.message import DecodeError
 from actors.runtime.effects import Effect, Log, Send
 from actors.runtime.internal_errors import InternalErrors
 from actors.runtime.scheduler import WAIT_S_MAX
+from config.auth import SIMPLE
 from config.cluster import ClusterConfig, LeasesConfig
 from protocol.caller import NO_IDENTITY, Identity, decode_with_identity
 from protocol.commands import ReadKind, decode_batch
@@ -45,6 +48,7 @@ from protocol.messages.raft_applier import (
     ProposeUpkeep,
     ServeLeaseRequests,
     UpkeepRefused,
+    WritesHeld,
 )
 from protocol.protobuf.rpc_pb2 import (
     LeaseKeepAliveRequest,
@@ -140,6 +144,11 @@ class Lessor:
         assert self.timers_started_at is None, "timers start once per term"
         self.timers_started_at = self._ran_at = now
         self._cursor = b""
+
+    def postpone(self, duration_ms: int) -> None:
+        """Take a time in which holders could not renew out of every timer."""
+        for timer in self._timers.values():
+            timer.expires_at = Millis(timer.expires_at + duration_ms)
 
     # --- client requests ---------------------------------------------------------------------------
 
@@ -470,6 +479,7 @@ class LeaseRequests:
     def __init__(self, config: ClusterConfig, errors: InternalErrors) -> None:
         self._errors = errors
         self._owes_until: dict[str, float] = {}
+        self._logs_logins = config.auth.token_options.kind == SIMPLE
         self.lessor = Lessor(config.leases, config.raft.election_timeout_ms)
 
     @property
@@ -547,6 +557,10 @@ class LeaseRequests:
             return Send("raft", LeaseRequestsServed.make(requester=requester, context=context, results=tuple(results)))
         own = LeaseRequestsAnswered.make(batch_number=context, results=tuple(results), incarnation=origin.incarnation)
         return Send("gateway", own)
+
+    def on_writes_held(self, message: WritesHeld, store: MvccStore) -> None:
+        if store.auth.enabled and self._logs_logins:
+            self.lessor.postpone(message.held_ms)
 
     def on_upkeep_refused(self, message: UpkeepRefused, now: Millis) -> None:
         self.lessor.upkeep_refused(message.term, now)

@@ -9,11 +9,12 @@ from typing import Final
 
 from actors.raft.effects import ActorEffects
 from actors.raft.lag import Lag
-from actors.runtime.effects import Log
+from actors.runtime.effects import Log, Send
 from protocol.commands import EMPTY_BATCH
 from protocol.message import Message
 from protocol.messages.gateway_raft import ProposeBatch
 from protocol.messages.peer import ForwardLeaseRequests, ForwardProposal, RequestReadIndex
+from protocol.messages.raft_applier import WritesHeld
 from protocol.messages.raft_backup import BackupReported
 from protocol.types import Millis
 from raft.core import Raft
@@ -38,7 +39,7 @@ class Fence:
         """The last answer of `is_closed`. Meanwhile no lease runs out, as without a leader."""
         self._actor, self._unix_ms, self._uploads = actor, unix_ms, uploads
         self._holds, self._checked = 1, 0
-        self._beaten_at = self._beaten_unix_ms = 0
+        self._beaten_at = self._beaten_unix_ms = self._ticked_at = 0
         self._is_noted_alone = False
         """The bucket still has this leader as the only voter, so a successor would wait for no other one."""
         self._timer = actor.timer("backup", self._on_timer)
@@ -67,7 +68,7 @@ class Fence:
         return self._holds if is_alone and self._checked != self._holds else 0
 
     def holds_writes(self, core: Raft, now: Millis) -> bool:
-        """Whether an upload is late. Reads and leases go on, because the beats still keep a successor away."""
+        """Whether an upload is late. Reads and keep-alives go on, because the beats still keep a successor away."""
         return self._uploads.late_ms(now) > UPLOAD_MS and core.configuration.all_voters() == (core.member,)
 
     def refuses(self, message: Message, core: Raft, now: Millis) -> bool:
@@ -85,4 +86,6 @@ class Fence:
         return is_closed
 
     def _on_timer(self, core: Raft, now: Millis) -> None:
-        self.is_closed(core, now)
+        if not self.is_closed(core, now) and self.holds_writes(core, now):
+            self._actor.emit(Send("applier", WritesHeld(held_ms=now - self._ticked_at)))
+        self._ticked_at = now

@@ -95,6 +95,12 @@ class OwnLeadershipChanged(LocalMessage):
     leads: bool
 
 
+class WritesHeld(LocalMessage):
+    """The fence has held all writes for another `held_ms`, and with them the logins that need an entry."""
+
+    held_ms: int
+
+
 class ServeLeaseRequests(LocalMessage):
     """Answer a batch of lease calls now. Leadership was confirmed at `confirmed_at`.
 

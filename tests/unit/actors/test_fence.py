@@ -52,6 +52,17 @@ def test_only_writes_wait_while_an_upload_is_stuck() -> None:
         assert not fence.is_closed(core, Millis(now)), "that would also restart the timers of all leases"
 
 
+def test_applier_is_told_for_how_long_writes_were_held() -> None:
+    actor, core = Mock(), voter_of(1)
+    fence, tick = Fence(actor, lambda: DAY_MS, uploads := Lag()), actor.timer.call_args.args[1]
+    report(fence, core, 1, has_looked=True)
+    uploads.on_commit(7, Millis(1))
+    for now, uploaded in ((2000, 6), (3000, 6), (4100, 6), (5100, 7)):
+        uploads.on_reached(uploaded, Millis(now))
+        tick(core, Millis(now))
+    assert [call.args[0].message.held_ms for call in actor.emit.call_args_list] == [1000, 1100]
+
+
 @pytest.mark.parametrize("kind", [peer.ForwardSlowProposal, peer.RequestReadIndex, peer.ForwardLeaseRequests])
 def test_no_request_of_a_learner_goes_round_it(kind: type[peer.PeerMessage]) -> None:
     fence, core, request = Fence(Mock(), lambda: DAY_MS, Lag()), voter_of(1), kind.model_construct()

@@ -21,7 +21,14 @@ from protocol.entries import Entry, EntryKind, LogMark, encode_hash_check
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.gateway_applier import BeginV2Wait, CallAnswered, EventsRead, ReadEvents, ReadsServed
-from protocol.messages.raft_applier import ApplyEntries, OpenStore, OwnLeadershipChanged, ServeLeaseRequests, ServeReads
+from protocol.messages.raft_applier import (
+    ApplyEntries,
+    OpenStore,
+    OwnLeadershipChanged,
+    ServeLeaseRequests,
+    ServeReads,
+    WritesHeld,
+)
 from protocol.node import NodeIdentity
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
@@ -362,6 +369,21 @@ def test_answer_leaves_before_the_next_slice_and_requests_do_not_starve_a_list(i
         served = sum(isinstance(message, ReadsServed) for message in applier.sent)
         assert served <= 2, "a read waits for one slice"
         assert not served or took_us == served * 10 * LOOKUP_US
+
+
+@pytest.mark.parametrize("needs_login", [False, True])
+def test_time_in_which_nobody_can_log_in_does_not_count_for_a_lease(*, needs_login: bool) -> None:
+    applier = Applier(SimDisk(Random(1)))
+    applier.turn(OwnLeadershipChanged(term=Term(1), leads=True))
+    applier.write(CommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=LEASE, TTL=5))
+    if needs_login:
+        applier.write(CommandKind.USER_ADD, rpc.AuthUserAddRequest(name="root"))
+        applier.write(CommandKind.USER_GRANT_ROLE, rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        applier.write(CommandKind.AUTH_ENABLE, rpc.AuthEnableRequest())
+    while not any(each.kind == "ProposeUpkeep" for each in applier.sent) and applier.now < 60_000:
+        applier.now = Millis(applier.now + 500)
+        applier.turn(*[WritesHeld(held_ms=500)] * (2000 < applier.now <= 22_000))
+    assert 5000 <= applier.now - 20_000 * needs_login <= 6500
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
