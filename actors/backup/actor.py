@@ -135,6 +135,9 @@ class BackupActor:
         self._last = NOWHERE
         """The point up to which the log is read, or was archived by earlier actors."""
         self._noted = About(keep_ms=0)
+        """What it last had to note. That is not written over notes that cannot be read."""
+        self._noted_voters: tuple[int, ...] = ()
+        """The voters for whom a successor would wait, as far as this actor knows."""
         self._read_index = 0
         """Up to here, the entries after `_end` are only hash checks."""
         self._copied = self._hashes_after = self._needed = 0
@@ -362,7 +365,9 @@ class BackupActor:
 
     def _has_its_place(self, catalog: Catalog) -> bool:
         """Stop if a listing shows a successor."""
-        if not self._config.restore_at_start or (self._member,) not in (self._about.voters, self._noted.voters):
+        # raft also remembers what an earlier actor has noted.
+        is_alone = self._beats.has_hold or (self._member,) in (self._about.voters, self._noted_voters)
+        if not (self._config.restore_at_start and is_alone):
             return True
         if successor := replacement_of(catalog, self._history(catalog), self._about.lineage, self._last.revision):
             self._beats.successor = successor
@@ -516,6 +521,8 @@ class BackupActor:
             self._archive.write_note(history.generation, "seen", self._member, may_be_old=True)
         if history.about != about and not history.unread_about:
             self._archive.write_about(history, about)
+        if not history.unread_about or about.voters == (self._member,):  # in doubt, a successor waits for nobody
+            self._noted_voters = about.voters
         self._noted = about
         return True
 
@@ -922,6 +929,6 @@ class BackupActor:
             beaten_at=self._beats.beaten_at,
             uploaded=max(self._end.index, self._read_index),
             checked=self._beats.checked,
-            noted_voters=self._noted.voters,
+            noted_voters=self._noted_voters,
             has_noted_late=self._has_noted_late,
         )

@@ -455,6 +455,32 @@ def test_hold_ends_only_with_a_listing_that_has_no_successor(*, is_successor: bo
     assert leader._actor._report().checked == (0 if is_successor else 2)
 
 
+def test_second_voter_is_reported_as_noted_only_when_the_note_is_written() -> None:
+    """That report ends the fence, and a successor that can read the old note waits for nobody."""
+    leader = Leader(GENERATION.began_ms, restores=True)
+    leader.store.describe(1000)
+    leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage, "voters": (1,)})
+    get = leader.bucket.get
+    with patch.object(leader.bucket, "get", lambda name: get("" if "/about/" in name else name)):
+        leader.run(7000)
+        leader.read = leader.read.model_copy(update={"voters": (1, 2)})
+        leader.run(7000)
+        assert leader._actor._report().noted_voters == (1,)
+    leader.run(7000)
+    assert leader._actor._report().noted_voters == (1, 2)
+
+
+def test_new_actor_ends_a_hold_only_without_a_successor_although_it_has_a_second_voter() -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    leader.store.describe(1000)
+    leader.read = leader.read.model_copy(update={"lineage": leader.store.lineage, "voters": (1, 2), "hold": 2})
+    leader.store.branch(Origin.RESTORE, 1000, is_successor=True)
+    leader.store.archive.write_note(leader.store.generation, "seen", 0)
+    leader.run(7000)
+    report = leader._actor._report()
+    assert (report.checked, report.successor) == (0, leader.store.generation.began_ms)
+
+
 @pytest.mark.parametrize("restores", [True, False])
 def test_directory_without_room_for_the_next_copy_is_reported_before_that_is_due(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, restores: bool
