@@ -139,15 +139,25 @@ def undo(
 
 
 async def _check_clocks(client: AsyncClient, moment: datetime) -> None:
-    """Refuse a time that means another revision by this machine's clock than by that of most members."""
-    asked_time, ahead_s = time.time(), 0.0
-    with contextlib.suppress(ActdError):
+    """Refuse a time that means another revision by this machine's clock than by one that the log can have."""
+    asked_time = time.time()
+    try:
         state = await client.member_status()
-        clocks_s = [0, *(link.clock_ahead_s for link in state.links if link.clock_ahead_s is not None)]
-        middle_s = statistics.median_low(clocks_s), statistics.median_high(clocks_s)  # two clocks show no majority
-        ahead_s = min((clock_ahead_s(state, asked_time) + each for each in middle_s), key=abs)
-    if abs(ahead_s) <= CLOCK_SKEW_S:
+    except ActdError:
         return
+    own_s = clock_ahead_s(state, asked_time)
+    learners = {f"{each.id:x}" for each in await client.members() if each.is_learner} if state.links else set()
+    links = [link for link in state.links if link.member not in learners]
+    clocks_s = [own_s + link.clock_ahead_s for link in links if link.clock_ahead_s is not None]
+    clocks_s += [] if state.is_learner else [own_s]
+    if not clocks_s:
+        raise Failure("this learner knows no voter's clock yet; ask a voter, or give a revision", Exit.REFUSED)
+    for ahead_s in sorted({statistics.median_low(clocks_s), statistics.median_high(clocks_s)}):  # two are no majority
+        if abs(ahead_s) > CLOCK_SKEW_S:
+            await _check_clock(client, moment, ahead_s)
+
+
+async def _check_clock(client: AsyncClient, moment: datetime, ahead_s: float) -> None:
     revisions = "a revision"
     with contextlib.suppress(Compacted):
         own, theirs = [await client.revision_at(moment + timedelta(seconds=each)) for each in (ahead_s, 0)]

@@ -2,7 +2,9 @@
 
 import asyncio
 import sys
+import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -16,8 +18,9 @@ from command_line import ctl
 from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, undo
 from actd.calls import Call
 from actd.ctl import history
-from actd.ctl.failure import Exit
+from actd.ctl.failure import Exit, Failure
 from actd.moments import parse_moment
+from actd.results import Member
 from actd.watch import AsyncWatch
 from protocol.documents.history import CHANGES
 from protocol.documents.rpc import wrap
@@ -158,6 +161,32 @@ def test_undo_refuses_a_time_that_is_another_revision_by_the_members_clock(
     monkeypatch.setattr(history, "clock_ahead_s", lambda *_: behind.total_seconds())
     refused = ctl("undo", "p/", "--to", then, "--yes", code=Exit.REFUSED)
     assert f"revision {first} if the time is of this machine, or {last - 1} if" in refused.err
+
+
+@pytest.mark.parametrize(
+    ("is_own_wrong", "is_other_wrong", "learner", "is_refused"),
+    [
+        (True, False, 0, True),
+        (False, True, 0, True),
+        (True, False, 2, True),
+        (False, True, 2, False),
+        (True, False, 1, False),
+        (False, True, 1, True),
+    ],
+)
+def test_undo_compares_with_both_of_two_voters_and_with_no_learner(
+    learner: int, *, is_own_wrong: bool, is_other_wrong: bool, is_refused: bool
+) -> None:
+    """Member 1 answers. A wrong clock is a minute ahead of this machine's, and each second has a revision."""
+    link = Link(member="2", clock_ahead_s=60 * (is_other_wrong - is_own_wrong))
+    client = AsyncMock()
+    client.member_status.return_value = MemberStatus(
+        time=time.time() + 60 * is_own_wrong, links=(link,), is_learner=learner == 1
+    )
+    client.members.return_value = [Member(id=each, is_learner=each == learner) for each in (1, 2)]
+    client.revision_at.side_effect = lambda at: int(at.timestamp())
+    with pytest.raises(Failure, match="give revision") if is_refused else nullcontext():
+        asyncio.run(history._check_clocks(client, datetime.now(UTC)))
 
 
 def test_undo_to_a_time_asks_and_spares_later_work(client: Client) -> None:
