@@ -244,7 +244,13 @@ class ObjectStore:
 
     def _list(self, prefix: str) -> dict[str, Stored]:
         """A web page in place of a later page looks like the end, so a long listing must show its last files again."""
-        files, known = self._list_after(prefix, None), 0
+        try:
+            files = self._list_after(prefix, None)
+        except BucketFailed as error:
+            if not (prefix and str(error).endswith(ODD_NAME)):
+                raise
+            files = self._list_after(prefix, f"{prefix}/0")  # a second slash sorts before every name of an archive
+        known = 0
         while len(files) - known > PAGE_FILES // 2:
             known = len(files)
             if not (last := self._list_after(prefix, sorted(files)[-PAGE_FILES // 10])):

@@ -10,11 +10,13 @@ import threading
 import traceback
 import zipfile
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
+from urllib.parse import parse_qsl, urlsplit
 
 import msgpack
 import pytest
@@ -292,6 +294,30 @@ def test_directory_repeats_a_call_that_hangs(tmp_path: Path, monkeypatch: pytest
     directory.put(name, b"x")
     assert (list(directory.list("")), directory.get(name)) == ([name], b"x")
     ended.set()
+
+
+@pytest.mark.parametrize("odd", ["v1//x", "v1/a//x"])
+def test_object_with_two_slashes_is_passed_over_or_named(monkeypatch: pytest.MonkeyPatch, odd: str) -> None:
+    class Listing(MaintenancePage):
+        def do_GET(self) -> None:
+            query = dict(parse_qsl(urlsplit(self.path).query))
+            keys = sorted(f"prefix/{name}" for name in (odd, "v1/0000000000000001/file", "v1/probe"))
+            rest = "<Size>1</Size><LastModified>2027-01-01T00:00:00Z</LastModified>"
+            found = [key for key in keys if key.startswith(query["prefix"]) and key > query.get("start-after", "")]
+            rows = "".join(f"<Contents><Key>{key}</Key>{rest}</Contents>" for key in found)
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(f"<ListBucketResult>{rows}</ListBucketResult>".encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Listing) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        settings = {"ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}", "ALLOW_HTTP": "true", "TIMEOUT": "60s"}
+        for name, value in (settings | {"ACCESS_KEY_ID": "id", "SECRET_ACCESS_KEY": "secret"}).items():
+            monkeypatch.setenv(f"AWS_{name}", value)
+        for prefix in ("", "v1"):
+            with nullcontext() if odd == "v1//x" else pytest.raises(bucket.BucketFailed, match=odd):
+                assert list(ObjectStore("s3://bucket/prefix").list(prefix)) == ["v1/0000000000000001/file", "v1/probe"]
+        server.shutdown()
 
 
 def test_listing_begins_again_beside_a_page_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
