@@ -247,7 +247,7 @@ class NodeDirectory:
 
     @property
     def unnoted(self) -> Path:
-        """Has a file for each name that got a certificate while the cluster followed, and so took no `note_names`."""
+        """Has a file for each name with a certificate for which the cluster may lack `note_names`."""
         return self.pki / "unnoted"
 
     def note_recipient(self, host: str) -> None:
@@ -271,6 +271,8 @@ class NodeDirectory:
         gone = [folder for folder in folders if folder.name not in existing]
         with self._locked():
             for folder in filter(os.path.lexists, gone):
+                self.unnoted.mkdir(exist_ok=True)  # its note can have ended with a timeline
+                write_if_changed(self.unnoted / folder.name, b"")
                 try:
                     self.retired.mkdir(exist_ok=True, mode=0o700)
                     shutil.rmtree(self.retired / folder.name, ignore_errors=True)

@@ -340,6 +340,7 @@ def test_credentials_of_a_deleted_user_are_not_renewed(nodes: list[NodeDirectory
     for name in ("kept", "deleted"):
         node.credentials(name).path.mkdir()
     assert node.retire_users(lambda: ["kept"]) == ["deleted"]
+    assert [each.name for each in node.unnoted.iterdir()] == ["deleted"], "the keeper lets the cluster refuse the name"
     assert node.renew() == [node.credentials("kept").certificate]
 
 
