@@ -19,6 +19,7 @@ from actd.errors import OTHER_CLUSTER
 from actd.units import duration_text, size_text
 from protocol.documents.status import DISTRUSTED_S, Deletion, DisputedHash, OtherTimeline
 from protocol.documents.usage import OTHERS, Load, key_text
+from protocol.messages.recovery import SAVING, UNKNOWN_ORIGIN
 from protocol.urls import parse_url
 
 DAY_S: Final = 86400
@@ -443,7 +444,12 @@ def _timelines(reading: Reading) -> Iterator[Finding]:
         steps = ("actd timeline keep TIMELINE",)
         both = [other, *[view for _, view in heard.get((other_id, own_id), ())]]
         is_split = any(each.address == "member" and (each.state == "serving" or not each.parted_at) for each in both)
-        if other.foreign_cluster:
+        if other.origin == UNKNOWN_ORIGIN:
+            evidence = (
+                f"{other.member} at {other.peer_urls} has another history than {here}, and can have other writes."
+            )
+            remedy, steps = f"Do not replace it before you have saved its data: {SAVING}.", ("actd timeline show",)
+        elif other.foreign_cluster:
             remedy = (
                 "The other one has another cluster id, so no repair joins them. If it has only got the address of a "
                 "member that is gone, update or remove that member. Otherwise remove none. Find out on which "

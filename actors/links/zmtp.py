@@ -11,10 +11,12 @@ Invariants: memory is allocated only for bytes that have arrived, not for an ann
 Example: after the greeting and READY, the message `b"hi"` is `00 02 68 69`.
 """
 
+import re
 import struct
 from typing import Final, Protocol
 
 from protocol.errors import PeerFault
+from protocol.types import NO_MEMBER, MemberId
 
 GREETING_BYTES: Final = 64
 GREETING: Final = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -37,6 +39,8 @@ PING_FRAME: Final = bytes((_COMMAND, len(PING))) + PING
 _TLS_HANDSHAKE: Final = b"\x16"
 """The first byte of a TLS connection."""
 _ETCD_REQUESTS: Final = (b"GET /raft", b"POST /raft")
+_ETCD_STREAM: Final = re.compile(rb"GET /raft/stream/\w+/([0-9a-f]{1,16}) ")
+_CALLER: Final = "; its id is "
 CALL_WITH_TLS: Final = "TLS at an address for plain text: one of the peer URLs must be http instead of https"
 CALLER_REFUSES: Final = "a member calls, and refuses the names in this node's certificate"
 """That member sends this text instead of a greeting: after the handshake it can send no alert."""
@@ -244,6 +248,12 @@ class ZmtpParser:
             self.pongs += 1
 
 
+def etcd_caller(fault: str) -> MemberId:
+    """Return the member of etcd that the text of a `PeerFault` names; NO_MEMBER for any other text."""
+    member = fault.partition(CALL_OF_ETCD + _CALLER)[2] if fault.startswith(CALL_OF_ETCD) else ""
+    return MemberId(int(member, 16)) if member else NO_MEMBER
+
+
 def check_greeting(greeting: bytes, mechanism: str = "NULL") -> None:
     """Check the greeting of a connection, or its first bytes.
 
@@ -255,7 +265,8 @@ def check_greeting(greeting: bytes, mechanism: str = "NULL") -> None:
     if greeting.startswith(CALLER_REFUSES.encode()[:GREETING_BYTES]):
         raise PeerFault(CALLER_REFUSES)
     if greeting.startswith(_ETCD_REQUESTS):
-        raise PeerFault(CALL_OF_ETCD)
+        stream = _ETCD_STREAM.match(greeting)
+        raise PeerFault(CALL_OF_ETCD + (f"{_CALLER}{stream[1].decode()}" if stream else ""))
     if greeting[:1] != b"\xff" or (len(greeting) > 9 and not greeting[9] & 1):
         raise PeerFault("not ZeroMQ")
     if len(greeting) > 10 and greeting[10] < 3:

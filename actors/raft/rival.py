@@ -49,6 +49,8 @@ class Rival:
     def joining(self) -> str:
         """How an operator has this member join it."""
         other = timeline_text(self.report.timeline)
+        if not self.report.last.index:
+            return recovery.SAVING
         return recovery.JOINING if self.is_foreign else f"`actd timeline keep {other}` here joins that one"
 
     def successor(self, own: TimelineId) -> Timeline | None:
@@ -157,7 +159,7 @@ def view_of(rival: Rival) -> recovery.RivalView:
     report, parting = rival.report, rival.comparison.parting
     return recovery.RivalView(
         timeline=timeline_text(report.timeline),
-        origin=Origin(report.lineage[-1].origin).name.lower(),
+        origin=Origin(report.lineage[-1].origin).name.lower() if report.last.index else recovery.UNKNOWN_ORIGIN,
         member=report.name,
         peer_urls=",".join(report.peer_urls),
         parted_at="" if parting is None else str(0 if rival.shares_nothing else parting.last_inherited),

@@ -138,6 +138,7 @@ class Timelines:
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
+        handlers.add(lifecycle.EtcdCalled, lambda call, core, now: self.on_older_release(core, call.member, now))
 
     # --- the own timeline ---------------------------------------------------------------------------
 
@@ -484,6 +485,18 @@ class Timelines:
         if report.ticket and (may_know or self._age_ms(core, now) is not None) and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
+
+    def on_older_release(self, core: Raft, member: MemberId, now: Millis) -> None:
+        """Take note of a member that has never run here, and has data of etcd or of release 0.3. Neither reports."""
+        table = membership.committed_configuration(core)
+        record, root = table.members.get(member), table.lineage[0]
+        if record is None or record.store != NO_STORE or not (root.origin == Origin.FOUNDING and root.is_named):
+            return
+        report = peer.brief_report(self._actor.identity.cluster, record.name, record.peer_urls, BEFORE_UPGRADE)
+        unrelated = Comparison(Relation.UNRELATED)
+        if rival := self.rivals.get(report.timeline) or self._meet(core, report, unrelated, now, is_proven=True):
+            rival.heard_at, rival.is_foreign, rival.is_judged, rival.is_vouched = now, True, True, True
+            self._judge(core, now)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
         """Look for the rivals of another member, once: a forced one calls nobody, and each must `note_met` itself."""

@@ -273,7 +273,7 @@ class Inquiry:
 
     def on_fault(self, reason: str) -> None:
         """Note a connection that could not be read. Only a few are those of members; the others can be any probe."""
-        if reason == CALL_OF_ETCD:
+        if reason.startswith(CALL_OF_ETCD):
             remedy = "Stop all members, and start actd on the directories that `actd takeover` makes"
             self._called = ClusterStarted(f"this node has no data; {reason}. {remedy}")
         elif reason in (CALL_WITH_TLS, CALLER_REFUSES):

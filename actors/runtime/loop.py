@@ -19,6 +19,7 @@ import structlog
 
 from actors.links.local import LocalLinks
 from actors.links.peers import HEADERS_CACHED_MAX, PEER_WARNING_INTERVAL_MS, PeerLinks, PeerListener
+from actors.links.zmtp import etcd_caller
 from actors.runtime.actor import METRICS_INTERVAL_MS, Actor, Source
 from actors.runtime.effects import (
     Answer,
@@ -317,6 +318,8 @@ class ActorLoop(BaseActorLoop):
                 self._handle_message(lifecycle.PeerGone(member=member), Source("links"), now)
         if peer_listener.fault and self._should_warn("noise", NO_MEMBER, now):
             self._log.warning("peer_fault", reason=peer_listener.fault)
+        if peer_listener.fault and (member := etcd_caller(peer_listener.fault)):
+            self._handle_message(lifecycle.EtcdCalled(member=member), Source("links"), now)
         peer_listener.fault = ""
         refused, peer_listener.refused = peer_listener.refused, []
         for member, reason in refused:

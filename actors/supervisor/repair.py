@@ -25,8 +25,17 @@ from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_mem
 from protocol.errors import PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
-from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, Origin, Timeline, TimelineId, is_named, may_be_same
-from protocol.types import COUNT_MAX, NO_STORE, ClusterId, MemberId, StoreId
+from protocol.timeline import (
+    BEFORE_UPGRADE,
+    EMPTY_LINEAGE,
+    NO_TIMELINE,
+    Origin,
+    Timeline,
+    TimelineId,
+    is_named,
+    may_be_same,
+)
+from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
 from storage.engine.disk import Disk
@@ -67,7 +76,8 @@ UNCOUNTED_DISK: Final = (
 )
 ONLY_OTHER_TIMELINE: Final = (
     f"{NO_ANSWER}. Only a cluster of another timeline asks for this address. If that is the right one, stop this node, "
-    "move its data directory away, and start it again"
+    "move its data directory away, and start it again. Keep that: it can have writes that the other cluster lacks, "
+    "which `actd snapshot --without-log` saves"
 )
 
 
@@ -118,6 +128,8 @@ class Repair:
         self.patience_s = DEPARTURE_PATIENCE_S
         self.is_disposable = True
         """As `RaftConfig.disposable_disks`."""
+        self.predates_timelines = False
+        """It has applied entries at cluster version 0.3, so no cluster that was founded later is its own."""
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._leaves = leaves
@@ -131,8 +143,8 @@ class Repair:
         self._reports = self._unanswered = self._without_leader = 0
         self._successors: dict[int, int] = {}
         """Later timelines that may repair the node, each with the last entry that they surely have of its log."""
-        self._strangers_ticket = 0
-        """That of the last call by an unrelated cluster, until the call is answered."""
+        self._stranger: peer.TimelineReport | None = None
+        """The last call by a cluster that does not descend from this node's timeline, until it is answered."""
         self._is_reporting = False
         """At most every second question gives way to that answer."""
         self._add_contacts(contacts)
@@ -157,9 +169,10 @@ class Repair:
 
     def next_request(self) -> bytes:
         """Return the question. It shows the latest tickets in turn, because the leader of a drill can answer too."""
-        self._is_reporting = bool(self._strangers_ticket) and not self._is_reporting
-        if self._is_reporting:
-            return self._own_report()
+        self._is_reporting = self._stranger is not None and not self._is_reporting
+        if self._stranger is not None and self._is_reporting:
+            call, self._stranger = self._stranger, None
+            return codec.encode(self._answer(call))
         self._tickets.rotate()
         self._unanswered += 1
         self._without_leader += 1
@@ -175,15 +188,23 @@ class Repair:
         )
         return codec.encode(request)
 
-    def _own_report(self) -> bytes:
-        """Tell an unrelated cluster that there is another history at its member's address. Only its id is known."""
-        timeline, urls = self._timeline, self._peer_urls
-        own = {"cluster": self._cluster, "name": self._name, "peer_urls": urls, "addresses": urls, "age_ms": COUNT_MAX}
-        report = peer.BLANK_REPORT.model_copy(
-            update=own | {"timeline": timeline, "lineage": (Timeline(timeline, Origin.FOUNDING),)}
-        )
-        proof, self._strangers_ticket = report.proof(self._strangers_ticket), 0
-        return codec.encode(report.model_copy(update={"proofs": (proof,)}))
+    def _answer(self, call: peer.TimelineReport) -> peer.TimelineReport:
+        """Return the report that there is another history at this address. Without a log only its id is known."""
+        timeline = BEFORE_UPGRADE if self.predates_timelines else Timeline(self._timeline, Origin.FOUNDING)
+        report = peer.brief_report(self._cluster, self._name, self._peer_urls, timeline)
+        called = (call.name, next(iter(call.peer_urls), ""))
+        has_run_there = set(self._peer_urls).isdisjoint(call.expected)
+        may_descend = has_run_there and not may_be_same(
+            timeline.id, EMPTY_LINEAGE[0].id
+        )  # then it is not the older one
+        proofs, age_ms = (report.proof(call.ticket),), 0 if may_descend else report.age_ms
+        return report.model_copy(update={"proofs": proofs, "called": called, "age_ms": age_ms})
+
+    def _is_stranger(self, call: peer.TimelineReport) -> bool:
+        if self.predates_timelines:
+            is_founded_later = any(each.origin == Origin.FOUNDING and each.is_named for each in call.lineage[-1:])
+            return is_founded_later and not set(self._peer_urls).isdisjoint(call.expected)
+        return is_named(self._timeline) and not any(may_be_same(each.id, self._timeline) for each in call.lineage)
 
     def receive(self, packet: bytes) -> None:
         """Note the answer in a packet; ignore other packets.
@@ -230,9 +251,8 @@ class Repair:
         A node with data asks only at the addresses that it knows, where a recovered copy is not.
         """
         ids = [each.id for each in report.lineage]
-        is_unrelated = is_named(self._timeline) and not any(may_be_same(each, self._timeline) for each in ids)
-        if is_unrelated and self._leaves is None and report.called[1]:
-            self._strangers_ticket = report.ticket
+        if report.ticket and report.called[1] and self._leaves is None and self._is_stranger(report):
+            self._stranger = report
         if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
             return  # the timeline that it gives up is a successor of the chosen one
         places = (*report.addresses, *(() if self._leaves is None else report.expected))  # it waits for a `member add`
@@ -251,6 +271,10 @@ class Repair:
             self._successors[report.timeline] = later[0].commit
 
     def _on_reply(self, header: PeerHeader, reply: peer.RepairReply) -> None:
+        as_voter = [view for view in reply.members if view.member == header.receiver and not view.is_learner]
+        if self.predates_timelines and is_named(header.timeline) and any(not view.client_urls for view in as_voter):
+            self.waits_for = ONLY_OTHER_TIMELINE  # this member has never run there
+            return
         self._answered_s, self._unanswered = None, 0
         shared_until = self._successors.get(header.timeline)
         # Without data it has no timeline of its own. If it found this one by a report, that can be a drill.
@@ -273,8 +297,7 @@ class Repair:
             )
         self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
         is_counted = is_named(header.timeline) or self.is_disposable or self.damaged.damage not in LOST_DISK
-        is_voter = any(view.member == header.receiver and not view.is_learner for view in reply.members)
-        if reply.ticket and reply.verdict == "wait" and is_voter and not is_counted:  # a rollout would empty them all
+        if reply.ticket and reply.verdict == "wait" and as_voter and not is_counted:  # a rollout would empty them all
             self.waits_for = UNCOUNTED_DISK
             return
         if reply.ticket and reply.ticket not in self._tickets:

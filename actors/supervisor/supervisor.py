@@ -56,6 +56,7 @@ from actors.supervisor.data_dir import (
     DataDirectory,
     check_movable,
     new_store_id,
+    read_store,
     write_timeline,
 )
 from actors.supervisor.link import SupervisorGone, SupervisorLink
@@ -72,7 +73,7 @@ from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
-from protocol.timeline import NO_TIMELINE
+from protocol.timeline import EMPTY_LINEAGE, NO_TIMELINE
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation
 from protocol.urls import connect_urls, parse_url
 from storage.engine.disk import PosixDisk
@@ -299,6 +300,7 @@ class Supervisor:
         tls = self._peer_tls()
 
         def ask() -> bytes:
+            repair.predates_timelines = self._predates_timelines()
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
             ask_for_repair(repair, node.peer_listeners, tls, report)
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
@@ -313,6 +315,13 @@ class Supervisor:
         story = directory.repair(repair)
         replaced = f"{story.replaced:x}" if story.replaced else ""
         self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)
+
+    def _predates_timelines(self) -> bool:
+        """Return `Repair.predates_timelines`. Call it in a child process."""
+        if self._directory.memory.timeline in (NO_TIMELINE, EMPTY_LINEAGE[0].id):
+            with suppress(NodeError):
+                return read_store(self._directory.path, self._config.storage)[0] > 0
+        return False
 
     def _in_child(self, work: Callable[[], bytes], *, can_hang: bool = False) -> bytes:
         """Run a step of the start. End the node if a volume comes meanwhile: it would go on saying that it has none."""

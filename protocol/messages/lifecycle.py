@@ -35,6 +35,12 @@ class PeerGone(LocalMessage):
     member: MemberId
 
 
+class EtcdCalled(LocalMessage):
+    """The links tell raft that a member of etcd with this id has connected to the peer port."""
+
+    member: MemberId
+
+
 class MetricsRequested(LocalMessage):
     """The gateway requests an actor's metrics of this moment, for a scrape. `number` is not 0."""
 

@@ -12,7 +12,7 @@ from protocol.entries import LOG_START, Entry, LogPosition, validated_by_positio
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
-from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Lineage, TimelineId
+from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Lineage, Timeline, TimelineId
 from protocol.types import COUNT_MAX, NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
 
@@ -483,6 +483,12 @@ BLANK_REPORT: Final = TimelineReport(
     age_ms=0, unix_ms=0, addresses=(), expected=(), writes=(), ticket=0, proofs=(), removed=(),
 )  # fmt: skip
 """It claims nothing."""
+
+
+def brief_report(cluster: ClusterId, name: str, peer_urls: Urls, timeline: Timeline) -> TimelineReport:
+    """Return the report of a member of which only the timeline is known. It has no log, and counts as old."""
+    own = {"cluster": cluster, "name": name, "peer_urls": peer_urls, "addresses": peer_urls, "age_ms": COUNT_MAX}
+    return BLANK_REPORT.model_copy(update=own | {"timeline": timeline.id, "lineage": (timeline,)})
 
 
 class TimelineChosen(Message):

@@ -691,6 +691,19 @@ def test_empty_members_stop_for_an_older_one_whose_log_is_damaged(running: Runni
 
 
 @pytest.mark.long
+@pytest.mark.needs("etcd")
+def test_empty_members_stop_for_a_member_of_etcd_with_their_flags(tmp_path: Path) -> None:
+    peers = {f"m{at}": f"http://127.0.0.1:{port}" for at, port in enumerate(free_ports(3))}
+    with ExitStack() as stack:
+        old, *empty = [stack.enter_context(closing(Member(tmp_path, name, peers, *QUICK))) for name in peers]
+        start(*empty)
+        stack.enter_context(closing(FlagNode(tmp_path, "etcd", old.arguments, command=["etcd"]))).start()
+        for member in empty:
+            member.await_line("serving_stopped")
+        wait_until(lambda: old.peer_url in finding(empty[0], "two_timelines"), START_S)
+
+
+@pytest.mark.long
 def test_damaged_identity_is_written_anew_while_the_member_runs(running: Running) -> None:
     (member,) = running(1, "--scrub-interval=1s")
     (member.data / "identity.json").write_text("damaged")

@@ -720,3 +720,49 @@ def test_no_url_is_announced_that_the_member_has_never_had() -> None:
     driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode()),), term=Term(1), commit=Index(1))
     driver.wait(Millis(driver.now + driver.config.election_timeout_ms))
     assert {each.peer_urls for _, each in driver.to_peers(peer.Announcement)} == {listed}
+
+
+FOUNDED = EMPTY_LINEAGE[0].named(6, 1000)
+RECOVERED = Timeline(TimelineId(77 << 32 | 1), Origin.RECOVERY)
+
+
+def damaged_node(timeline: int) -> Repair:
+    history = (ClusterId(1), TimelineId(timeline))
+    repair = Repair(Damaged(Damage.LOG, ""), (N1, STORES[N1]), StoreId(5), ("http://n1:1",), (), history, name="n1")
+    repair.predates_timelines = timeline == NO_TIMELINE
+    return repair
+
+
+@pytest.mark.parametrize(
+    ("own", "has_run_there", "claim"),
+    [
+        pytest.param(FOUNDED.id, True, None, id="its own cluster"),
+        pytest.param(EMPTY_LINEAGE[0].named(8, 0).id, True, "older", id="all volumes were unmounted"),
+        pytest.param(RECOVERED.id, False, "older", id="its emptied machines"),
+        pytest.param(RECOVERED.id, True, "other", id="it can be recovered from the caller"),
+        pytest.param(NO_TIMELINE, False, "older", id="data of 0.3"),
+        pytest.param(NO_TIMELINE, True, None, id="the file with its timeline is lost too"),
+    ],
+)
+def test_damaged_node_tells_a_caller_of_its_history(own: int, claim: str | None, *, has_run_there: bool) -> None:
+    repair, place = damaged_node(own), "addresses" if has_run_there else "expected"
+    call = {"lineage": (FOUNDED,), "ticket": 9, "called": ("n1", "http://n1:1"), place: ("http://n1:1",)}
+    sent = []
+    for _ in range(2):
+        repair._on_report(peer.BLANK_REPORT.model_copy(update=call))
+        sent.append(codec.decode(repair.next_request()))
+    reports = [each for each in sent if isinstance(each, peer.TimelineReport)]
+    assert [("older" if each.age_ms else "other") for each in reports] == [claim] * bool(claim)
+    assert all(each.proof(9) in each.proofs for each in reports)
+
+
+@pytest.mark.parametrize(("client_urls", "is_learner"), [((), False), ((), True), (("http://n1:2",), False)])
+def test_data_of_release_0_3_is_not_given_up_for_a_cluster_in_which_it_has_never_run(
+    client_urls: tuple[str, ...], *, is_learner: bool
+) -> None:
+    repair, view = damaged_node(NO_TIMELINE), MemberView(N1, "n1", ("http://n1:1",), client_urls, is_learner)
+    header = PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1, timeline=FOUNDED.id)
+    repair._on_reply(
+        header, peer.RepairReply(store=repair.store, verdict="wait", reason="", ticket=b"t", members=(view,))
+    )
+    assert bool(repair._tickets) == (bool(client_urls) or is_learner)
