@@ -86,7 +86,7 @@ class Replay:
         self._archive = archive
         self._disk = disk
         self._open_engine = open_engine
-        self.map: Callable[[Any, Any], Iterable[FileDamaged | None]] = map
+        self.map: Callable[[Any, Any], Iterable[None]] = map
         """Fetches the files of a copy; the `map` of an executor does that in parallel."""
         self.on_progress: Callable[[int], None] = lambda _size: None
         """Gets the stored size of each file that has been used."""
@@ -193,12 +193,15 @@ class Replay:
     def _fetch(self, path: str, history: History, copy: Copy) -> MvccStore:
         self._disk.remove_tree(path)
         self._disk.make_dir(path)
-        size = sum(file.size for file in history.manifests[copy].files)
-        if size > self._disk.free_bytes():
+        files, failures = history.manifests[copy].files, list[FileDamaged]()
+        pieces = [name for file in files for name in file.pieces]
+        if len(set(pieces)) < len(pieces) or any(file.size > len(file.pieces) * PIECE_BYTES for file in files):
+            raise self._archive.damage(copy.name, "has files that its pieces cannot make")
+        if (size := sum(file.size for file in files)) > self._disk.free_bytes():
             raise DiskFailed(f"{copy.name}: its {size} bytes do not fit into the free space; make room")
         # All fetches end before a failure is raised, because another copy may then take this directory.
-        failures = list(self.map(partial(self._fetch_file, path, history, copy), history.manifests[copy].files))
-        for error in filter(None, failures):
+        deque(self.map(partial(self._fetch_file, path, history, copy, failures), files), maxlen=0)
+        for error in failures:
             raise error
         self._disk.sync_dir(path)
         with ExitStack() as on_failure:
@@ -214,22 +217,29 @@ class Replay:
             on_failure.pop_all()
         return store
 
-    def _fetch_file(self, path: str, history: History, copy: Copy, stored: StoreFile) -> FileDamaged | None:
+    def _fetch_file(
+        self, path: str, history: History, copy: Copy, failures: list[FileDamaged], stored: StoreFile
+    ) -> None:
+        """Write no more than its size, and nothing more once there are `failures`."""
+        if failures:
+            return
         with closing(self._disk.open(f"{path}/{stored.name}", create=True)) as file:
+            size = 0
             for piece in [history.pieces[name] for name in stored.pieces]:
                 try:
                     data, is_encrypted = self._archive.get(piece.name), piece.name.endswith(ENCRYPTED)
                     for part in self._archive.decode(piece.name, data, PIECE_BYTES, is_encrypted=is_encrypted):
-                        file.write_at(file.size(), part)
+                        if (size := size + len(part)) <= stored.size:
+                            file.write_at(size - len(part), part)
                 except FileDamaged as error:
-                    return error
+                    failures.append(error)
+                    return
                 self.on_progress(piece.size)
-                if file.size() > stored.size:
+                if size > stored.size:
                     break
-            if file.size() != stored.size:
-                return self._archive.damage(copy.name, f"has a wrong size for {stored.name}")
+            if size != stored.size:
+                failures.append(self._archive.damage(copy.name, f"has a wrong size for {stored.name}"))
             file.sync()
-        return None
 
     def _advance(self, store: MvccStore, history: History, to: Target, *, can_begin_again: bool = False) -> None:
         """Apply the log up to `to`. The end of the archive is the one that `history` knows.

@@ -190,11 +190,13 @@ class Source:
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
 
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
-        """Return the end of the log. If one of the last copies fails, ask the cluster for a new one."""
+        """Return the end of the log. If a file fails, ask the cluster for a new copy, which is an alarm there."""
         generation, history = self._history.generation, self._history
-        with self._replaying(directory, self._bytes_from(*history.last_copies())) as replay:
+        with self._replaying(
+            directory, self._bytes_from(*history.copies if every_copy else history.last_copies())
+        ) as replay:
             try:
-                end = replay.verify(generation)
+                end = replay.verify(generation, every_copy=every_copy)
             except KeyMissing:
                 raise
             except ArchiveError as error:
@@ -202,9 +204,6 @@ class Source:
                 if history.copies and now.copies and now.copies[0].point > history.copies[-1].point:
                     raise ArchiveError("later copies have replaced those that this was reading; repeat it") from None
                 raise _with_alarm(error, self._archive, generation) from None
-        if every_copy and history.copies != history.last_copies():  # second: no new copy cures old damage
-            with self._replaying(directory, self._bytes_from(*history.copies)) as replay:
-                end = replay.verify(generation, every_copy=True)
         catalog = self._archive.catalog(generation.cluster)
         history = catalog.histories.get(generation, history)
         for earlier in catalog.ancestors(history) if every_copy else ():

@@ -247,6 +247,20 @@ def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Bac
         Source(backed.bucket.as_uri(), END, None, None).verify(backed.bucket.parent, every_copy=False)
 
 
+def test_damage_before_the_last_copies_is_an_alarm_too(backed: Backed) -> None:
+    backed.start()
+    backed.put_and_await()
+    revision, url = backed.put_and_await(), backed.bucket.as_uri()
+    for _ in range(2):
+        subprocess.run([ACTD, "backup", "copy", url], check=True)
+        backed.put_and_await()
+    for file in backed.bucket.rglob(f"log/*-r{revision}-*"):
+        file.write_bytes(bytes(file.stat().st_size))
+    with pytest.raises(ArchiveError, match="asked for a new copy"):
+        Source(url, END, None, None).verify(backed.bucket.parent, every_copy=True)
+    backed.await_metric("actd_backup_vanished_timestamp_seconds")
+
+
 def test_undo_takes_a_named_backup_although_the_history_has_that_revision(backed: Backed, tmp_path: Path) -> None:
     backed.start()
     revision = backed.put_and_await()
