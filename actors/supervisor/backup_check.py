@@ -1,5 +1,6 @@
 """What the backup says against a start: a node would found its cluster a second time, or serve older data."""
 
+import os
 import random
 import time
 import uuid
@@ -8,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
+from urllib.parse import unquote
 
 import structlog
 
@@ -29,6 +31,7 @@ READ_TIMEOUT_S: Final = 120.0
 """For a bucket that has answered: its listing can have hundreds of pages."""
 RETRY_S: Final = 2.0
 NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
+FOUND_ANYWAY: Final = "make the backup reachable, or its folder; to found a cluster without it, leave the setting out"
 KEEP_DATA: Final = "if this data is surely the latest, start the node once without restore_at_start"
 
 
@@ -37,10 +40,9 @@ def reason_not_to_found(
 ) -> str:
     """Return why the node must not found `cluster`; "" if the backup has no cluster at all. Call it in a child process.
 
-    A bucket that does not answer stops no cluster, not even a new one. But with `restore_at_start` an empty directory
-    is normal and says nothing, so the answer is `NOT_CHECKED`. So it is after a short wait if the call
-    `can_be_repeated`: running members may repair the node sooner than a long listing ends. A founder that `is_alone`
-    can have a second replica, of which only the bucket knows.
+    A bucket that cannot be listed can have it, as after a boot without mounts, so the answer is `NOT_CHECKED`. So it is
+    after a short wait if the call `can_be_repeated`: running members may repair the node sooner than a long listing
+    ends. A founder that `is_alone` can have a second replica, of which only the bucket knows.
 
     Raises:
         StartRefused: it is to restore at its start, and the backup has only other clusters.
@@ -48,6 +50,8 @@ def reason_not_to_found(
     from backup.archive import clusters_of  # only here, because the buckets start threads
     from backup.succession import FOUNDING_MS, claim_founding
 
+    if not config.restore_at_start and _is_yet_to_be_made(config.url):
+        return ""
     limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None if config.restore_at_start else READ_TIMEOUT_S
     try:
         clusters = _read(config, clusters_of, limit_s)  # a new token changes the id
@@ -59,8 +63,8 @@ def reason_not_to_found(
         if can_be_repeated and isinstance(error, TimeoutError):
             return NOT_CHECKED
         reason = f"{NOT_CHECKED}: {str(error) or 'no answer'}"
-        structlog.get_logger().warning("backup_not_checked", reason=reason, waits=config.restore_at_start)
-        return NOT_CHECKED if config.restore_at_start else ""
+        structlog.get_logger().warning("backup_not_checked", reason=reason, waits=True, remedy=FOUND_ANYWAY)
+        return NOT_CHECKED
     if config.restore_at_start and clusters and cluster not in clusters:
         raise StartRefused(
             f"this node has no data, and its backup has only cluster {min(clusters):x}, not {cluster:x}. The id comes "
@@ -74,6 +78,16 @@ def reason_not_to_found(
         f"this node has no data, and the backup has a history of cluster {found:x}. {remedy}; to begin with an empty "
         "store, give another backup URL"
     )
+
+
+def _is_yet_to_be_made(url: str) -> bool:
+    """Whether it names a missing folder in one that is no bare mount point."""
+    if not url.startswith("file:"):
+        return False
+    folder = Path(unquote(url.removeprefix("file://")))
+    with suppress(OSError):
+        return not os.path.lexists(folder) and (folder.parent.is_mount() or any(folder.parent.iterdir()))
+    return False
 
 
 def _read(config: BackupConfig, read: Callable[["Bucket"], Result], limit_s: float | None) -> Result:

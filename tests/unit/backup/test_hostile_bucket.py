@@ -28,7 +28,7 @@ from test_archive import KEY, World, hash_of
 from actors.supervisor import backup_check
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
-from backup.archive import JSON_BYTES_MAX, Archive, clusters_of, zstd
+from backup.archive import JSON_BYTES_MAX, Archive, FileDamaged, clusters_of, zstd
 from backup.bucket import Directory, ObjectStore
 from backup.catalog import ArchiveError, Target, point_text
 from backup.succession import claim_founding
@@ -76,6 +76,9 @@ ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
     "a manifest with a path": lambda world: last_copy(world, lambda data: data.replace(b'"name":"', b'"name":"../')),
     "a manifest of another moment": lambda world: last_copy(world, bytes),
     "a piece that unpacks too far": lambda world: last_copy(world, bytes, BOMB),
+    "a file that is too large for its pieces": lambda world: last_copy(
+        world, lambda data: data.replace(b'"size":', b'"size":10000000000')
+    ),
     "a huge manifest": lambda world: last_copy(world, lambda data: data + b" " * JSON_BYTES_MAX),
     "empty notes": lambda _: {f"{FOLDER}/about/{number}-0-00000000.json": b"" for number in (98, 99)},
     "an empty alarm": lambda _: {f"{FOLDER}/damaged/1-0-00000000.json": b""},
@@ -96,6 +99,21 @@ def test_an_invalid_file_is_named_and_decides_nothing(add: Callable[[World], dic
     replay._archive.catalog()
     assert added.keys() & replay._archive.damaged.keys()
     assert not replay._archive.catalog().histories[GENERATION].unread_about
+
+
+@pytest.mark.parametrize("is_one_piece", [False, True])
+def test_a_few_small_files_fill_no_disk(*, is_one_piece: bool) -> None:
+    world, zeros = World(), zstd.compress(bytes(1 << 20))
+    world.seconds(2)
+    pieces = [names.sealed(f"{FOLDER}/pieces/1-{0 if is_one_piece else at}", zeros, names.PLAIN) for at in range(9)]
+    size = 1 << 20 if is_one_piece else 1
+    files = [{"name": f"x{at}", "size": size, "pieces": [each.rpartition("/")[2]]} for at, each in enumerate(pieces)]
+    world.bucket |= dict.fromkeys(pieces, zeros)
+    world.bucket |= last_copy(world, lambda data: json.dumps(json.loads(data) | {"files": files}).encode())
+    replay, history = world.replay(), world.history()
+    with pytest.raises(FileDamaged, match="copies/"):
+        replay._fetch("restored", history, history.copies[-1])
+    assert not any(replay._disk.open(f"restored/{name}").size() for name in replay._disk.list("restored"))
 
 
 def test_a_file_that_age_cannot_read_is_damaged_and_not_of_another_key() -> None:
@@ -196,8 +214,16 @@ def test_a_web_page_is_no_empty_bucket_and_a_bad_variable_no_silence(
         server.shutdown()
 
 
+def test_a_missing_folder_is_a_first_start_unless_a_volume_can_be_missing(tmp_path: Path) -> None:
+    def reason(folder: str) -> str:
+        return reason_not_to_found(BackupConfig(url=(tmp_path / folder).as_uri()), ClusterId(1))
+
+    (tmp_path / "mnt").mkdir()
+    assert [reason(each) for each in ("backup", "mnt/backup", "mnt/a/backup")] == ["", NOT_CHECKED, NOT_CHECKED]
+
+
 @pytest.mark.parametrize("answers", [True, False])
-def test_a_start_waits_for_a_long_listing_but_not_for_a_silent_bucket(answers: bool) -> None:
+def test_a_node_founds_no_cluster_before_the_bucket_is_listed(answers: bool) -> None:
     world, ended = World(), threading.Event()
 
     def listed(prefix: str) -> dict[str, bucket.Stored]:
@@ -206,7 +232,8 @@ def test_a_start_waits_for_a_long_listing_but_not_for_a_silent_bucket(answers: b
         return world.bucket.list(prefix)
 
     with mock.patch.multiple(backup_check, ANSWER_TIMEOUT_S=0.5, _open=lambda _config: mock.Mock(list=listed)):
-        assert bool(reason_not_to_found(BackupConfig(url="s3://bucket"), ClusterId(1))) is answers
+        reason = reason_not_to_found(BackupConfig(url="s3://bucket"), ClusterId(1))
+    assert "has a history" in reason if answers else reason == NOT_CHECKED
     ended.set()
 
 
