@@ -680,8 +680,12 @@ def _damage(reading: Reading) -> Iterator[Finding]:
             "keep the data directories: members that `actd recover` has removed can have an older whole store, also in "
             "a folder damaged.N. Or restore the backup (docs/backup.md):"
         )
-        steps = ("actd backup list URL", "actd restore --help")
-        yield Finding("stores_damaged", "bad", "Every member's store is damaged", evidence, remedy, steps)
+        steps: tuple[str, ...] = ("actd backup list URL", "actd restore --help")
+        whose, learners = "member", [each for each in reading.answering if each.state.is_learner]
+        for whole in [each for each in learners if each.id not in damaged and each.id not in empty][:1]:
+            remedy = f"The learner {whole.name} has a whole store. As a voter it is the source of their repairs:"
+            whose, steps = "voter", (f"actdctl member promote {whole.name}",)
+        yield Finding("stores_damaged", "bad", f"Every {whose}'s store is damaged", evidence, remedy, steps)
         return
     for each, damage in damaged.values():
         serves = "fails the reads that meet the damage" if damage.usable else "serves no clients"
