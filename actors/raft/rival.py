@@ -148,11 +148,14 @@ def _has_branch(core: Raft, child: Timeline) -> bool:
 
 
 def counted(writes: WriteCount) -> peer.Writes:
-    return peer.Writes(writes.count, writes.is_exact)
+    return peer.Writes(writes.count, writes.is_exact, writes.cut)
 
 
 def _writes_text(writes: peer.Writes | None) -> str:
-    return "unknown" if writes is None else f"{'' if writes.is_exact else 'at least '}{writes.number}"
+    if writes is None:
+        return "unknown"
+    cut = f" (not counting {writes.cut:,} entries that its log no longer has)" if writes.cut else ""
+    return f"{'' if writes.is_exact else 'at least '}{writes.number}{cut}"
 
 
 def view_of(rival: Rival) -> recovery.RivalView:

@@ -472,7 +472,7 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        if is_vouched and rival.their_writes is not None and rival.their_writes.number:
+        if is_proven and rival.their_writes is not None and (rival.their_writes.number or rival.their_writes.cut):
             self._remember(after_report(self.memory, core.configuration, report))
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])

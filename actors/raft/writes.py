@@ -21,7 +21,8 @@ class WriteCount:
         """The time of the last one."""
         self.is_exact = False
         """False: there can be more, in entries that were cut or are not counted yet."""
-        self._has_gap = False
+        self.cut = 0
+        """The entries that were cut before they could be counted."""
         self._end: LogPosition | None = None
 
     @property
@@ -31,17 +32,18 @@ class WriteCount:
     def advance(self, log: Log) -> None:
         """Count the next slice."""
         if self._end is not None and self._end.index >= log.mark.index and not log.holds(self._end):
-            self.count, self._end = 0, None  # a leader has replaced entries
+            self.count, self.cut, self._end = 0, 0, None  # a leader has replaced entries
         counted = self.after if self._end is None else self._end.index
         if counted < log.mark.index:
-            counted, self._has_gap = log.mark.index, True
+            counted, self.cut = log.mark.index, self.cut + log.mark.index - counted
+            self._end = log.mark
         entries = log.slice(Index(counted + 1), SLICE_ENTRIES, SLICE_BYTES) if counted < log.last.index else ()
         for entry in entries:
             self._end, counted = entry.position, entry.index
             if writes := _writes_in(entry):
                 self.count += writes
                 self.last_unix_ms = time_of(entry) or self.last_unix_ms
-        self.is_exact = counted >= log.last.index and not self._has_gap
+        self.is_exact = counted >= log.last.index and not self.cut
         if not self.is_exact:
             self.last_unix_ms = log.unix_ms
 

@@ -430,6 +430,8 @@ class Writes(NamedTuple):
 
     number: Count
     is_exact: bool
+    cut: Count = 0
+    """The entries since then that were cut off the log before they could be counted."""
 
 
 Urls = Annotated[tuple[Annotated[str, Field(max_length=500)], ...], Field(max_length=200)]

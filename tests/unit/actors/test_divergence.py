@@ -10,8 +10,9 @@ from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
-from actors.raft.rival import Rival, _has_branch, _shows_rollback
+from actors.raft.rival import Rival, _has_branch, _shows_rollback, counted
 from actors.raft.timelines import NEWBORN_MS
+from actors.raft.writes import WriteCount
 from actors.runtime.actor import Source
 from actors.runtime.effects import Log, SendToUrl
 from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
@@ -720,6 +721,14 @@ def test_no_url_is_announced_that_the_member_has_never_had() -> None:
     driver.open((Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode()),), term=Term(1), commit=Index(1))
     driver.wait(Millis(driver.now + driver.config.election_timeout_ms))
     assert {each.peer_urls for _, each in driver.to_peers(peer.Announcement)} == {listed}
+
+
+def test_entries_that_were_cut_before_they_were_counted_are_named_once() -> None:
+    log, writes = raft_of(bound_driver()).log, WriteCount(Index(0))
+    log.cut(LogPosition(Term(1), Index(2)))
+    for _ in range(2):
+        writes.advance(log)
+    assert counted(writes) == peer.Writes(0, is_exact=False, cut=2)
 
 
 FOUNDED = EMPTY_LINEAGE[0].named(6, 1000)
