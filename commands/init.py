@@ -109,7 +109,7 @@ def check_unused(backup_url: str, remedy: str = "--restore that URL, or give ano
         if not (clusters := clusters_of(bucket)):
             _probe(bucket)
     except BucketFailed as error:
-        raise ConfigError(f"--backup-url cannot be listed or written: {error}") from error
+        raise ConfigError(f"--backup-url cannot be listed, written or read: {error}") from error
     if clusters:
         raise ConfigError(f"{backup_url} has the backup of a cluster; {remedy}")
 
@@ -122,14 +122,19 @@ def check_continuable(backup_url: str, recipients: str) -> None:
             raise ConfigError(f"{backup_url} is encrypted; give --backup-recipients, or another --backup-url")
         _probe(bucket)
     except BucketFailed as error:
-        raise ConfigError(f"--backup-url cannot be listed or written: {error}") from error
+        raise ConfigError(f"--backup-url cannot be listed, written or read: {error}") from error
 
 
 def _probe(bucket: Bucket) -> None:
-    """Write a file of a new name, because a bucket can refuse to overwrite or delete."""
+    """Write and read a file of a new name, because a bucket can refuse to overwrite or delete."""
     bucket.put(name := f"{PROBE}-{secrets.token_hex(8)}", b"")
-    with suppress(BucketFailed):
-        bucket.delete(name)
+    try:
+        bucket.get(name)
+    except FileNotFoundError as error:
+        raise BucketFailed("it does not deliver what was written to it; allow reading too") from error
+    finally:
+        with suppress(BucketFailed):
+            bucket.delete(name)
 
 
 def check_uncalled(peer_url: str, listens_s: float) -> None:

@@ -32,7 +32,9 @@ from backup.archive import JSON_BYTES_MAX, Archive, FileDamaged, clusters_of, zs
 from backup.bucket import Directory, ObjectStore
 from backup.catalog import ArchiveError, Target, point_text
 from backup.succession import claim_founding
+from commands.init import check_unused
 from config.backup import BackupConfig
+from protocol.errors import ConfigError
 from protocol.types import ClusterId
 from testing.simulator.storage.recorder import GENERATION
 
@@ -387,3 +389,9 @@ def test_a_right_seal_without_entries_decides_nothing(data: bytes, suffix: str) 
     end = world.history().end
     world.bucket.put(names.sealed(f"{world.generation.folder}/log/800-900-t1-r800-1", data, suffix), data)
     assert (world.history().end, world.history().is_forked) == (end, False)
+
+
+def test_init_refuses_credentials_that_cannot_read(tmp_path: Path) -> None:
+    with mock.patch.object(bucket.Directory, "get", side_effect=FileNotFoundError), pytest.raises(ConfigError):
+        check_unused(tmp_path.as_uri())
+    check_unused(tmp_path.as_uri())
