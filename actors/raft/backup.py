@@ -17,8 +17,10 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from backup.entries import last_write
 from backup.names import FILE_ENTRIES_MAX
+from protocol.caller import decode_token_assignment, encode_token_assignment, hash_prefix
+from protocol.commands import CommandKind, decode_kinds_and_bodies, encode_batch
 from protocol.documents.status import BackupProgress
-from protocol.entries import Entry, EntryKind, highest_time, time_of
+from protocol.entries import Entry, EntryKind, highest_time, time_of, with_time_of
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.peer import Fitness
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
@@ -260,6 +262,8 @@ class BackupFeed:
         elif end:
             entries = log.slice(Index(after + 1), end[0] - after, READ_BYTES_MAX)
             entries = tuple(map(_without_secrets, entries))
+            if membership.committed_configuration(core).version < V0_4:  # when it rises, those tokens end
+                entries = tuple(map(_without_tokens, entries))
             found = {"entries": entries, "end": end if entries[-1].index == end[0] else None}
         if "is_cut" in found and message.after[1] and core.leading is None and not self.is_finishing:
             found = {"is_foreign": True}  # the next leader may have these entries, and a noted gap would stay
@@ -315,6 +319,18 @@ def _without_secrets(entry: Entry) -> Entry:
     configuration = Configuration.decode(entry.data)
     members = {member: record._replace(store=NO_STORE) for member, record in configuration.members.items()}
     return entry._replace(data=replace(configuration, members=members, returning={}).encode())
+
+
+def _without_tokens(entry: Entry) -> Entry:
+    """Hash the tokens that logins have logged in plain text. No restore needs them."""
+    origin, items = decode_kinds_and_bodies(entry.data) if entry.kind == EntryKind.COMMANDS else (None, [])
+    logins = [at + 1 for at in range(0, len(items), 2) if items[at] == CommandKind.ASSIGN_TOKEN]
+    if origin is None or not logins:
+        return entry
+    for at in logins:
+        login = decode_token_assignment(items[at])
+        items[at] = encode_token_assignment(login._replace(prefix=hash_prefix(login.prefix)))
+    return entry._replace(data=with_time_of(entry.data, encode_batch(origin, items)))
 
 
 def _is_too_much(log: RaftLog, after: Index, last: Index) -> bool:

@@ -4,11 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.raft.backup import FAILING_MS, BackupFeed
+from actors.raft.backup import FAILING_MS, BackupFeed, _without_tokens
+from protocol.caller import TokenAssignment, encode_token_assignment
 from protocol.commands import CommandKind, Origin, encode_batch
-from protocol.entries import LOG_START, Entry, EntryKind
+from protocol.entries import LOG_START, Entry, EntryKind, time_of, with_time
 from protocol.messages.raft_backup import BackupReported, WriteOwed
-from protocol.types import Index, Millis, Term
+from protocol.types import Incarnation, Index, MemberId, Millis, Term
 from raft.log import Log
 
 HOUR_MS = 3_600_000
@@ -48,3 +49,12 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
     core.leading = None
     feed._end_turn(core, now)
     assert not feed.fitness(now).fails_backup
+
+
+def test_token_of_cluster_version_0_3_does_not_leave_with_the_log() -> None:
+    login = encode_token_assignment(TokenAssignment("root", "secret", 3))
+    batch = encode_batch(
+        Origin(MemberId(1), Incarnation(1), 1), [CommandKind.PUT, b"kept", CommandKind.ASSIGN_TOKEN, login]
+    )
+    entry = _without_tokens(Entry(Term(1), Index(1), EntryKind.COMMANDS, with_time(batch, 77)))
+    assert (b"secret" in entry.data, b"kept" in entry.data, time_of(entry)) == (False, True, 77)
