@@ -17,9 +17,8 @@ from actd.doctor.backup import FIRST_COPY_S, backup_state, time_text
 from actd.doctor.reading import CLOCK_SKEW_S, LOW_DISK_BYTES, SILENT_S, MemberReading, Reading, is_nearly_full
 from actd.errors import OTHER_CLUSTER
 from actd.units import duration_text, size_text
-from protocol.documents.status import DISTRUSTED_S, Deletion, DisputedHash, OtherTimeline
+from protocol.documents.status import DISTRUSTED_S, SAVING, UNKNOWN_ORIGIN, Deletion, DisputedHash, OtherTimeline
 from protocol.documents.usage import OTHERS, Load, key_text
-from protocol.messages.recovery import SAVING, UNKNOWN_ORIGIN
 from protocol.urls import parse_url
 
 DAY_S: Final = 86400

@@ -1,6 +1,7 @@
 """One other timeline that a member hears: where the two logs have parted, and what an operator is shown of it."""
 
 from actors.raft.writes import WriteCount
+from protocol.documents.status import SAVING, UNKNOWN_ORIGIN
 from protocol.entries import LogPosition
 from protocol.messages import peer, recovery
 from protocol.timeline import (
@@ -50,7 +51,7 @@ class Rival:
         """How an operator has this member join it."""
         other = timeline_text(self.report.timeline)
         if not self.report.last.index:
-            return recovery.SAVING
+            return SAVING
         return recovery.JOINING if self.is_foreign else f"`actd timeline keep {other}` here joins that one"
 
     def successor(self, own: TimelineId) -> Timeline | None:
@@ -162,7 +163,7 @@ def view_of(rival: Rival) -> recovery.RivalView:
     report, parting = rival.report, rival.comparison.parting
     return recovery.RivalView(
         timeline=timeline_text(report.timeline),
-        origin=Origin(report.lineage[-1].origin).name.lower() if report.last.index else recovery.UNKNOWN_ORIGIN,
+        origin=Origin(report.lineage[-1].origin).name.lower() if report.last.index else UNKNOWN_ORIGIN,
         member=report.name,
         peer_urls=",".join(report.peer_urls),
         parted_at="" if parting is None else str(0 if rival.shares_nothing else parting.last_inherited),

@@ -26,14 +26,6 @@ JOINING: Final = (
 """The way into a foreign cluster."""
 
 
-UNKNOWN_ORIGIN: Final = "unknown"
-"""Of a member that tells nothing of its log."""
-SAVING: Final = (
-    "that member waits for a repair, or runs etcd or release 0.3. If its data is the right one, stop this cluster, and "
-    "start its members on their own data, or restore a snapshot of that member (`actd snapshot --without-log`)"
-)
-
-
 @validated_by_position
 class RivalView(NamedTuple):
     """Another timeline, as an operator and the metrics are shown it."""
