@@ -275,10 +275,11 @@ class History:
 
     @property
     def is_lost(self) -> bool:
-        """Whether it has had data, and has no valid file of that. A single added file shows nothing."""
+        """Whether it has had data, and has no valid file of that. A single invalid file shows nothing."""
         has_note = any(isinstance(file, Note) and file.kind == "about" and file.size for file in self.files)
         has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.files)
-        return self.end == NOWHERE and has_note and (has_moment or bool(self.about and self.about.copied))
+        has_had_files = has_note and (has_moment or bool(self.about and self.about.copied))
+        return self.end == NOWHERE and (has_had_files or bool(self.notes("late")))
 
     def covered(self) -> list[LogFile]:
         """Return the redundant log files that no merged one stands for. Another writer has made them."""
@@ -734,8 +735,9 @@ class Catalog:
         if target.is_end:
             for lost in self.lost_after(tips[0]) if began_ms is None else ():
                 raise ArchiveError(
-                    f"generation {lost.generation.began_ms} has had data, and its files are damaged or gone; see `actd "
-                    f"backup list`. To do without it, use --generation {tips[0].generation.began_ms}"
+                    f"generation {lost.generation.began_ms} has had data, and its files are damaged, gone or "
+                    "unwritten; see `actd backup list`. To do without it, "
+                    f"use --generation {tips[0].generation.began_ms}"
                 )
             return tips[0]
         line = sorted(found, key=lambda each: sum(each.continues(other) for other in found))

@@ -120,6 +120,8 @@ class BackupActor:
         self._has_met_clone, self._skipped = False, 0
         self._owed = int(str(arguments.get("index", 0)))
         """The last write of a client that raft has named."""
+        self._expected_ms = 0
+        """The generation that is to have that write, before this actor has chosen one. A fork must list first."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
@@ -259,7 +261,8 @@ class BackupActor:
         return is_current
 
     def _note_late(self, index: int) -> Task[None]:
-        yield partial(self._archive.write_note, self._generation, "late", index, may_be_old=True)
+        generation = self._generation._replace(began_ms=self._generation.began_ms or self._expected_ms)
+        yield partial(self._archive.write_note, generation, "late", index, may_be_old=True)
 
     # --- the log ---------------------------------------------------------------------------------
 
@@ -267,6 +270,15 @@ class BackupActor:
         yield from self._archive_log()
         if self._beats.successor:  # a request that was on its way can have arrived after that one's restore
             yield from self._tasks.attempt("log", self._note_drills(is_last=True))
+        elif self._noted_voters and not set(self._about.voters).issubset(self._noted_voters):
+            yield from self._tasks.attempt("log", self._note_new_voters())
+
+    def _note_new_voters(self) -> Task[None]:
+        """One that has just joined can lead next, and write to another place or to none."""
+        own = yield from self._note_drills()
+        if own is not None and own.about and not own.unread_about:
+            voters = {"voters": self._about.voters, "peer_urls": self._about.peer_urls}
+            yield partial(self._archive.write_about, own, own.about.model_copy(update=voters))
 
     def _archive_log(self) -> Task[None]:
         while (catalog := (yield from self._tasks.attempt("log", self._list_before_writing()))) is None:
@@ -349,10 +361,10 @@ class BackupActor:
             self._tasks.add("late", self._note_owed(), Millis(self._now + STOP_MS_MAX // 3))
 
     def _note_owed(self) -> Task[None]:
-        """A note may pass where a log file fails or hangs."""
+        """A note may pass where a log file or a listing fails or hangs."""
         while self._owed > self._end.index:
             with suppress(NodeError):
-                if self._generation.began_ms and not self._is_held:
+                if (self._generation.began_ms or self._expected_ms) and not self._is_held:
                     return (yield from self._note_late(self._owed))
             yield self._pace.log_ms
 
@@ -390,6 +402,9 @@ class BackupActor:
         return catalog
 
     def _list_before_writing(self) -> Task[Catalog]:
+        read = yield from self._read(NOWHERE)
+        if not has_fork(read.lineage):
+            self._expected_ms = read.generation or self._expected_ms or read.unix_ms or 0
         catalog: Catalog = yield self._list
         read = yield from self._read(NOWHERE)
         forks = [each.id for each in read.lineage if each.origin == Origin.FORK]
@@ -499,7 +514,7 @@ class BackupActor:
         generation = self._generation._replace(began_ms=max(self._unix_ms, former_ms + 1) + jitter_ms)
         while generation in catalog.histories:
             generation = generation._replace(began_ms=generation.began_ms + 1)
-        self._generation = generation._replace(began_ms=0)
+        self._generation, self._expected_ms = generation._replace(began_ms=0), generation.began_ms
         history = History(generation, [])
         while self._may_lead and not (yield from self._tasks.attempt("log", call(partial(self._introduce, history)))):
             yield self._pace.log_ms

@@ -18,7 +18,7 @@ from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
 from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError, History, Target
-from backup.names import Point
+from backup.names import NOTE, Point
 from backup.succession import BEAT_MS, replacement_of
 from backup.witnesses import awaits_hash
 from config.backup import BackupConfig
@@ -542,3 +542,34 @@ def test_only_a_founder_without_writes_gives_way_to_another(revision: int) -> No
     other.run(2000)
     own, lineage = History(GENERATION._replace(began_ms=1), []), (other.store.lineage[0]._replace(id=7),)
     assert bool(replacement_of(Archive(other.bucket).catalog(), own, lineage, revision)) == (revision == 1)
+
+
+@pytest.mark.parametrize("generation", [GENERATION.began_ms, 0], ids=["its own", "none yet"])
+@pytest.mark.parametrize("fault", ["list", "put"])
+def test_late_write_is_noted_although_the_leader_has_begun_to_write_nothing(generation: int, fault: str) -> None:
+    leader = Leader(generation)
+    leader.read = leader.read.model_copy(update={"unix_ms": GENERATION.began_ms + 1})
+    put = leader.bucket.put
+
+    def put_only_notes(name: str, data: bytes) -> None:
+        if data != NOTE:
+            raise BucketFailed("full")
+        put(name, data)
+
+    with patch.object(
+        leader.bucket, fault, put_only_notes if fault == "put" else Mock(side_effect=BucketFailed("403"))
+    ):
+        leader.run(1000)
+        leader.run(2000, WriteOwed(index=leader.store.point.index + 5))
+    with pytest.raises(ArchiveError, match=r"later entries|has had data"):
+        Archive(leader.bucket).catalog().choose(Target()).check_seen()
+
+
+def test_leader_that_hands_over_notes_a_voter_that_has_just_joined() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.read = leader.read.model_copy(update={"voters": (1,)})
+    leader.run(2500)
+    leader.read = leader.read.model_copy(update={"voters": (1, 2)})
+    leader.run(5000, StopActor())
+    with pytest.raises(ArchiveError, match="have not seen"):
+        Archive(leader.bucket).catalog().choose(Target()).check_seen()
