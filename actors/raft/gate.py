@@ -200,7 +200,7 @@ class PeerGate:
     def _screen_refusal(self, message: peer.PeerRefused, source: Source, core: Raft, now: Millis) -> bool:
         if is_named(self._timelines.own) and not is_named(source.timeline):
             if message.store == self._actor.identity.store and not message.removed:  # it knows another directory
-                self._timelines.on_older_release(core, source.member, now)
+                self._timelines.on_older_release(core, source.member, now, has_log=True)
             return False  # of a copy from before the upgrade, whose recovery begins no timeline
         if message.removed and message.store == self._actor.identity.store != NO_STORE:
             self._timelines.on_notice(core, source.member, now)

@@ -138,7 +138,9 @@ class Timelines:
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
-        handlers.add(lifecycle.EtcdCalled, lambda call, core, now: self.on_older_release(core, call.member, now))
+        handlers.add(
+            lifecycle.EtcdCalled, lambda call, core, now: self.on_older_release(core, call.member, now, has_log=False)
+        )
 
     # --- the own timeline ---------------------------------------------------------------------------
 
@@ -486,16 +488,16 @@ class Timelines:
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
 
-    def on_older_release(self, core: Raft, member: MemberId, now: Millis) -> None:
-        """Take note of a member that has never run here, and has data of etcd or of release 0.3. Neither reports."""
+    def on_older_release(self, core: Raft, member: MemberId, now: Millis, *, has_log: bool) -> None:
+        """Note that etcd or release 0.3 runs as a member. Neither reports; unless it `has_log`, it can be empty."""
         table = membership.committed_configuration(core)
         record, root = table.members.get(member), table.lineage[0]
-        if record is None or record.store != NO_STORE or not (root.origin == Origin.FOUNDING and root.is_named):
+        if record is None or not (root.origin == Origin.FOUNDING and root.is_named):
             return
         report = peer.brief_report(self._actor.identity.cluster, record.name, record.peer_urls, BEFORE_UPGRADE)
         unrelated = Comparison(Relation.UNRELATED)
         if rival := self.rivals.get(report.timeline) or self._meet(core, report, unrelated, now, is_proven=True):
-            rival.heard_at, rival.is_foreign, rival.is_judged, rival.is_vouched = now, True, True, True
+            rival.heard_at, rival.is_foreign, rival.is_vouched, rival.is_judged = now, True, True, has_log
             self._judge(core, now)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
@@ -800,6 +802,10 @@ class Timelines:
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))
+        record = core.configuration.members.get(request.member)
+        is_old = request.newest_version < V0_4 and request.old_store != NO_STORE
+        if is_old and record is not None and not set(record.peer_urls).isdisjoint(request.peer_urls):
+            self.on_older_release(core, request.member, core.now, has_log=True)
 
     @property
     def is_replaced(self) -> bool:

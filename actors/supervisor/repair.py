@@ -129,7 +129,7 @@ class Repair:
         self.is_disposable = True
         """As `RaftConfig.disposable_disks`."""
         self.predates_timelines = False
-        """It has applied entries at cluster version 0.3, so no cluster that was founded later is its own."""
+        """Its data is of cluster version 0.3, so no cluster that was founded later is its own."""
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._leaves = leaves
@@ -145,6 +145,8 @@ class Repair:
         """Later timelines that may repair the node, each with the last entry that they surely have of its log."""
         self._stranger: peer.TimelineReport | None = None
         """The last call by a cluster that does not descend from this node's timeline, until it is answered."""
+        self._upgraded = NO_TIMELINE
+        """The last timeline that has shown itself to be no stranger. Only `predates_timelines` needs that."""
         self._is_reporting = False
         """At most every second question gives way to that answer."""
         self._add_contacts(contacts)
@@ -202,8 +204,7 @@ class Repair:
 
     def _is_stranger(self, call: peer.TimelineReport) -> bool:
         if self.predates_timelines:
-            is_founded_later = any(each.origin == Origin.FOUNDING and each.is_named for each in call.lineage[-1:])
-            return is_founded_later and not set(self._peer_urls).isdisjoint(call.expected)
+            return any(each.origin == Origin.FOUNDING and each.is_named for each in call.lineage[:1])
         return is_named(self._timeline) and not any(may_be_same(each.id, self._timeline) for each in call.lineage)
 
     def receive(self, packet: bytes) -> None:
@@ -253,6 +254,9 @@ class Repair:
         ids = [each.id for each in report.lineage]
         if report.ticket and report.called[1] and self._leaves is None and self._is_stranger(report):
             self._stranger = report
+            self.waits_for = ONLY_OTHER_TIMELINE if self.predates_timelines else self.waits_for
+        elif report.has_leader and not self._is_stranger(report):
+            self._upgraded = report.timeline
         if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
             return  # the timeline that it gives up is a successor of the chosen one
         places = (*report.addresses, *(() if self._leaves is None else report.expected))  # it waits for a `member add`
@@ -271,10 +275,8 @@ class Repair:
             self._successors[report.timeline] = later[0].commit
 
     def _on_reply(self, header: PeerHeader, reply: peer.RepairReply) -> None:
-        as_voter = [view for view in reply.members if view.member == header.receiver and not view.is_learner]
-        if self.predates_timelines and is_named(header.timeline) and any(not view.client_urls for view in as_voter):
-            self.waits_for = ONLY_OTHER_TIMELINE  # this member has never run there
-            return
+        if self.predates_timelines and is_named(header.timeline) and header.timeline != self._upgraded and reply.ticket:
+            return  # only its report shows whether it was founded later
         self._answered_s, self._unanswered = None, 0
         shared_until = self._successors.get(header.timeline)
         # Without data it has no timeline of its own. If it found this one by a report, that can be a drill.
@@ -297,7 +299,8 @@ class Repair:
             )
         self._add_contacts(url for view in reply.members if view.member != header.receiver for url in view.peer_urls)
         is_counted = is_named(header.timeline) or self.is_disposable or self.damaged.damage not in LOST_DISK
-        if reply.ticket and reply.verdict == "wait" and as_voter and not is_counted:  # a rollout would empty them all
+        is_voter = any(view.member == header.receiver and not view.is_learner for view in reply.members)
+        if reply.ticket and reply.verdict == "wait" and is_voter and not is_counted:  # a rollout would empty them all
             self.waits_for = UNCOUNTED_DISK
             return
         if reply.ticket and reply.ticket not in self._tickets:

@@ -56,7 +56,6 @@ from actors.supervisor.data_dir import (
     DataDirectory,
     check_movable,
     new_store_id,
-    read_store,
     write_timeline,
 )
 from actors.supervisor.link import SupervisorGone, SupervisorLink
@@ -290,6 +289,7 @@ class Supervisor:
             voters=directory.voters, name=node.name,
         )  # fmt: skip
         repair.on_removed, repair.is_disposable = self.on_removed, config.disposable_disks
+        repair.predates_timelines = not is_leaving and self._predates_timelines()
         repair.patience_s *= max(1, config.election_timeout_ms / 1000)  # the leader's waits are election timeouts
         if self._restores and directory.store == NO_STORE and initial:  # its next start asks them all again
             repair.gives_way_to_backup = initial
@@ -300,7 +300,6 @@ class Supervisor:
         tls = self._peer_tls()
 
         def ask() -> bytes:
-            repair.predates_timelines = self._predates_timelines()
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
             ask_for_repair(repair, node.peer_listeners, tls, report)
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
@@ -317,11 +316,11 @@ class Supervisor:
         self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)
 
     def _predates_timelines(self) -> bool:
-        """Return `Repair.predates_timelines`. Call it in a child process."""
-        if self._directory.memory.timeline in (NO_TIMELINE, EMPTY_LINEAGE[0].id):
-            with suppress(NodeError):
-                return read_store(self._directory.path, self._config.storage)[0] > 0
-        return False
+        """Return `Repair.predates_timelines`. Release 0.3 has written neither the file nor `has_caught_up`."""
+        directory = self._directory
+        if directory.memory.has_caught_up:
+            return directory.memory.timeline == EMPTY_LINEAGE[0].id
+        return directory.store != NO_STORE and not (directory.path / TIMELINE_FILE).exists()
 
     def _in_child(self, work: Callable[[], bytes], *, can_hang: bool = False) -> bytes:
         """Run a step of the start. End the node if a volume comes meanwhile: it would go on saying that it has none."""

@@ -692,15 +692,14 @@ def test_empty_members_stop_for_an_older_one_whose_log_is_damaged(running: Runni
 
 @pytest.mark.long
 @pytest.mark.needs("etcd")
-def test_empty_members_stop_for_a_member_of_etcd_with_their_flags(tmp_path: Path) -> None:
+def test_member_of_etcd_with_the_same_flags_is_reported_and_stops_nobody(tmp_path: Path) -> None:
     peers = {f"m{at}": f"http://127.0.0.1:{port}" for at, port in enumerate(free_ports(3))}
     with ExitStack() as stack:
         old, *empty = [stack.enter_context(closing(Member(tmp_path, name, peers, *QUICK))) for name in peers]
         start(*empty)
         stack.enter_context(closing(FlagNode(tmp_path, "etcd", old.arguments, command=["etcd"]))).start()
-        for member in empty:
-            member.await_line("serving_stopped")
         wait_until(lambda: old.peer_url in finding(empty[0], "two_timelines"), START_S)
+        etcdctl(empty[0].endpoint, "put", "still", "serving")
 
 
 @pytest.mark.long

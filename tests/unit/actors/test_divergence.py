@@ -749,8 +749,7 @@ def damaged_node(timeline: int) -> Repair:
         pytest.param(EMPTY_LINEAGE[0].named(8, 0).id, True, "older", id="all volumes were unmounted"),
         pytest.param(RECOVERED.id, False, "older", id="its emptied machines"),
         pytest.param(RECOVERED.id, True, "other", id="it can be recovered from the caller"),
-        pytest.param(NO_TIMELINE, False, "older", id="data of 0.3"),
-        pytest.param(NO_TIMELINE, True, None, id="the file with its timeline is lost too"),
+        pytest.param(NO_TIMELINE, True, "older", id="data of 0.3"),
     ],
 )
 def test_damaged_node_tells_a_caller_of_its_history(own: int, claim: str | None, *, has_run_there: bool) -> None:
@@ -765,13 +764,11 @@ def test_damaged_node_tells_a_caller_of_its_history(own: int, claim: str | None,
     assert all(each.proof(9) in each.proofs for each in reports)
 
 
-@pytest.mark.parametrize(("client_urls", "is_learner"), [((), False), ((), True), (("http://n1:2",), False)])
-def test_data_of_release_0_3_is_not_given_up_for_a_cluster_in_which_it_has_never_run(
-    client_urls: tuple[str, ...], *, is_learner: bool
-) -> None:
-    repair, view = damaged_node(NO_TIMELINE), MemberView(N1, "n1", ("http://n1:1",), client_urls, is_learner)
-    header = PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1, timeline=FOUNDED.id)
-    repair._on_reply(
-        header, peer.RepairReply(store=repair.store, verdict="wait", reason="", ticket=b"t", members=(view,))
-    )
-    assert bool(repair._tickets) == (bool(client_urls) or is_learner)
+@pytest.mark.parametrize("origin", [None, Origin.FOUNDING, Origin.UPGRADE])
+def test_data_of_release_0_3_is_given_up_only_for_a_cluster_that_shows_its_upgrade(origin: Origin | None) -> None:
+    repair, header = damaged_node(NO_TIMELINE), PeerHeader.unpack(ANONYMOUS_HEADER)._replace(timeline=FOUNDED.id)
+    if origin is not None:
+        call = {"timeline": FOUNDED.id, "lineage": (FOUNDED._replace(origin=origin),), "has_leader": True}
+        repair._on_report(peer.BLANK_REPORT.model_copy(update=call))
+    repair._on_reply(header, peer.RepairReply(store=repair.store, verdict="wait", reason="", ticket=b"t", members=()))
+    assert bool(repair._tickets) == (origin == Origin.UPGRADE)
