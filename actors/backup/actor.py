@@ -121,7 +121,7 @@ class BackupActor:
         self._owed = int(str(arguments.get("index", 0)))
         """The last write of a client that raft has named."""
         self._expected_ms = 0
-        """The generation that is to have that write, before this actor has chosen one. A fork must list first."""
+        """The generation that is to have that write, before this actor has chosen one."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
         self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
@@ -356,7 +356,7 @@ class BackupActor:
         return True
 
     def _on_owed(self, message: WriteOwed) -> None:
-        self._owed = max(self._owed, message.index)
+        self._owed, self._expected_ms = max(self._owed, message.index), self._expected_ms or message.generation
         if "late" not in self._tasks:
             self._tasks.add("late", self._note_owed(), Millis(self._now + STOP_MS_MAX // 3))
 
@@ -402,9 +402,6 @@ class BackupActor:
         return catalog
 
     def _list_before_writing(self) -> Task[Catalog]:
-        read = yield from self._read(NOWHERE)
-        if not has_fork(read.lineage):
-            self._expected_ms = read.generation or self._expected_ms or read.unix_ms or 0
         catalog: Catalog = yield self._list
         read = yield from self._read(NOWHERE)
         forks = [each.id for each in read.lineage if each.origin == Origin.FORK]

@@ -126,7 +126,9 @@ class BackupFeed:
     def _remind(self) -> None:
         """Let the actor note what it lacks. It cannot know that, because it reads nothing during an upload."""
         if (core := self._actor.core) is not None and self._name and not self._is_check:
-            self._actor.emit(Send(BACKUP, WriteOwed(index=_last_write(core))))
+            table = core.configuration
+            generation = 0 if has_fork(table.lineage) else table.generation or core.log.unix_ms
+            self._actor.emit(Send(BACKUP, WriteOwed(index=_last_write(core), generation=generation)))
 
     def _stop_actor(self) -> None:
         self._remind()

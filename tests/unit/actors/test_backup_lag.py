@@ -35,6 +35,7 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
 ) -> None:
     feed, core = BackupFeed(actor := Mock()), Mock(term=1, version=4)
     actor.core = Mock(commit=3, log=log_of(CommandKind.PUT, CommandKind.USER_DELETE, CommandKind.COMPACT))
+    actor.core.configuration = Mock(lineage=(), generation=7)
     feed.uploads.interval_ms, feed._name = interval_ms, "backup-1"
     for second in range(1, 3 * FAILING_MS // 1000):
         core.commit, now = second, Millis(second * 1000)
@@ -44,7 +45,7 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
             feed._on_report(BackupReported(restorable=0, progress={}, uploaded=uploaded), core, now)
     assert (feed.fitness(now).fails_backup, feed.is_stuck(now)) == (is_late, is_stuck)
     sent = [call.args[0].message for call in actor.emit.call_args_list][2:]  # after those for the change of term
-    assert sent == [WriteOwed(index=2)] * len(sent)
+    assert sent == [WriteOwed(index=2, generation=7)] * len(sent)
     assert bool(sent) == is_late
     core.leading = None
     feed._end_turn(core, now)

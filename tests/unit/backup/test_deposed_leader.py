@@ -560,7 +560,9 @@ def test_late_write_is_noted_although_the_leader_has_begun_to_write_nothing(gene
         leader.bucket, fault, put_only_notes if fault == "put" else Mock(side_effect=BucketFailed("403"))
     ):
         leader.run(1000)
-        leader.run(2000, WriteOwed(index=leader.store.point.index + 5))
+        leader.run(
+            2000, WriteOwed(index=leader.store.point.index + 5, generation=generation or GENERATION.began_ms + 1)
+        )
     with pytest.raises(ArchiveError, match=r"later entries|has had data"):
         Archive(leader.bucket).catalog().choose(Target()).check_seen()
 
