@@ -680,10 +680,11 @@ def _damage(reading: Reading) -> Iterator[Finding]:
             "a folder damaged.N. Or restore the backup (docs/backup.md):"
         )
         steps: tuple[str, ...] = ("actd backup list URL", "actd restore --help")
-        whose, learners = "member", [each for each in reading.answering if each.state.is_learner]
-        for whole in [each for each in learners if each.id not in damaged and each.id not in empty][:1]:
-            remedy = f"The learner {whole.name} has a whole store. As a voter it is the source of their repairs:"
-            whose, steps = "voter", (f"actdctl member promote {whole.name}",)
+        whole = [each.name for each in reading.answering if each.state.is_learner and each.id not in {*damaged, *empty}]
+        if whole:
+            first = f"The learner {whole[0]} has a whole store. If it is in sync, promote it, and the voters copy that."
+            remedy, steps = f"{first} {remedy}", (f"actdctl member promote {whole[0]}", *steps)
+        whose = "voter" if whole else "member"
         yield Finding("stores_damaged", "bad", f"Every {whose}'s store is damaged", evidence, remedy, steps)
         return
     for each, damage in damaged.values():

@@ -262,7 +262,10 @@ def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -
     empty = f'actd_repair_info{{cause="removed",state="catching_up",replaced="ab",reason="",kept="/d"}} {NOW}'
     assert "stores_damaged" in kinds(member(1, damaged()), member(2, empty))
     reading = Reading(NOW, (member(1, damaged()), member(2, "etcd_server_is_learner 1", is_learner=True)))
-    assert diagnose(reading, reading, lambda _name: None)[0].commands == ("actdctl member promote n2",)
+    assert diagnose(reading, reading, lambda _name: None)[0].commands[:2] == (
+        "actdctl member promote n2",
+        "actd backup list URL",
+    )
 
 
 def test_voter_that_waits_for_a_snapshot_counts_for_no_quorum() -> None:
