@@ -32,7 +32,7 @@ from protocol.errors import EntriesLost, LeaderOutdated, LogsDiverged, PeerFault
 from protocol.message import Message
 from protocol.messages import peer
 from protocol.messages.raft_applier import EntriesDelayed
-from protocol.timeline import is_named, may_be_same
+from protocol.timeline import is_named, is_timeline, may_be_same
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.versions import OLDEST
 from raft.core import Raft
@@ -148,6 +148,8 @@ class PeerGate:
         has_other_leader = isinstance(message, peer.Heartbeat) and core.leader not in (sender, NO_MEMBER)
         if has_other_leader and not is_named(source.timeline):
             divergence.note_second_leader(core, sender, now)
+            if not is_timeline(source.timeline) and sender not in core.configuration.members:
+                timelines.on_unreported(core, sender)
         if source.timeline != timelines.accepted and not timelines.admits(core, message, source, now):
             return
         if route.trust is Trust.LISTED:
@@ -200,7 +202,7 @@ class PeerGate:
     def _screen_refusal(self, message: peer.PeerRefused, source: Source, core: Raft, now: Millis) -> bool:
         if is_named(self._timelines.own) and not is_named(source.timeline):
             if message.store == self._actor.identity.store and not message.removed:  # it knows another directory
-                self._timelines.on_older_release(core, source.member, now, has_log=True)
+                self._timelines.on_unreported(core, source.member)
             return False  # of a copy from before the upgrade, whose recovery begins no timeline
         if message.removed and message.store == self._actor.identity.store != NO_STORE:
             self._timelines.on_notice(core, source.member, now)

@@ -72,7 +72,7 @@ class Repairs:
 
     def on_request(self, request: RepairRequest, core: Raft, now: Millis) -> None:
         committed = membership.committed_configuration(core)
-        member = _find(committed, request)
+        member = find_member(committed, request)
         before = self._waiting.get(member)
         if member == NO_MEMBER or member == core.member:
             return
@@ -208,7 +208,7 @@ class Repairs:
         )
 
 
-def _find(configuration: Configuration, request: RepairRequest) -> MemberId:
+def find_member(configuration: Configuration, request: RepairRequest) -> MemberId:
     """Return the member that a node is, has become, or was: the one at whose address it gets the answer."""
     records = configuration.members
     found = [member for member, record in records.items() if record.store == request.store != NO_STORE]

@@ -21,6 +21,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
+from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
 from actors.raft.vanished import after_report, after_request, vanished
 from actors.raft.verdict import Evidence, Verdict, decide
@@ -55,7 +56,7 @@ from protocol.timeline import (
     timeline_text,
 )
 from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, MemberId, Millis
-from protocol.urls import connect_urls, parse_url
+from protocol.urls import connect_urls, parse_peer_urls, parse_url
 from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
@@ -138,9 +139,7 @@ class Timelines:
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
-        handlers.add(
-            lifecycle.EtcdCalled, lambda call, core, now: self.on_older_release(core, call.member, now, has_log=False)
-        )
+        handlers.add(lifecycle.EtcdCalled, lambda call, core, _now: self.on_unreported(core, call.member, is_etcd=True))
 
     # --- the own timeline ---------------------------------------------------------------------------
 
@@ -474,7 +473,7 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        if is_proven and rival.their_writes is not None and (rival.their_writes.number or rival.their_writes.cut):
+        if is_proven and rival.may_have_writes:
             self._remember(after_report(self.memory, core.configuration, report))
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
@@ -488,16 +487,25 @@ class Timelines:
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
 
-    def on_older_release(self, core: Raft, member: MemberId, now: Millis, *, has_log: bool) -> None:
-        """Note that etcd or release 0.3 runs as a member. Neither reports; unless it `has_log`, it can be empty."""
-        table = membership.committed_configuration(core)
-        record, root = table.members.get(member), table.lineage[0]
-        if record is None or not (root.origin == Origin.FOUNDING and root.is_named):
+    def on_unreported(self, core: Raft, member: MemberId, urls: tuple[str, ...] = (), *, is_etcd: bool = False) -> None:
+        """Note the history of a node that sends no report: etcd, release 0.3, or one that asks for a repair.
+
+        It is surely another one only beside a cluster that was founded with a timeline, but etcd is always shown. As a
+        member of ours, etcd can be empty. Any other node shows a cluster that has grown from an only member's address.
+        """
+        table, now = membership.committed_configuration(core), core.now
+        record, root, is_alone = table.members.get(member), table.lineage[0], len(table.members) == 1
+        is_outgrown = record is None and is_alone and len(table.lineage) == 1 and member not in table.removed
+        is_judged = root.origin == Origin.FOUNDING and root.is_named and (is_outgrown or bool(record and not is_etcd))
+        if not (is_judged or (is_etcd and core.version >= V0_4)):
             return
-        report = peer.brief_report(self._actor.identity.cluster, record.name, record.peer_urls, BEFORE_UPGRADE)
+        name, urls = (record.name, record.peer_urls) if record else (f"{member:x}", urls or ("another address",))
+        report = peer.brief_report(self._actor.identity.cluster, name, urls, BEFORE_UPGRADE)
         unrelated = Comparison(Relation.UNRELATED)
         if rival := self.rivals.get(report.timeline) or self._meet(core, report, unrelated, now, is_proven=True):
-            rival.heard_at, rival.is_foreign, rival.is_vouched, rival.is_judged = now, True, True, has_log
+            rival.heard_at, rival.is_foreign = now, True
+            rival.is_vouched |= is_alone or record is not None
+            rival.is_judged |= is_judged
             self._judge(core, now)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
@@ -802,10 +810,10 @@ class Timelines:
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))
-        record = core.configuration.members.get(request.member)
-        is_old = request.newest_version < V0_4 and request.old_store != NO_STORE
-        if is_old and record is not None and not set(record.peer_urls).isdisjoint(request.peer_urls):
-            self.on_older_release(core, request.member, core.now, has_log=True)
+        found = find_member(core.configuration, request)
+        is_of_0_3 = request.newest_version < V0_4 and request.old_store != NO_STORE
+        if request.damage != Damage.EMPTY.value and (is_of_0_3 or found == NO_MEMBER) and found != core.member:
+            self.on_unreported(core, found or request.member, parse_peer_urls(request.peer_urls[:1]) or ())
 
     @property
     def is_replaced(self) -> bool:

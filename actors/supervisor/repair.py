@@ -130,6 +130,8 @@ class Repair:
         """As `RaftConfig.disposable_disks`."""
         self.predates_timelines = False
         """Its data is of cluster version 0.3, so no cluster that was founded later is its own."""
+        self.timeline_age_ms = 0
+        """It has had its timeline for at least so long, so that descends from no younger cluster."""
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._leaves = leaves
@@ -196,10 +198,8 @@ class Repair:
         report = peer.brief_report(self._cluster, self._name, self._peer_urls, timeline)
         called = (call.name, next(iter(call.peer_urls), ""))
         has_run_there = set(self._peer_urls).isdisjoint(call.expected)
-        may_descend = has_run_there and not may_be_same(
-            timeline.id, EMPTY_LINEAGE[0].id
-        )  # then it is not the older one
-        proofs, age_ms = (report.proof(call.ticket),), 0 if may_descend else report.age_ms
+        may_descend = has_run_there and not may_be_same(timeline.id, EMPTY_LINEAGE[0].id)
+        proofs, age_ms = (report.proof(call.ticket),), self.timeline_age_ms if may_descend else report.age_ms
         return report.model_copy(update={"proofs": proofs, "called": called, "age_ms": age_ms})
 
     def _is_stranger(self, call: peer.TimelineReport) -> bool:

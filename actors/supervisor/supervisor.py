@@ -290,6 +290,10 @@ class Supervisor:
         )  # fmt: skip
         repair.on_removed, repair.is_disposable = self.on_removed, config.disposable_disks
         repair.predates_timelines = not is_leaving and self._predates_timelines()
+        with suppress(OSError):
+            repair.timeline_age_ms = max(
+                0, int(1000 * (time.time() - (directory.path / TIMELINE_FILE).stat().st_mtime))
+            )
         repair.patience_s *= max(1, config.election_timeout_ms / 1000)  # the leader's waits are election timeouts
         if self._restores and directory.store == NO_STORE and initial:  # its next start asks them all again
             repair.gives_way_to_backup = initial

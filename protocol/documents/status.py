@@ -112,7 +112,7 @@ class OwnTimeline(Document):
 UNKNOWN_ORIGIN: Final = "unknown"
 """Of a member that tells nothing of its log."""
 SAVING: Final = (
-    "that member waits for a repair, or runs etcd or release 0.3. If its data is the right one, stop this cluster, and "
+    "that node waits for a repair, or runs etcd or release 0.3. If its data is the right one, stop this cluster, and "
     "start its members on their own data, or restore a snapshot of that member (`actd snapshot --without-log`)"
 )
 

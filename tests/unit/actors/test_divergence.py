@@ -772,3 +772,25 @@ def test_data_of_release_0_3_is_given_up_only_for_a_cluster_that_shows_its_upgra
         repair._on_report(peer.BLANK_REPORT.model_copy(update=call))
     repair._on_reply(header, peer.RepairReply(store=repair.store, verdict="wait", reason="", ticket=b"t", members=()))
     assert bool(repair._tickets) == (origin == Origin.UPGRADE)
+
+
+@pytest.mark.parametrize(
+    ("learners", "member", "damage", "is_shown"),
+    [
+        ((), STRANGER, "log", True),
+        ((), STRANGER, "empty", False),
+        ((N2,), STRANGER, "log", False),
+        ((N2,), N2, "log", False),
+    ],
+)
+def test_only_member_sees_a_grown_cluster_in_the_repair_request_of_a_stranger(
+    learners: tuple[MemberId, ...], member: MemberId, damage: Any, *, is_shown: bool
+) -> None:
+    driver = only_voter(*learners)
+    entries = raft_of(driver).configurations.entries
+    entries[:] = [(index, replace(table, timelines=(FOUNDED,))) for index, table in entries]
+    request = peer.RepairRequest(
+        peer_urls=("http://n7:2380",), member=member, damage=damage, store=StoreId(3), ticket=b""
+    )
+    driver.actor.timelines.on_repair_request(raft_of(driver), request)
+    assert [each.peer_urls for each in driver.actor.timelines.views()] == ["http://n7:2380"] * is_shown
