@@ -36,7 +36,7 @@ KEEP_DATA: Final = "if this data is surely the latest, start the node once witho
 
 
 def reason_not_to_found(
-    config: BackupConfig, cluster: ClusterId, *, can_be_repeated: bool = False, is_alone: bool = False
+    config: BackupConfig, cluster: ClusterId, data_dir: Path, *, can_be_repeated: bool = False, is_alone: bool = False
 ) -> str:
     """Return why the node must not found `cluster`; "" if the backup has no cluster at all. Call it in a child process.
 
@@ -50,9 +50,9 @@ def reason_not_to_found(
     from backup.archive import clusters_of  # only here, because the buckets start threads
     from backup.succession import FOUNDING_MS, claim_founding
 
-    if not config.restore_at_start and _is_yet_to_be_made(config.url):
+    if not config.restore_at_start and _is_yet_to_be_made(config.url, data_dir.resolve()):
         return ""
-    limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None if config.restore_at_start else READ_TIMEOUT_S
+    limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None
     try:
         clusters = _read(config, clusters_of, limit_s)  # a new token changes the id
         if not clusters and is_alone and config.restore_at_start and not claim_founding(_open(config)):
@@ -80,13 +80,14 @@ def reason_not_to_found(
     )
 
 
-def _is_yet_to_be_made(url: str) -> bool:
-    """Whether it names a missing folder in one that is no bare mount point."""
+def _is_yet_to_be_made(url: str, data_dir: Path) -> bool:
+    """Whether it names a missing folder in one that is no bare mount point. The node has just made `data_dir`."""
     if not url.startswith("file:"):
         return False
     folder = Path(unquote(url.removeprefix("file://")))
     with suppress(OSError):
-        return not os.path.lexists(folder) and (folder.parent.is_mount() or any(folder.parent.iterdir()))
+        has_others = any(not data_dir.is_relative_to(each.resolve()) for each in folder.parent.iterdir())
+        return not os.path.lexists(folder) and (folder.parent.is_mount() or has_others)
     return False
 
 

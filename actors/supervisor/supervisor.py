@@ -388,7 +388,9 @@ class Supervisor:
         in_backup, outcome = "" if backup is None else NOT_CHECKED, None
         while outcome in (None, b"again"):
             if backup is not None and in_backup == NOT_CHECKED:
-                question = partial(reason_not_to_found, backup, directory.founding.cluster, is_alone=not names)
+                question = partial(
+                    reason_not_to_found, backup, directory.founding.cluster, directory.path, is_alone=not names
+                )
                 in_backup = self._ask_backup(partial(question, can_be_repeated=not outcome))
             outcome = self._in_child(partial(ask, in_backup, is_repeated=bool(outcome)))
         if outcome:

@@ -210,7 +210,7 @@ def test_a_web_page_is_no_empty_bucket_and_a_bad_variable_no_silence(
         for name, value in (settings | {"ACCESS_KEY_ID": key_id, "SECRET_ACCESS_KEY": "secret"}).items():
             monkeypatch.setenv(f"AWS_{name}", value)
         with capture_logs() as logs:
-            found = reason_not_to_found(BackupConfig(url="s3://bucket", restore_at_start=True), ClusterId(1))
+            found = reason_not_to_found(BackupConfig(url="s3://bucket", restore_at_start=True), ClusterId(1), Path())
         assert found == NOT_CHECKED
         assert reason in logs[0]["reason"]
         server.shutdown()
@@ -218,9 +218,10 @@ def test_a_web_page_is_no_empty_bucket_and_a_bad_variable_no_silence(
 
 def test_a_missing_folder_is_a_first_start_unless_a_volume_can_be_missing(tmp_path: Path) -> None:
     def reason(folder: str) -> str:
-        return reason_not_to_found(BackupConfig(url=(tmp_path / folder).as_uri()), ClusterId(1))
+        return reason_not_to_found(BackupConfig(url=(tmp_path / folder).as_uri()), ClusterId(1), tmp_path / "mnt/data")
 
-    (tmp_path / "mnt").mkdir()
+    (tmp_path / "mnt/data").mkdir(parents=True)
+    (tmp_path / "other").touch()
     assert [reason(each) for each in ("backup", "mnt/backup", "mnt/a/backup")] == ["", NOT_CHECKED, NOT_CHECKED]
 
 
@@ -234,7 +235,7 @@ def test_a_node_founds_no_cluster_before_the_bucket_is_listed(answers: bool) -> 
         return world.bucket.list(prefix)
 
     with mock.patch.multiple(backup_check, ANSWER_TIMEOUT_S=0.5, _open=lambda _config: mock.Mock(list=listed)):
-        reason = reason_not_to_found(BackupConfig(url="s3://bucket"), ClusterId(1))
+        reason = reason_not_to_found(BackupConfig(url="s3://bucket"), ClusterId(1), Path(), can_be_repeated=not answers)
     assert "has a history" in reason if answers else reason == NOT_CHECKED
     ended.set()
 
@@ -309,7 +310,7 @@ def test_no_node_restores_or_founds_by_a_listing_that_can_be_old(
     lines = [f"1 0 {os.major(device)}:{os.minor(device)} / /a rw - {kind} x rw", "2 1 999:9 / /b rw - fuse.sshfs x rw"]
     mounts.write_text("\n".join(lines))
     monkeypatch.setattr("backup.bucket.MOUNTS", mounts)
-    reason = reason_not_to_found(BackupConfig(url=tmp_path.as_uri(), restore_at_start=True), ClusterId(1))
+    reason = reason_not_to_found(BackupConfig(url=tmp_path.as_uri(), restore_at_start=True), ClusterId(1), Path())
     assert reason == (NOT_CHECKED if kind in ("fuse.rclone", "fuse") else "")
 
 
