@@ -199,17 +199,18 @@ class Source:
                 end = replay.verify(generation, every_copy=every_copy)
             except KeyMissing:
                 raise
-            except ArchiveError as error:
+            except ArchiveError as failure:
                 now = self._archive.catalog(generation.cluster).histories.get(generation, history)
                 if history.copies and now.copies and now.copies[0].point > history.copies[-1].point:
                     raise ArchiveError("later copies have replaced those that this was reading; repeat it") from None
-                raise _with_alarm(error, self._archive, generation) from None
+                raise _with_alarm(failure, self._archive, generation) from None
         catalog = self._archive.catalog(generation.cluster)
         history = catalog.histories.get(generation, history)
         for earlier in catalog.ancestors(history) if every_copy else ():
             typer.echo(f"warning: this has not read --generation {earlier.generation.began_ms}", err=True)
         for name, reason in history.damaged.items():
-            raise ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
+            error = ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
+            raise _with_alarm(error, self._archive, generation)
         about, kept_ms = history.about, history.end.unix_ms - history.spans[0].first.unix_ms if history.spans else 0
         if about and history.has_lost_moments(about, may_have_aged=kept_ms >= about.keep_ms):
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
@@ -221,7 +222,14 @@ class Source:
 def _with_alarm(error: ArchiveError, archive: Archive, generation: Generation) -> ArchiveError:
     """Leave the note that asks the cluster for a new copy; return the error with what follows."""
     try:
-        archive.write_note(generation, "damaged", time.time_ns())
+        catalog = archive.catalog(generation.cluster)
+        heirs = [
+            each.generation
+            for each in catalog.tips()
+            if generation in [at.generation for at in catalog.ancestors(each)]
+        ]
+        for each in (generation, *heirs):  # a leader reads only those of its own generation
+            archive.write_note(each, "damaged", time.time_ns())
     except BucketFailed:
         return ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`")
     return ArchiveError(f"{error}. The cluster is asked for a new copy")
