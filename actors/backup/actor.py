@@ -47,7 +47,7 @@ from protocol.messages.raft_backup import (
     ReadLog,
     WriteOwed,
 )
-from protocol.timeline import Origin, backup_digest, has_fork
+from protocol.timeline import Lineage, Origin, backup_digest, has_fork
 from protocol.types import ClusterId, MemberId, Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
@@ -270,6 +270,8 @@ class BackupActor:
         yield from self._archive_log()
         if self._beats.successor:  # a request that was on its way can have arrived after that one's restore
             yield from self._tasks.attempt("log", self._note_drills(is_last=True))
+        elif "log" in self._tasks.failures and not self._generation.began_ms and self._owed and self._expected_ms:
+            yield from self._tasks.attempt("log", self._note_late(self._owed))  # it has stopped before it could begin
         elif self._noted_voters and not set(self._about.voters).issubset(self._noted_voters):
             yield from self._tasks.attempt("log", self._note_new_voters())
 
@@ -356,7 +358,9 @@ class BackupActor:
         return True
 
     def _on_owed(self, message: WriteOwed) -> None:
-        self._owed, self._expected_ms = max(self._owed, message.index), self._expected_ms or message.generation
+        self._owed = max(self._owed, message.index)
+        if not self._is_originals(message.lineage):
+            self._expected_ms = self._expected_ms or message.generation
         if "late" not in self._tasks:
             self._tasks.add("late", self._note_owed(), Millis(self._now + STOP_MS_MAX // 3))
 
@@ -411,8 +415,7 @@ class BackupActor:
             each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
         )
         # An empty listing proves nothing: the original's files can be deleted, or their volume not mounted.
-        is_originals = backup_digest(self._config.url) in [each.parents_backup for each in read.lineage]
-        if is_originals or (has_fork(read.lineage) and not is_own):
+        if self._is_originals(read.lineage) or (has_fork(read.lineage) and not is_own):
             raise ArchiveError("this cluster is a fork, and the backup is another cluster's; give another URL")
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
@@ -425,6 +428,10 @@ class BackupActor:
         for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
             yield from self._look_for_clone(history.ends)
         return catalog
+
+    def _is_originals(self, lineage: Lineage) -> bool:
+        """Whether the URL is that of a cluster from which this one was forked."""
+        return backup_digest(self._config.url) in [each.parents_backup for each in lineage]
 
     def _look_for_clone(self, ends: dict[str, Point]) -> Task[bool]:
         """Note a valid file of this leader's term that is not its own; return whether all files are its own.
@@ -508,8 +515,12 @@ class BackupActor:
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""
         jitter_ms = sum(each.id for each in self._about.lineage) % NAME_JITTER_MS
-        generation = self._generation._replace(began_ms=max(self._unix_ms, former_ms + 1) + jitter_ms)
-        while generation in catalog.histories:
+        # One that has only a note of late writes would seem to follow it, if its name were later.
+        noted_ms = [key.began_ms for key, each in catalog.histories.items() if each.is_lost and not each.about]
+        generation = self._generation._replace(began_ms=max(self._unix_ms, max([former_ms, *noted_ms]) + 1) + jitter_ms)
+        if former_ms < self._expected_ms == max([each.began_ms for each in catalog.histories], default=0):
+            generation = generation._replace(began_ms=self._expected_ms)  # the notes of this actor
+        while generation in catalog.histories and generation.began_ms != self._expected_ms:
             generation = generation._replace(began_ms=generation.began_ms + 1)
         self._generation, self._expected_ms = generation._replace(began_ms=0), generation.began_ms
         history = History(generation, [])

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft import metrics
-from actors.raft.backup import BackupFeed
+from actors.raft.backup import NOTING_MS, BackupFeed
 from actors.raft.effects import ActorEffects
 from actors.raft.fence import Fence
 from actors.raft.gate import PeerGate
@@ -229,6 +229,9 @@ class RaftActor(ActorEffects):
         self._previous_leader = NO_MEMBER
         self._transfer_batch_number: int | None = None
         self._stopping_until = Millis(0)
+        self._postponed_transfer: tuple[gateway_raft.TransferLeadership, Millis] | None = None
+        """With the time at which it has arrived."""
+        self._transfer_timer = self.timer("backup", self._resume_transfer)
         self._stop_timer = Timer(self.scheduler)
         self._stop_hook = self.hook("stop", self._stop_when_ready)
         self._handlers: Handlers[[Raft, Millis], None] = Handlers()
@@ -533,7 +536,25 @@ class RaftActor(ActorEffects):
         if core.propose_upkeep(message.term, message.data, now) is not ErrorCode.OK:
             self.emit(Send("applier", raft_applier.UpkeepRefused(term=message.term)))
 
-    def _on_transfer(self, message: gateway_raft.TransferLeadership, core: Raft, _now: Millis) -> None:
+    def _on_transfer(self, message: gateway_raft.TransferLeadership, core: Raft, now: Millis) -> None:
+        if self._postponed_transfer is not None and self._transfer_timer.due is not None:
+            replaced = self._postponed_transfer[0].batch_number
+            self.emit(
+                Send("gateway", gateway_raft.LeadershipTransferEnded(batch_number=replaced, code=ErrorCode.TIMEOUT))
+            )
+        self._postponed_transfer = message, now
+        self._resume_transfer(core, now)
+
+    def _resume_transfer(self, core: Raft, now: Millis) -> None:
+        """The backup first notes a voter that has just joined, because that one can write elsewhere, or nowhere."""
+        assert self._postponed_transfer is not None, "only that sets the timer"
+        message, since = self._postponed_transfer
+        waits = self.backup.lacks_voter(core, message.target) and now - since < NOTING_MS
+        self._transfer_timer.set(Millis(now + core.config.heartbeat_interval_ms) if waits else None)
+        if not waits:
+            self._start_transfer(message, core)
+
+    def _start_transfer(self, message: gateway_raft.TransferLeadership, core: Raft) -> None:
         self._end_transfer(ErrorCode.TIMEOUT)
         self._transfer_batch_number = message.batch_number
         if message.target == core.member and core.leading is not None:

@@ -55,6 +55,8 @@ RESTART_MS_MAX: Final = 60_000
 """The pause before the actor starts again doubles with each crash, until one has run for this long."""
 CHECK_MS: Final = 600_000
 """Between two checks that this member sees the backup, if the last one has passed."""
+NOTING_MS: Final = 4000
+"""For so long a handover waits until the backup names its target. etcdctl gives up after 5 s."""
 FAILING_MS: Final = 10_000
 """When a leader's uploads are late by so much, the others check whether theirs would."""
 
@@ -127,8 +129,9 @@ class BackupFeed:
         """Let the actor note what it lacks. It cannot know that, because it reads nothing during an upload."""
         if (core := self._actor.core) is not None and self._name and not self._is_check:
             table = core.configuration
-            generation = 0 if has_fork(table.lineage) else table.generation or core.log.unix_ms
-            self._actor.emit(Send(BACKUP, WriteOwed(index=_last_write(core), generation=generation)))
+            generation = table.generation or (0 if has_fork(table.lineage) else core.log.unix_ms)
+            owed = WriteOwed(index=_last_write(core), generation=generation, lineage=table.timelines)
+            self._actor.emit(Send(BACKUP, owed))
 
     def _stop_actor(self) -> None:
         self._remind()
@@ -167,6 +170,11 @@ class BackupFeed:
     def fitness(self, now: Millis) -> Fitness:
         fails = self.uploads.late_ms(now) >= FAILING_MS
         return self.settings._replace(fails_backup=fails, misses_backup=self._report.has_noted_late)
+
+    def lacks_voter(self, core: Raft, member: MemberId) -> bool:
+        """Whether this leader has yet to note in the backup that `member` votes."""
+        noted = self._report.noted_voters
+        return bool(noted) and member not in noted and core.configuration.is_voter(member)
 
     def is_stuck(self, now: Millis) -> bool:
         """Whether it also gets no further. A slow leader stays, because only it keeps its log for the backup."""

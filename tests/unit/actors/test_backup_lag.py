@@ -35,7 +35,7 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
 ) -> None:
     feed, core = BackupFeed(actor := Mock()), Mock(term=1, version=4)
     actor.core = Mock(commit=3, log=log_of(CommandKind.PUT, CommandKind.USER_DELETE, CommandKind.COMPACT))
-    actor.core.configuration = Mock(lineage=(), generation=7)
+    actor.core.configuration = Mock(timelines=(), generation=7)
     feed.uploads.interval_ms, feed._name = interval_ms, "backup-1"
     for second in range(1, 3 * FAILING_MS // 1000):
         core.commit, now = second, Millis(second * 1000)

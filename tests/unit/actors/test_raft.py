@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import pytest
 
 from actors.raft.actor import REPLAY_LOG_INTERVAL_MS, RaftActor
-from actors.raft.backup import _contradicts, _is_later
+from actors.raft.backup import NOTING_MS, _contradicts, _is_later
 from actors.raft.snapshots import FAILED_BUILDS_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
@@ -900,3 +900,18 @@ def test_new_gateway_hears_that_its_member_is_alone_only_if_no_other_can_come(ot
     driver.turn(lifecycle.ActorStarted(actor="gateway", incarnation=Incarnation(9)))
     told = driver.sent(gateway_raft.LeadershipChanged)[-1]
     assert told.alone_from == (core.log.last.index if other == "none" else None)
+
+
+@pytest.mark.parametrize("is_noted", [True, False])
+def test_handover_waits_a_while_for_the_backup_to_name_its_target(driver: RaftDriver, *, is_noted: bool) -> None:
+    driver.lead()
+    driver.persist()
+    driver.acknowledge_all()
+    feed, core = driver.actor.backup, driver.actor.core
+    assert core is not None
+    feed._report = feed._report.model_copy(update={"noted_voters": (N1,)})
+    driver.turn(gateway_raft.TransferLeadership(batch_number=1, target=N2))
+    assert not core.transfer.target
+    feed._report = feed._report.model_copy(update={"noted_voters": (N1, N2) if is_noted else (N1,)})
+    driver.actor._resume_transfer(core, Millis(driver.now + (1 if is_noted else NOTING_MS)))
+    assert core.transfer.target == N2

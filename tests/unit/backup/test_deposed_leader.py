@@ -545,8 +545,10 @@ def test_only_a_founder_without_writes_gives_way_to_another(revision: int) -> No
 
 
 @pytest.mark.parametrize("generation", [GENERATION.began_ms, 0], ids=["its own", "none yet"])
-@pytest.mark.parametrize("fault", ["list", "put"])
-def test_late_write_is_noted_although_the_leader_has_begun_to_write_nothing(generation: int, fault: str) -> None:
+@pytest.mark.parametrize(("fault", "stops"), [("list", False), ("list", True), ("put", False)])
+def test_late_write_is_noted_although_the_leader_has_begun_to_write_nothing(
+    generation: int, fault: str, *, stops: bool
+) -> None:
     leader = Leader(generation)
     leader.read = leader.read.model_copy(update={"unix_ms": GENERATION.began_ms + 1})
     put = leader.bucket.put
@@ -561,7 +563,9 @@ def test_late_write_is_noted_although_the_leader_has_begun_to_write_nothing(gene
     ):
         leader.run(1000)
         leader.run(
-            2000, WriteOwed(index=leader.store.point.index + 5, generation=generation or GENERATION.began_ms + 1)
+            2000,
+            WriteOwed(index=leader.store.point.index + 5, generation=generation or GENERATION.began_ms + 1),
+            *[StopActor()] * stops,
         )
     with pytest.raises(ArchiveError, match=r"later entries|has had data"):
         Archive(leader.bucket).catalog().choose(Target()).check_seen()
@@ -575,3 +579,11 @@ def test_leader_that_hands_over_notes_a_voter_that_has_just_joined() -> None:
     leader.run(5000, StopActor())
     with pytest.raises(ArchiveError, match="have not seen"):
         Archive(leader.bucket).catalog().choose(Target()).check_seen()
+
+
+def test_generation_begins_where_its_leader_has_noted_a_late_write() -> None:
+    leader, name = Leader(generation=0), GENERATION.began_ms + 10**9
+    with patch.object(leader.bucket, "list", side_effect=BucketFailed("403")):
+        leader.run(2000, WriteOwed(index=99, generation=name))
+    sent = [each.message for each in leader.run(3000) if isinstance(each, Send)]
+    assert BeginGeneration(generation=name) in sent
