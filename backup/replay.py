@@ -198,6 +198,7 @@ class Replay:
         if len(set(pieces)) < len(pieces) or any(file.size > len(file.pieces) * PIECE_BYTES for file in files):
             raise self._archive.damage(copy.name, "has files that its pieces cannot make")
         if (size := sum(file.size for file in files)) > self._disk.free_bytes():
+            self._check_largest_claim(history, copy)
             raise DiskFailed(f"{copy.name}: its {size} bytes do not fit into the free space; make room")
         # All fetches end before a failure is raised, because another copy may then take this directory.
         deque(self.map(partial(self._fetch_file, path, history, copy, failures), files), maxlen=0)
@@ -216,6 +217,18 @@ class Replay:
                 raise self._archive.damage(copy.name, f"has the store of entry {store.applied}")
             on_failure.pop_all()
         return store
+
+    def _check_largest_claim(self, history: History, copy: Copy) -> None:
+        """Raise `FileDamaged` unless the piece that is to grow most does so. No invalid manifest is to ask for room."""
+        claims = [
+            (history.pieces[name], min(PIECE_BYTES, file.size - at * PIECE_BYTES))
+            for file in history.manifests[copy].files
+            for at, name in enumerate(file.pieces)
+        ]
+        piece, size = max(claims, key=lambda claim: claim[1] / max(claim[0].size, 1))
+        data, is_encrypted = self._archive.get(piece.name), piece.name.endswith(ENCRYPTED)
+        if sum(map(len, self._archive.decode(piece.name, data, PIECE_BYTES, is_encrypted=is_encrypted))) != size:
+            raise self._archive.damage(copy.name, f"has a wrong size for {piece.name}")
 
     def _fetch_file(
         self, path: str, history: History, copy: Copy, failures: list[FileDamaged], stored: StoreFile

@@ -6,6 +6,7 @@ import io
 import itertools
 import json
 import os
+import re
 import threading
 import traceback
 import zipfile
@@ -34,7 +35,7 @@ from backup.catalog import ArchiveError, Target, point_text
 from backup.succession import claim_founding
 from commands.init import check_unused
 from config.backup import BackupConfig
-from protocol.errors import ConfigError
+from protocol.errors import ConfigError, DiskFailed
 from protocol.types import ClusterId
 from testing.simulator.storage.recorder import GENERATION
 
@@ -116,6 +117,16 @@ def test_a_few_small_files_fill_no_disk(*, is_one_piece: bool) -> None:
     with pytest.raises(FileDamaged, match="copies/"):
         replay._fetch("restored", history, history.copies[-1])
     assert not any(replay._disk.open(f"restored/{name}").size() for name in replay._disk.list("restored"))
+
+
+def test_only_a_valid_manifest_asks_for_room() -> None:
+    world = World()
+    world.seconds(2)
+    world.bucket |= last_copy(world, lambda data: re.sub(rb'"size":\d+', b'"size":8000000', data))
+    replay, history = world.replay(), world.history()
+    for copy, error in zip(history.copies, (DiskFailed, FileDamaged), strict=True):
+        with mock.patch.object(replay._disk, "free_bytes", return_value=0), pytest.raises(error):
+            replay._fetch("restored", history, copy)
 
 
 def test_a_file_that_age_cannot_read_is_damaged_and_not_of_another_key() -> None:
