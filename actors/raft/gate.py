@@ -148,8 +148,8 @@ class PeerGate:
         has_other_leader = isinstance(message, peer.Heartbeat) and core.leader not in (sender, NO_MEMBER)
         if has_other_leader and not is_named(source.timeline):
             divergence.note_second_leader(core, sender, now)
-            if not is_timeline(source.timeline) and sender not in core.configuration.members:
-                timelines.on_unreported(core, sender)
+        if source.timeline and not is_timeline(source.timeline) and sender not in core.configuration.members:
+            timelines.on_unreported(core, sender)  # release 0.3 has another number in that field
         if source.timeline != timelines.accepted and not timelines.admits(core, message, source, now):
             return
         if route.trust is Trust.LISTED:

@@ -139,7 +139,9 @@ class Timelines:
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
-        handlers.add(lifecycle.EtcdCalled, lambda call, core, _now: self.on_unreported(core, call.member, is_etcd=True))
+        handlers.add(
+            lifecycle.EtcdCalled, lambda call, core, _now: self.on_unreported(core, call.member, is_sure=False)
+        )
 
     # --- the own timeline ---------------------------------------------------------------------------
 
@@ -487,17 +489,16 @@ class Timelines:
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
 
-    def on_unreported(self, core: Raft, member: MemberId, urls: tuple[str, ...] = (), *, is_etcd: bool = False) -> None:
+    def on_unreported(self, core: Raft, member: MemberId, urls: tuple[str, ...] = (), *, is_sure: bool = True) -> None:
         """Note the history of a node that sends no report: etcd, release 0.3, or one that asks for a repair.
 
-        It is surely another one only beside a cluster that was founded with a timeline, but etcd is always shown. As a
-        member of ours, etcd can be empty. Any other node shows a cluster that has grown from an only member's address.
+        If it `is_sure` to have data of this cluster id, that is older than any founding with a timeline; an unknown
+        node then shows a cluster that has grown from an only member. Otherwise it stops nobody, and is only shown.
         """
         table, now = membership.committed_configuration(core), core.now
         record, root, is_alone = table.members.get(member), table.lineage[0], len(table.members) == 1
-        is_outgrown = record is None and is_alone and len(table.lineage) == 1 and member not in table.removed
-        is_judged = root.origin == Origin.FOUNDING and root.is_named and (is_outgrown or bool(record and not is_etcd))
-        if not (is_judged or (is_etcd and core.version >= V0_4)):
+        is_meant = record is not None or (is_alone and member not in table.removed)
+        if core.version < V0_4 or (is_sure and not (is_meant and root.origin == Origin.FOUNDING and root.is_named)):
             return
         name, urls = (record.name, record.peer_urls) if record else (f"{member:x}", urls or ("another address",))
         report = peer.brief_report(self._actor.identity.cluster, name, urls, BEFORE_UPGRADE)
@@ -505,7 +506,7 @@ class Timelines:
         if rival := self.rivals.get(report.timeline) or self._meet(core, report, unrelated, now, is_proven=True):
             rival.heard_at, rival.is_foreign = now, True
             rival.is_vouched |= is_alone or record is not None
-            rival.is_judged |= is_judged
+            rival.is_judged |= is_sure
             self._judge(core, now)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
@@ -811,9 +812,11 @@ class Timelines:
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))
         found = find_member(core.configuration, request)
-        is_of_0_3 = request.newest_version < V0_4 and request.old_store != NO_STORE
-        if request.damage != Damage.EMPTY.value and (is_of_0_3 or found == NO_MEMBER) and found != core.member:
-            self.on_unreported(core, found or request.member, parse_peer_urls(request.peer_urls[:1]) or ())
+        has_data = request.old_store != NO_STORE or request.damage != Damage.EMPTY.value
+        if has_data and found == NO_MEMBER and len(core.configuration.members) == 1:  # it names no cluster
+            self.on_unreported(core, request.member, parse_peer_urls(request.peer_urls[:1]) or (), is_sure=False)
+        elif has_data and request.newest_version < V0_4 and found == request.member != core.member:
+            self.on_unreported(core, found)
 
     @property
     def is_replaced(self) -> bool:

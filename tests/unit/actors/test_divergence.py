@@ -783,7 +783,7 @@ def test_data_of_release_0_3_is_given_up_only_for_a_cluster_that_shows_its_upgra
         ((N2,), N2, "log", False),
     ],
 )
-def test_only_member_sees_a_grown_cluster_in_the_repair_request_of_a_stranger(
+def test_only_member_shows_the_repair_request_of_a_stranger(
     learners: tuple[MemberId, ...], member: MemberId, damage: Any, *, is_shown: bool
 ) -> None:
     driver = only_voter(*learners)
@@ -794,3 +794,4 @@ def test_only_member_sees_a_grown_cluster_in_the_repair_request_of_a_stranger(
     )
     driver.actor.timelines.on_repair_request(raft_of(driver), request)
     assert [each.peer_urls for each in driver.actor.timelines.views()] == ["http://n7:2380"] * is_shown
+    assert not any(each.is_judged for each in driver.actor.timelines.rivals.values()), "it can be of any cluster"
