@@ -276,7 +276,7 @@ def _restore_alone(member: Member, name: str, directory: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", ["own file", "other name", "unrelated file"])
-def test_old_majority_and_a_restore_report_each_other_and_only_a_successor_stops_it(
+def test_old_majority_and_a_restore_report_each_other_and_only_a_successor_stops_an_old_one(
     running: Running, tmp_path: Path, case: str
 ) -> None:
     restored, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
@@ -303,8 +303,10 @@ def test_old_majority_and_a_restore_report_each_other_and_only_a_successor_stops
     for member in majority:
         if case == "own file":
             member.await_line("voting_stopped")
-        else:
+        elif case == "other name":
             assert get(member, "side") == b"old"
+        else:  # that majority was founded empty a moment ago
+            member.await_line("serving_stopped")
 
 
 @pytest.mark.long
