@@ -9,10 +9,13 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import structlog
+
 from actors.links.peers import PeerLinks
 from actors.raft.fence import Fence
 from actors.raft.handover import settings_of
 from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
+from protocol.errors import ConfigError
 from storage.volumes import Volumes
 
 
@@ -111,7 +114,11 @@ def run_backup(context: ProcessContext) -> int:
 
     config = context.config.backup
     assert config is not None, "raft starts this actor only on a node with a backup"
-    identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
+    try:
+        identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
+    except (OSError, ConfigError) as error:  # as with a wrong key, only what reads the backup fails
+        identities = []
+        structlog.get_logger().error("backup_failed", task="verify", reason=str(error))
     # A fork looks for the files of its original only at this start, and their volume can come later.
     has_begun, is_fork = bool(context.arguments["has_begun"]), bool(context.arguments["is_fork"])
     memory = LOCKED_DIR / BACKUP_MOUNT_FILE

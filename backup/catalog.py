@@ -274,6 +274,11 @@ class History:
         return bool(hidden)
 
     @property
+    def is_in_use(self) -> bool:
+        """Whether a leader has chosen to write here. One notes late writes without having looked."""
+        return len(self.files) > len(self.notes("late"))
+
+    @property
     def is_lost(self) -> bool:
         """Whether it has had data, and has no valid file of that. A single invalid file shows nothing."""
         has_note = any(isinstance(file, Note) and file.kind == "about" and file.size for file in self.files)

@@ -23,7 +23,7 @@ from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span,
 from backup.checkpoint import Checkpoint, describe, is_consistent
 from backup.entries import last_write
 from backup.losses import find_losses
-from backup.names import Generation, Point
+from backup.names import Copy, Generation, Point
 from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
 from backup.replay import Replay
 from backup.succession import BEAT_MS, ceding, replacement_of
@@ -241,7 +241,7 @@ class BackupActor:
     def _see(self, waited_ms: int) -> Task[bool]:
         self._has_noted_late = False
         history = self._history((yield self._list))
-        if not history.files:
+        if not history.is_in_use:
             raise ArchiveError(f"this member finds no file of generation {self._generation.began_ms} at its URL")
         end = history.end
         is_current = end.revision >= self._revision_to_see and end.term >= self._term and end.index >= self._owed
@@ -272,15 +272,20 @@ class BackupActor:
             yield from self._tasks.attempt("log", self._note_drills(is_last=True))
         elif "log" in self._tasks.failures and not self._generation.began_ms and self._owed and self._expected_ms:
             yield from self._tasks.attempt("log", self._note_late(self._owed))  # it has stopped before it could begin
-        elif self._noted_voters and not set(self._about.voters).issubset(self._noted_voters):
+        elif self._has_new_voters:
             yield from self._tasks.attempt("log", self._note_new_voters())
+
+    @property
+    def _has_new_voters(self) -> bool:
+        return bool(self._noted_voters) and not set(self._about.voters).issubset(self._noted_voters)
 
     def _note_new_voters(self) -> Task[None]:
         """One that has just joined can lead next, and write to another place or to none."""
         own = yield from self._note_drills()
         if own is not None and own.about and not own.unread_about:
-            voters = {"voters": self._about.voters, "peer_urls": self._about.peer_urls}
-            yield partial(self._archive.write_about, own, own.about.model_copy(update=voters))
+            about = own.about.model_copy(update={"voters": self._about.voters, "peer_urls": self._about.peer_urls})
+            yield partial(self._archive.write_about, own, about)
+            self._noted_voters = about.voters
 
     def _archive_log(self) -> Task[None]:
         while (catalog := (yield from self._tasks.attempt("log", self._list_before_writing()))) is None:
@@ -410,7 +415,7 @@ class BackupActor:
         read = yield from self._read(NOWHERE)
         forks = [each.id for each in read.lineage if each.origin == Origin.FORK]
         others = catalog.with_data()
-        has_begun = any(each.began_ms == read.generation for each in catalog.histories)
+        has_begun = any(key.began_ms == read.generation and each.is_in_use for key, each in catalog.histories.items())
         is_own = has_begun or all(
             each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
         )
@@ -498,7 +503,7 @@ class BackupActor:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
             self._resumed, self._last = self._end.index, history.end
-            if not history.files:
+            if not history.is_in_use:
                 self._on_vanished()
             # The next leader may have the old recipients again, and must not trust a log that is for these.
             ask = partial(self._archive.write_note, self._generation, "wanted", self._unix_ms, may_be_old=True)
@@ -599,6 +604,9 @@ class BackupActor:
         """List in place of the upkeep, which can copy or verify for hours."""
         while True:
             yield BEAT_MS
+            if self._has_new_voters and self._stop_at is None and not self._is_held:
+                with suppress(NodeError):
+                    yield from self._note_new_voters()
             due = min(self._look_at, self._listed_at + self._pace.tidy_ms)
             if self._now >= due + BEAT_MS and self._stop_at is None:
                 self._quiet_since = self._listed_at = self._now
@@ -723,13 +731,22 @@ class BackupActor:
             catalog = yield from self._tasks.attempt("tidy", self._look())
         if catalog is not None:
             if self._is_whole:  # an added file can claim to be a later one
-                yield from self._tasks.attempt("end", call(partial(self._history(catalog).base, Target())))
+                yield from self._tasks.attempt("end", call(partial(self._check_end, self._history(catalog))))
             keep_ms, files = self._about.keep_ms, self._pace.files_per_merge
             steps = self._archive.tidy(catalog, self._generation, self._unix_ms * self._is_time_sure, keep_ms, files)
             yield from self._tasks.attempt("tidy", step_by_step(steps))
             if self._config.url.startswith("file:"):
                 yield from self._tasks.attempt("room", self._check_room(self._history(catalog)))
         return self._is_whole and "copy" not in self._tasks.failures
+
+    def _check_end(self, history: History) -> Copy:
+        """Return the copy from which the end is restored; raise `ArchiveError` if a restore would refuse that."""
+        for note in history.notes("late"):
+            if note.number > max(self._last.index, self._owed) and "log" not in self._tasks.failures:
+                raise ArchiveError(
+                    f"{note.name}: is of a write that this cluster lacks. If that was a clone's, delete it"
+                )
+        return history.base(Target())
 
     def _check_room(self, history: History) -> Task[None]:
         """Fail before a copy does. A successor serves only after its own, which shares no piece."""

@@ -587,3 +587,26 @@ def test_generation_begins_where_its_leader_has_noted_a_late_write() -> None:
         leader.run(2000, WriteOwed(index=99, generation=name))
     sent = [each.message for each in leader.run(3000) if isinstance(each, Send)]
     assert BeginGeneration(generation=name) in sent
+
+
+def test_leader_notes_a_new_voter_during_a_long_copy() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.read = leader.read.model_copy(update={"voters": (1,)})
+    leader.store.archive.write_note(GENERATION, "wanted", 1)  # the script makes no checkpoint
+    leader.run(2000)
+    leader.read = leader.read.model_copy(update={"voters": (1, 2)})
+    leader.run(2 * BEAT_MS)
+    about = Archive(leader.bucket).catalog().histories[GENERATION].about
+    assert about is not None
+    assert about.voters == (1, 2)
+
+
+@pytest.mark.parametrize(("is_emptied", "logged"), [(False, "late/999"), (True, "backup_vanished")])
+def test_leader_reports_a_late_note_that_is_not_of_its_log_or_is_all_that_is_left(
+    logged: str, *, is_emptied: bool
+) -> None:
+    leader = Leader(GENERATION.began_ms)
+    if is_emptied:
+        leader.bucket.clear()
+    leader.store.archive.write_note(GENERATION, "late", 999)
+    assert any(logged in repr(each) for each in leader.run(2000) if isinstance(each, Log))
