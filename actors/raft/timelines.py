@@ -811,12 +811,14 @@ class Timelines:
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))
-        found = find_member(core.configuration, request)
+        table = core.configuration
         has_data = request.old_store != NO_STORE or request.damage != Damage.EMPTY.value
-        if has_data and found == NO_MEMBER and len(core.configuration.members) == 1:  # it names no cluster
+        if has_data and len(table.members) == 1 and find_member(table, request) == NO_MEMBER:
             self.on_unreported(core, request.member, parse_peer_urls(request.peer_urls[:1]) or (), is_sure=False)
-        elif has_data and request.newest_version < V0_4 and found == request.member != core.member:
-            self.on_unreported(core, found)
+        record = table.members.get(request.member)
+        is_of_0_3 = request.newest_version < V0_4 and record is not None and record.peer_urls == request.peer_urls
+        if is_of_0_3 and request.old_store not in (NO_STORE, record and record.store):
+            self.on_unreported(core, request.member, is_sure=False)
 
     @property
     def is_replaced(self) -> bool:

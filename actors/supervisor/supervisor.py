@@ -50,6 +50,7 @@ from actors.supervisor.children import (
 from actors.supervisor.control import ControlSocket
 from actors.supervisor.data_dir import (
     FEEDER_SETTINGS,
+    IDENTITY_FILE,
     LOCK_FILE,
     RESTORING_DIR,
     TIMELINE_FILE,
@@ -324,7 +325,7 @@ class Supervisor:
         directory = self._directory
         if directory.memory.has_caught_up:
             return directory.memory.timeline == EMPTY_LINEAGE[0].id
-        return directory.store != NO_STORE and not (directory.path / TIMELINE_FILE).exists()
+        return (directory.path / IDENTITY_FILE).exists() and not (directory.path / TIMELINE_FILE).exists()
 
     def _in_child(self, work: Callable[[], bytes], *, can_hang: bool = False) -> bytes:
         """Run a step of the start. End the node if a volume comes meanwhile: it would go on saying that it has none."""

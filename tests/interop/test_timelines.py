@@ -306,7 +306,7 @@ def test_old_majority_and_a_restore_report_each_other_and_only_a_successor_stops
         elif case == "other name":
             assert get(member, "side") == b"old"
         else:  # that majority was founded empty a moment ago
-            member.await_line("serving_stopped")
+            wait_until(lambda: any("serving_stopped" in each.log for each in majority), START_S)
 
 
 @pytest.mark.long
