@@ -192,18 +192,9 @@ class Source:
     def verify(self, directory: Path, *, every_copy: bool) -> Point:
         """Return the end of the log. If a file fails, ask the cluster for a new copy, which is an alarm there."""
         generation, history = self._history.generation, self._history
-        with self._replaying(
-            directory, self._bytes_from(*history.copies if every_copy else history.last_copies())
-        ) as replay:
-            try:
-                end = replay.verify(generation, every_copy=every_copy)
-            except KeyMissing:
-                raise
-            except ArchiveError as failure:
-                now = self._archive.catalog(generation.cluster).histories.get(generation, history)
-                if history.copies and now.copies and now.copies[0].point > history.copies[-1].point:
-                    raise ArchiveError("later copies have replaced those that this was reading; repeat it") from None
-                raise _with_alarm(failure, self._archive, generation) from None
+        end = self._verify_copies(directory, every_copy=False)
+        if every_copy and history.copies != history.last_copies():  # second: the older ones can need another key
+            end = self._verify_copies(directory, every_copy=True)
         catalog = self._archive.catalog(generation.cluster)
         history = catalog.histories.get(generation, history)
         for earlier in catalog.ancestors(history) if every_copy else ():
@@ -217,6 +208,20 @@ class Source:
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end
+
+    def _verify_copies(self, directory: Path, *, every_copy: bool) -> Point:
+        generation, history = self._history.generation, self._history
+        copies = history.copies if every_copy else history.last_copies()
+        with self._replaying(directory, self._bytes_from(*copies)) as replay:
+            try:
+                return replay.verify(generation, every_copy=every_copy)
+            except KeyMissing:
+                raise
+            except ArchiveError as error:
+                now = self._archive.catalog(generation.cluster).histories.get(generation, history)
+                if history.copies and now.copies and now.copies[0].point > history.copies[-1].point:
+                    raise ArchiveError("later copies have replaced those that this was reading; repeat it") from None
+                raise _with_alarm(error, self._archive, generation) from None
 
 
 def _with_alarm(error: ArchiveError, archive: Archive, generation: Generation) -> ArchiveError:
