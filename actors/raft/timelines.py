@@ -498,7 +498,8 @@ class Timelines:
         table, now = membership.committed_configuration(core), core.now
         record, root, is_alone = table.members.get(member), table.lineage[0], len(table.members) == 1
         is_meant = record is not None or (is_alone and member not in table.removed)
-        if core.version < V0_4 or (is_sure and not (is_meant and root.origin == Origin.FOUNDING and root.is_named)):
+        is_founded = root.origin == Origin.FOUNDING and root.is_named
+        if core.version < V0_4 or (is_sure and not (is_meant and is_founded)):
             return
         name, urls = (record.name, record.peer_urls) if record else (f"{member:x}", urls or ("another address",))
         report = peer.brief_report(self._actor.identity.cluster, name, urls, BEFORE_UPGRADE)
@@ -507,6 +508,8 @@ class Timelines:
             rival.heard_at, rival.is_foreign = now, True
             rival.is_vouched |= is_alone or record is not None
             rival.is_judged |= is_sure
+            if is_founded:
+                self._remember(after_report(self.memory, table, report))
             self._judge(core, now)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:

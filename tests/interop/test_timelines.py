@@ -699,9 +699,12 @@ def test_member_of_etcd_with_the_same_flags_is_reported_and_stops_nobody(tmp_pat
     with ExitStack() as stack:
         old, *empty = [stack.enter_context(closing(Member(tmp_path, name, peers, *QUICK))) for name in peers]
         start(*empty)
-        stack.enter_context(closing(FlagNode(tmp_path, "etcd", old.arguments, command=["etcd"]))).start()
+        etcd = stack.enter_context(closing(FlagNode(tmp_path, "etcd", old.arguments, command=["etcd"])))
+        etcd.start()
         wait_until(lambda: old.peer_url in finding(empty[0], "two_timelines"), START_S)
         etcdctl(empty[0].endpoint, "put", "still", "serving")
+        etcd.close()
+        wait_until(lambda: old.peer_url in finding(empty[0], "vanished_timeline"), START_S)
 
 
 @pytest.mark.long
