@@ -259,13 +259,20 @@ def test_damage_before_the_last_copies_is_an_alarm_too(backed: Backed) -> None:
     backed.start()
     backed.put_and_await()
     revision, url = backed.put_and_await(), backed.bucket.as_uri()
-    for _ in range(2):
-        subprocess.run([ACTD, "backup", "copy", url], check=True)
+    archive = Archive(open_bucket(url))
+    (generation,) = archive.catalog().histories
+    for copies in (2, 3):  # a start looks at once, and a running leader only each minute
+        backed.node.stop()
+        archive.write_note(generation, "wanted", copies)
+        backed.start()
+        wait_until(lambda copies=copies: len(archive.catalog().histories[generation].copies) == copies, 60, "a copy")
         backed.put_and_await()
+    backed.node.stop()
     for file in backed.bucket.rglob(f"log/*-r{revision}-*"):
         file.write_bytes(bytes(file.stat().st_size))
     with pytest.raises(ArchiveError, match="asked for a new copy"):
         Source(url, END, None, None).verify(backed.bucket.parent, every_copy=True)
+    backed.start()
     backed.await_metric("actd_backup_vanished_timestamp_seconds")
 
 
