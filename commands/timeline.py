@@ -143,6 +143,8 @@ def choose(node: Node, timeline: TimelineId, states: States, *, is_leaving: bool
             )
     node.confirmed = ChooseTimeline(timeline=timeline, here=True, members=tuple(states))
     while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaving or is_undecided(node.circumstances)):
+        if leaving and node.circumstances.lineage[-1].id == timeline:
+            return  # its repair can be so quick that it is never found silent
         if time.monotonic() > until + CHOICE_TIMEOUT_S:
             raise NodeError("this member does not confirm the choice, so its outcome is unknown; see its log")
 
