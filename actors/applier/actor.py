@@ -617,6 +617,9 @@ class ApplierActor:
             effects += [reports.update_gateway(store, scheduler.now), *self._defragment(store)]
         if self._leases.lessor.leader_term is not None:
             self._update_lease_timers(store, entry, effects)
+        if self._event_publisher.active:
+            with suppress(Exception):  # `_publish_events` meets it again
+                self._event_publisher.collect_previous(store)
         took_s = scheduler.clock() - began
         if applied is not None and applied.results and not is_answered:
             answer = CommandsApplied.make(

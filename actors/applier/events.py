@@ -61,7 +61,9 @@ class EventPublisher:
         self._published_revision = 0
         self._lost: tuple[tuple[int, int], ...] = ()
         self._records: list[bytes] = []
-        self._record_bytes = 0
+        self._previous: list[bytes] = []
+        """The pairs that the first of `_records` replace."""
+        self._collected_bytes = 0
         self._overflowed = False
         """Whether this turn exceeded `TURN_BYTES_MAX` or `TURN_EVENTS_MAX`."""
         self._unacknowledged_bytes = 0
@@ -105,10 +107,31 @@ class EventPublisher:
                 record = changes[value_key(key)] if row[0] == STUB else row
                 assert record is not None, "a stub is written with its record"
                 self._records.append(record)
-                self._record_bytes += len(record)
-        if self._record_bytes > TURN_BYTES_MAX or len(self._records) > TURN_EVENTS_MAX:
+                self._collected_bytes += len(record)
+        self._check_size()
+
+    def collect_previous(self, store: MvccStore) -> None:
+        """Read the pairs that the collected events replace, if they are wanted. Raises as `previous_pair`.
+
+        In a large store that takes longer than the entry itself. So it is a part of the entry's step, whose time
+        decides the share of the entries and the size of the gateway's batches.
+        """
+        if self._wants_previous and self._is_complete and self._unacknowledged_bytes < EVENT_CREDIT_BYTES:
+            compacted = self._kept_after(store)
+            while len(self._previous) < len(self._records):
+                self._previous.append(previous_pair(store.engine, self._records[len(self._previous)], compacted))
+                self._collected_bytes += len(self._previous[-1])
+                self._check_size()
+
+    def _check_size(self) -> None:
+        if self._collected_bytes > TURN_BYTES_MAX or len(self._records) > TURN_EVENTS_MAX:
             self._discard_records()
             self._overflowed = True
+
+    @property
+    def _is_complete(self) -> bool:
+        """Whether the collected events continue those that were published."""
+        return bool(self._records) and trailer(self._records[0]).main == self._published_revision + 1
 
     def publish(self, store: MvccStore) -> list[LocalMessage]:
         """Return the messages to the gateway at the end of a turn."""
@@ -124,15 +147,14 @@ class EventPublisher:
             self._discard_records()
             return []
         messages: list[LocalMessage] = []
-        complete = bool(self._records) and trailer(self._records[0]).main == self._published_revision + 1
         if self._unacknowledged_bytes < EVENT_CREDIT_BYTES:
-            previous = self._previous_pairs(store) if complete else None
-            if previous is None:
+            self.collect_previous(store)
+            if self._is_complete:
+                messages = self._messages(store)
+            else:
                 first = self._published_revision + 1 if self._gap is None else self._gap.start
                 self._gap = range(first, store.revision + 1)
                 messages = [self._applied(store.revision, store.revision, [], [])]
-            else:
-                messages = self._messages(store, previous)
         self._discard_records()
         return messages
 
@@ -142,21 +164,9 @@ class EventPublisher:
         self._unacknowledged_bytes = 0
         return self.publish(store)
 
-    def _previous_pairs(self, store: MvccStore) -> list[bytes] | None:
-        """Return the pairs that the collected events replace, if they are wanted; None if they exceed the turn."""
-        pairs: list[bytes] = []
-        size, compacted = self._record_bytes, self._kept_after(store)
-        for record in self._records if self._wants_previous else []:
-            pairs.append(previous_pair(store.engine, record, compacted))
-            size += len(pairs[-1])
-            if size > TURN_BYTES_MAX:
-                return None
-        return pairs
-
-    def _messages(self, store: MvccStore, previous: list[bytes]) -> list[LocalMessage]:
+    def _messages(self, store: MvccStore) -> list[LocalMessage]:
         """Return the collected events in messages that end between two revisions."""
-        records = self._records
-        size = self._record_bytes + sum(map(len, previous))
+        records, previous, size = self._records, self._previous, self._collected_bytes
         messages: list[LocalMessage] = []
         start = 0
         if size > EVENT_MESSAGE_BYTES:
@@ -189,8 +199,8 @@ class EventPublisher:
         )
 
     def _discard_records(self) -> None:
-        self._records = []
-        self._record_bytes = 0
+        self._records, self._previous = [], []
+        self._collected_bytes = 0
         self._overflowed = False
 
     # --- requests of the gateway -------------------------------------------------------------------

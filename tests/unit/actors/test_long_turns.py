@@ -20,7 +20,16 @@ from protocol.documents.rpc import encode
 from protocol.entries import Entry, EntryKind, LogMark, encode_hash_check
 from protocol.errors import ErrorCode
 from protocol.message import Message
-from protocol.messages.gateway_applier import BeginV2Wait, CallAnswered, EventsRead, ReadEvents, ReadsServed
+from protocol.messages.gateway_applier import (
+    BeginV2Wait,
+    CallAnswered,
+    CommandsApplied,
+    EventsApplied,
+    EventsRead,
+    ReadEvents,
+    ReadsServed,
+    SubscribeEvents,
+)
 from protocol.messages.raft_applier import (
     ApplyEntries,
     OpenStore,
@@ -475,6 +484,21 @@ def test_watcher_catches_up_with_many_writes_but_takes_little_beside_few(
     for put in puts:
         applier.write(CommandKind.PUT, put)
     assert applier.turn(read(main=Revision(2))) <= TURN_US_MAX
+
+
+@pytest.mark.parametrize("kind", STORES)
+def test_time_of_an_entry_includes_the_previous_pairs_of_its_events(images: dict[str, Any], kind: str) -> None:
+    """Otherwise the gateway's batches are several times too long, and so is the share of the entries."""
+    applier = opened(images[kind])
+    applier.turn(SubscribeEvents(incarnation=IDENTITY.incarnation, session=1, previous=True))
+    applier.engine.read_factor, applier.sent = COLD_FACTOR, []
+    puts = [rpc.PutRequest(key=b"/%04d" % number, value=bytes(STORES[kind][1])) for number in range(50)]
+    took_us = applier.write(CommandKind.PUT, *puts)
+    assert (
+        sum(all(each.previous) * len(each.previous) for each in applier.sent if isinstance(each, EventsApplied)) == 50
+    )
+    (answer,) = [each for each in applier.sent if isinstance(each, CommandsApplied)]
+    assert answer.took_us >= 0.99 * took_us
 
 
 def test_long_read_gets_several_slices_beside_writes_that_never_pause(images: dict[str, Any]) -> None:
