@@ -47,7 +47,7 @@ from protocol.messages.raft_backup import (
     ReadLog,
     WriteOwed,
 )
-from protocol.timeline import Lineage, Origin, backup_digest, has_fork
+from protocol.timeline import Origin, backup_digest, has_fork
 from protocol.types import ClusterId, MemberId, Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
@@ -363,9 +363,7 @@ class BackupActor:
         return True
 
     def _on_owed(self, message: WriteOwed) -> None:
-        self._owed = max(self._owed, message.index)
-        if not self._is_originals(message.lineage):
-            self._expected_ms = self._expected_ms or message.generation
+        self._owed, self._expected_ms = max(self._owed, message.index), self._expected_ms or message.generation
         if "late" not in self._tasks:
             self._tasks.add("late", self._note_owed(), Millis(self._now + STOP_MS_MAX // 3))
 
@@ -420,7 +418,8 @@ class BackupActor:
             each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
         )
         # An empty listing proves nothing: the original's files can be deleted, or their volume not mounted.
-        if self._is_originals(read.lineage) or (has_fork(read.lineage) and not is_own):
+        is_originals = backup_digest(self._config.url) in [each.parents_backup for each in read.lineage]
+        if is_originals or (has_fork(read.lineage) and not is_own):
             raise ArchiveError("this cluster is a fork, and the backup is another cluster's; give another URL")
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
@@ -433,10 +432,6 @@ class BackupActor:
         for history in [each for key, each in catalog.histories.items() if key.began_ms == read.generation]:
             yield from self._look_for_clone(history.ends)
         return catalog
-
-    def _is_originals(self, lineage: Lineage) -> bool:
-        """Whether the URL is that of a cluster from which this one was forked."""
-        return backup_digest(self._config.url) in [each.parents_backup for each in lineage]
 
     def _look_for_clone(self, ends: dict[str, Point]) -> Task[bool]:
         """Note a valid file of this leader's term that is not its own; return whether all files are its own.

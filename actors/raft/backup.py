@@ -129,9 +129,8 @@ class BackupFeed:
         """Let the actor note what it lacks. It cannot know that, because it reads nothing during an upload."""
         if (core := self._actor.core) is not None and self._name and not self._is_check:
             table = core.configuration
-            generation = table.generation or (0 if has_fork(table.lineage) else core.log.unix_ms)
-            owed = WriteOwed(index=_last_write(core), generation=generation, lineage=table.timelines)
-            self._actor.emit(Send(BACKUP, owed))
+            generation = 0 if has_fork(table.lineage) else table.generation or core.log.unix_ms
+            self._actor.emit(Send(BACKUP, WriteOwed(index=_last_write(core), generation=generation)))
 
     def _stop_actor(self) -> None:
         self._remind()

@@ -61,12 +61,12 @@ class LogRead(LocalMessage):
 class WriteOwed(LocalMessage):
     """A client's write up to this index is committed, and the uploads are late or about to end.
 
-    `generation` can take a note about it without a listing: that of the log, or a new name, or else 0.
+    `generation` can take a note about it without a listing: that of the log, or a new name. For a fork it is 0,
+    because only a listing shows that its URL does not lead to the original's files.
     """
 
     index: int
     generation: int = 0
-    lineage: Lineage = ()
 
 
 class BeginGeneration(LocalMessage):

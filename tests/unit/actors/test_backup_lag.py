@@ -9,6 +9,8 @@ from protocol.caller import TokenAssignment, encode_token_assignment
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import LOG_START, Entry, EntryKind, time_of, with_time
 from protocol.messages.raft_backup import BackupReported, WriteOwed
+from protocol.timeline import Origin as TimelineOrigin
+from protocol.timeline import Timeline, TimelineId
 from protocol.types import Incarnation, Index, MemberId, Millis, Term
 from raft.log import Log
 
@@ -35,7 +37,7 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
 ) -> None:
     feed, core = BackupFeed(actor := Mock()), Mock(term=1, version=4)
     actor.core = Mock(commit=3, log=log_of(CommandKind.PUT, CommandKind.USER_DELETE, CommandKind.COMPACT))
-    actor.core.configuration = Mock(timelines=(), generation=7)
+    actor.core.configuration = Mock(lineage=(), generation=7)
     feed.uploads.interval_ms, feed._name = interval_ms, "backup-1"
     for second in range(1, 3 * FAILING_MS // 1000):
         core.commit, now = second, Millis(second * 1000)
@@ -50,6 +52,15 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
     core.leading = None
     feed._end_turn(core, now)
     assert not feed.fitness(now).fails_backup
+
+
+def test_fork_names_no_generation_for_a_note_without_a_listing() -> None:
+    feed = BackupFeed(actor := Mock())
+    actor.core = Mock(commit=1, log=log_of(CommandKind.PUT))
+    actor.core.configuration = Mock(lineage=(Timeline(TimelineId(1), TimelineOrigin.FORK),), generation=7)
+    feed._name = "backup-1"
+    feed._remind()
+    assert actor.emit.call_args.args[0].message == WriteOwed(index=1, generation=0)
 
 
 def test_token_of_cluster_version_0_3_does_not_leave_with_the_log() -> None:
