@@ -50,10 +50,11 @@ def reason_not_to_found(
     from backup.archive import clusters_of  # only here, because the buckets start threads
     from backup.succession import FOUNDING_MS, claim_founding
 
-    if not config.restore_at_start and _is_yet_to_be_made(config.url, data_dir.resolve()):
-        return ""
     limit_s = ANSWER_TIMEOUT_S if can_be_repeated else None
     try:
+        is_new = ThreadPoolExecutor(1).submit(_is_yet_to_be_made, config.url, data_dir.resolve())  # a mount can hang
+        if not config.restore_at_start and is_new.result(limit_s):
+            return ""
         clusters = _read(config, clusters_of, limit_s)  # a new token changes the id
         if not clusters and is_alone and config.restore_at_start and not claim_founding(_open(config)):
             structlog.get_logger().warning("restore_waits", reason="another node is founding a cluster at this URL")

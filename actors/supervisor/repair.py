@@ -320,7 +320,8 @@ class Repair:
         if is_named(self._timeline):
             return has_others and damage in (Damage.OUTDATED, Damage.REMOVED)
         # At cluster version 0.3 nothing compares its log with that of a recovery.
-        return self._old_store != NO_STORE and (has_others or damage is Damage.REMOVED)
+        has_data = self._old_store != NO_STORE or self.predates_timelines
+        return has_data and (has_others or damage is Damage.REMOVED)
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
         others = connect_urls(tuple(url for url in urls if url not in self._peer_urls))

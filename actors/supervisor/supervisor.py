@@ -69,11 +69,11 @@ from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
 from protocol.damage import Damage, Damaged, Departure, outlasts_restart
-from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
+from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused, UnsupportedVersion
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
-from protocol.timeline import EMPTY_LINEAGE, NO_TIMELINE
+from protocol.timeline import EMPTY_LINEAGE, NO_TIMELINE, is_named
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation
 from protocol.urls import connect_urls, parse_url
 from storage.engine.disk import PosixDisk
@@ -90,6 +90,17 @@ class _RestoreIsDue(Exception):
 
 def _is_fatal(halted: lifecycle.ActorHalted, *, has_more_room: bool) -> bool:
     return halted.fatal and not (has_more_room and os.strerror(errno.ENOSPC) in halted.reason)
+
+
+def predates_timelines(directory: DataDirectory) -> bool:
+    """Return `Repair.predates_timelines`, from whatever part of a damaged directory can still be read."""
+    if directory.memory.has_caught_up or is_named(directory.memory.timeline):
+        return directory.memory.timeline == EMPTY_LINEAGE[0].id
+    with suppress(UnsupportedVersion):
+        if log := directory.read_log():
+            table = log.configuration  # from version 0.4 on, the first one that binds a store names the timeline
+            return not table.timelines and any(each.store != NO_STORE for each in table.members.values())
+    return (directory.path / IDENTITY_FILE).exists() and not (directory.path / TIMELINE_FILE).exists()
 
 
 class Supervisor:
@@ -290,7 +301,7 @@ class Supervisor:
             voters=directory.voters, name=node.name,
         )  # fmt: skip
         repair.on_removed, repair.is_disposable = self.on_removed, config.disposable_disks
-        repair.predates_timelines = not is_leaving and self._predates_timelines()
+        repair.predates_timelines = not is_leaving and predates_timelines(directory)
         with suppress(OSError):
             repair.timeline_age_ms = max(
                 0, int(1000 * (time.time() - (directory.path / TIMELINE_FILE).stat().st_mtime))
@@ -319,13 +330,6 @@ class Supervisor:
         story = directory.repair(repair)
         replaced = f"{story.replaced:x}" if story.replaced else ""
         self._log.warning("repair_started", member=f"{directory.member:x}", replaced=replaced, kept=story.kept)
-
-    def _predates_timelines(self) -> bool:
-        """Return `Repair.predates_timelines`. Release 0.3 has written neither the file nor `has_caught_up`."""
-        directory = self._directory
-        if directory.memory.has_caught_up:
-            return directory.memory.timeline == EMPTY_LINEAGE[0].id
-        return (directory.path / IDENTITY_FILE).exists() and not (directory.path / TIMELINE_FILE).exists()
 
     def _in_child(self, work: Callable[[], bytes], *, can_hang: bool = False) -> bytes:
         """Run a step of the start. End the node if a volume comes meanwhile: it would go on saying that it has none."""

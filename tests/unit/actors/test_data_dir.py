@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,15 @@ from clusters import accessible_to_others
 from structlog.testing import capture_logs
 
 from actors.supervisor.data_dir import DataDirectory, sockets_directory
+from actors.supervisor.supervisor import predates_timelines
 from config.cluster import ClusterConfig
+from protocol.damage import Damaged
+from protocol.entries import Entry, EntryKind, HardState
 from protocol.errors import StartRefused
+from protocol.timeline import EMPTY_LINEAGE
+from protocol.types import Index, Term
+from protocol.versions import OLDEST, V0_4
+from raft.configuration import founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.wal.writer import Wal, WalOwner
 
@@ -393,3 +401,27 @@ def test_directory_that_is_older_than_its_log_on_another_volume_is_refused(tmp_p
         start()
     (identity.parent / "wal" / "last_start").unlink()
     start()
+
+
+@pytest.mark.parametrize("identity", ["{", None])
+@pytest.mark.parametrize("has_timeline_file", [True, False])
+@pytest.mark.parametrize(("last", "predates"), [("election", False), ("version 0.3", True), ("timeline", False)])
+def test_log_shows_whether_data_without_an_identity_predates_timelines(
+    tmp_path: Path, identity: str | None, last: str, *, has_timeline_file: bool, predates: bool
+) -> None:
+    start_once(tmp_path)
+    with closing(directory(tmp_path)) as one:
+        one.open()
+    table = founding_configuration(one.founding.initial_members, V0_4 if last == "timeline" else OLDEST)
+    table = replace(table, members={one.member: table.members[one.member]._replace(store=one.store)})
+    table = replace(table, timelines=(EMPTY_LINEAGE[0].named(5, 1),)) if last == "timeline" else table
+    kind, data = (EntryKind.NOOP, b"") if last == "election" else (EntryKind.CONFIGURATION, table.encode())
+    with closing(Wal.open(PosixDisk(tmp_path), WalOwner(one.founding.cluster, one.member, one.store), 1 << 16)) as log:
+        log.append(HardState(Term(1), one.member, Index(0)), (Entry(Term(1), Index(1), kind, data),))
+    (tmp_path / "identity.json").write_text(identity) if identity else (tmp_path / "identity.json").unlink()
+    if not has_timeline_file:
+        (tmp_path / "timeline").unlink()
+    with closing(directory(tmp_path)) as damaged:
+        with pytest.raises(Damaged):
+            damaged.open()
+        assert predates_timelines(damaged) == predates
