@@ -49,7 +49,8 @@ class Arrival(NamedTuple):
         is_away = self.has_strayed or self.is_elsewhere
         if call.is_newborn and not call.is_relative and (call.is_known or not (is_away or self.joins)):
             return False  # those can be its own emptied machines, and then they give way
-        if call.has_leader and call.is_first and self.absent_urls.intersection(call.addresses):
+        is_added = call.is_first and (call.is_relative or not call.is_known)  # else it can be a founder that never came
+        if call.has_leader and is_added and self.absent_urls.intersection(call.addresses):
             return True
         if self.strange_urls.intersection(call.addresses) and not call.is_relative:
             return call.has_leader or not call.is_known

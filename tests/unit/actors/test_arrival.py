@@ -42,6 +42,11 @@ CASES = {
     "a survivor beside its old majority": (SURVIVOR, LISTED._replace(has_leader=True, is_relative=True), False),
     "a survivor beside a forgotten machine": (SURVIVOR, LISTED, False),
     "a survivor that its old majority adds anew": (SURVIVOR, ADDED._replace(is_relative=True), True),
+    "a survivor whose emptied machines have founded long ago": (
+        SURVIVOR,
+        ADDED._replace(has_name=True, is_known=True),
+        False,
+    ),
     "a leftover that is added": (LEFTOVER, ADDED, True),
     "the same in a cluster's first minutes": (LEFTOVER._replace(joins=True), ADDED._replace(is_newborn=True), True),
     "a restore beside its emptied machines": (LEFTOVER, ADDED._replace(is_newborn=True), False),
