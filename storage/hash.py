@@ -52,6 +52,7 @@ from storage.mvcc.records import (
     TRAILER_BYTES,
     USER,
     USER_END,
+    VALUE_END,
     WALKED_KEY,
     StoreState,
     attached_key,
@@ -201,11 +202,11 @@ def _extend(
 ) -> Generator[None, None, int]:
     """Return `crc` extended by what counts for the hash at `revision`, from log key `first` to revision `last`."""
     budget, not_compacted = SliceBudget(engine.timings, rows), log_key(compacted + 1, 0)
-    extend = google_crc32c.extend
+    extend, values = google_crc32c.extend, engine.cursor(VALUE_END)
     for row_key, row in engine.scan(first, log_key(last + 1, 0)):
         record, is_compacted = row, row_key < not_compacted
         if not is_compacted or _kept(engine, row, revision):
-            record = with_value(engine, row)
+            record = with_value(values, row)
             key, value = etcd_version(row_key, record)
             crc = extend(crc, key + value)
         if budget.is_spent_by(record, lookups=int(is_compacted)):
@@ -272,10 +273,10 @@ class CheckWalk:
         tables = _LEASE_TABLES if check.is_complete else []
         scans = [engine.scan_keys(start, end) for start, end in tables]
         history = engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0))
-        return self._slices(engine, check, scans, history, engine.snapshot())
+        return self._slices(engine, check, scans, history, engine.snapshot(), engine.cursor(VALUE_END))
 
     def _slices(
-        self, engine: Engine, check: HashCheck, scans: list[Iterator[bytes]], history: _Pairs, rows: Rows
+        self, engine: Engine, check: HashCheck, scans: list[Iterator[bytes]], history: _Pairs, rows: Rows, values: Rows
     ) -> Generator[None, None, int]:
         self.spans_ahead, self._rows = (), 0
         crc, budget = check.state_crc, SliceBudget(engine.timings)
@@ -286,7 +287,7 @@ class CheckWalk:
                     return INCONSISTENT_STORE
                 if budget.is_spent_by(key, lookups=1):
                     yield
-        crc = yield from self._hash(history, rows, check, crc, budget)
+        crc = yield from self._hash(history, rows, values, check, crc, budget)
         if not (yield from self._are_keys_logged(engine, check)):
             return INCONSISTENT_STORE
         if not check.is_complete:
@@ -294,7 +295,7 @@ class CheckWalk:
         return crc
 
     def _hash(
-        self, history: _Pairs, rows: Rows, check: HashCheck, crc: int, budget: SliceBudget
+        self, history: _Pairs, rows: Rows, values: Rows, check: HashCheck, crc: int, budget: SliceBudget
     ) -> Generator[None, None, int]:
         parts: list[bytes] = []
         for key, row in history:
@@ -307,7 +308,7 @@ class CheckWalk:
             if version.kind != TOMBSTONE:
                 superseded = superseded_by(rows, row)
                 counts = counts or not 0 < superseded <= check.revision
-            record = with_value(rows, row) if counts else row
+            record = with_value(values, row) if counts else row
             if counts:
                 parts.append(record)
                 is_live = version.kind != TOMBSTONE and not superseded

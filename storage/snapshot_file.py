@@ -53,6 +53,7 @@ from storage.mvcc.records import (
     TOMBSTONE,
     USER,
     USER_END,
+    VALUE_END,
     VERSION_KEY,
     LeaseRecord,
     StoreState,
@@ -180,9 +181,10 @@ def _revisions(engine: Engine, state: StoreState) -> Iterator[tuple[bytes, bytes
     """Yield the readable history, without versions that compaction has not physically deleted yet."""
     compacted, is_compacting = state.compacted, state.finished < state.compacted
     last_compacted, row_key = log_key(max(0, compacted), (1 << 64) - 1), log_key(0, 0)
+    values = engine.cursor(VALUE_END)
     for row_key, record in engine.scan(LOG, LOG_END):
         if not is_compacting or row_key > last_compacted or _survives(engine, record, compacted):
-            yield etcd_version(row_key, with_value(engine, record))
+            yield etcd_version(row_key, with_value(values, record))
     if max(1, compacted, parse_log_key(row_key)[0]) < state.revision:
         # A restore with a bumped revision left no record at the current one. etcd marks it with an empty record too.
         yield _REVISION.pack(state.revision, b"_", 0), b""

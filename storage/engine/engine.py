@@ -128,6 +128,13 @@ class Engine(Protocol):
         """Return all pairs of a checkpoint, and raise as `scan` also for blocks that only a lookup would read."""
         ...
 
+    def cursor(self, end: bytes) -> Rows:
+        """Return lookups below `end` as of this call, for many keys in ascending order: it reads ahead.
+
+        A scan would also read all deleted rows between two keys, in one step. It raises `Corruption` as `scan` does.
+        """
+        ...
+
     def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
         """Return a function that returns the first pair from a key on and below `end`, or None, as of this call.
 

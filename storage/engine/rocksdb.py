@@ -80,6 +80,8 @@ _DICTIONARY_BYTES: Final = 32 << 10
 """The block cache holds one for each file that is read, and a larger one gains little."""
 _DISK_BYTES_PER_CACHE_BYTE: Final = 32
 """Indexes, filters and dictionaries grow with the store. With 32 MiB for 7 GB, each update read ten blocks again."""
+_READAHEAD_BYTES: Final = 256 << 10
+"""With one read of the disk for each value, a busy member hashed 400 of them a second."""
 _SYNC_EVERY_BYTES: Final = 1 << 20
 _FOLIO_BYTES_MAX: Final = 2 << 20
 _SCRUB_OPTIONS: Final = Path(checkpoint.__file__).with_name("scrub_options")
@@ -250,9 +252,12 @@ class RocksEngine:
         iterator.seek_to_first()
         return _forward(iterator, bounds, self.on_progress)
 
-    def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
+    def cursor(self, end: bytes) -> Rows:
+        return _Cursor(self.seeker(end, _READAHEAD_BYTES))
+
+    def seeker(self, end: bytes, readahead_bytes: int = 0) -> Callable[[bytes], tuple[bytes, bytes] | None]:
         """Return a function that finds pairs as of this call."""
-        iterator, bounds = self._iterator(end)
+        iterator, bounds = self._iterator(end, readahead_bytes)
 
         def first_from(key: bytes) -> tuple[bytes, bytes] | None:
             self.on_progress()
@@ -357,7 +362,7 @@ class RocksEngine:
         except Exception as error:
             raise _failure("close failed", error) from error
 
-    def _iterator(self, end: bytes) -> tuple[Any, ReadOptions]:
+    def _iterator(self, end: bytes, readahead_bytes: int = 0) -> tuple[Any, ReadOptions]:
         """Return an iterator that ends at `end`, and its options, which must live as long as the iterator.
 
         Only the upper bound is set. After `set_iterate_lower_bound` of rocksdict 0.3.29, RocksDB has a pointer to
@@ -366,7 +371,19 @@ class RocksEngine:
         self.on_progress()
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
+        if readahead_bytes:
+            options.set_readahead_size(readahead_bytes)
+            options.fill_cache(False)  # type: ignore[call-arg]  # it would push out what requests need
         return self._db.iter(options), options
+
+
+class _Cursor:
+    def __init__(self, first_from: Callable[[bytes], tuple[bytes, bytes] | None]) -> None:
+        self._first_from = first_from
+
+    def get(self, key: bytes) -> bytes | None:
+        found = self._first_from(key)
+        return found[1] if found is not None and found[0] == key else None
 
 
 class _Snapshot:

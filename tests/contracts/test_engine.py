@@ -116,8 +116,9 @@ def test_seeker_finds_pairs_as_of_its_creation(engine: Engine) -> None:
     assert [first_from(key) for key in (b"", b"a\0", b"a", b"b\0")] == [(b"a", b"1"), (b"b", b"2"), (b"a", b"1"), None]
 
 
-def test_snapshot_has_the_rows_of_its_creation(engine: Engine) -> None:
-    rows = engine.snapshot()
+@pytest.mark.parametrize("is_cursor", [False, True])
+def test_snapshot_has_the_rows_of_its_creation(engine: Engine, *, is_cursor: bool) -> None:
+    rows = engine.cursor(b"\xff") if is_cursor else engine.snapshot()
     engine.write([(b"a", b"9"), (b"aa", b""), (b"b", None)])
     engine.compact_range(None, None)
     assert [rows.get(key) for key in (b"a", b"aa", b"b")] == [b"1", None, b"2"]
@@ -257,6 +258,7 @@ def test_every_read_of_a_damaged_block_calls_for_a_repair(tmp_path: Path) -> Non
         lambda: list(store.scan(b"", b"\xff", reverse=True)),
         lambda: list(store.scan_keys(b"", b"\xff")),
         lambda: list(map(store.seeker(b"\xff"), keys)),
+        lambda: list(map(store.cursor(b"\xff").get, keys)),
     ):
         with pytest.raises(StoreDamaged, match=table.name):
             read()
@@ -303,3 +305,18 @@ def test_index_stays_small_with_long_keys_also_after_a_restart(tmp_path: Path) -
             engine.compact_range(None, None)
             tables = engine._db.property_value("rocksdb.aggregated-table-properties") or ""
             assert int(tables.split("top-level index size=")[1].split(";")[0]) < sum(map(len, keys)) / 8
+
+
+def test_cursor_needs_few_reads_of_the_disk(tmp_path: Path) -> None:
+    """Each one can take a millisecond, and the check of a large store has millions of values."""
+
+    def reads() -> int:
+        return int(Path("/proc/thread-self/io").read_text().partition("syscr:")[2].split()[0])
+
+    keys = [b"%05d" % number for number in range(1000)]
+    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as store:
+        store.write([(key, os.urandom(10_000)) for key in keys])
+        store.flush()
+        rows, before = store.cursor(b"\xff"), reads()
+        assert all(map(rows.get, keys[::2]))
+        assert reads() - before < 100

@@ -87,6 +87,9 @@ class SimEngine:
     def scan_for_damage(self) -> Iterator[tuple[bytes, bytes]]:
         return self.scan(b"", b"\xff")
 
+    def cursor(self, end: bytes) -> Rows:
+        return self.snapshot()
+
     def seeker(self, end: bytes) -> Callable[[bytes], tuple[bytes, bytes] | None]:
         """Return a function that finds pairs as they are now."""
         self.on_progress()
