@@ -149,7 +149,8 @@ class PeerGate:
         if has_other_leader and not is_named(source.timeline):
             divergence.note_second_leader(core, sender, now)
         if source.timeline and not is_timeline(source.timeline) and sender not in core.configuration.members:
-            timelines.on_unreported(core, sender)  # release 0.3 has another number in that field
+            # Release 0.3 has another number in that field.
+            timelines.on_unreported(core, sender, leads=isinstance(message, peer.Heartbeat))
         if source.timeline != timelines.accepted and not timelines.admits(core, message, source, now):
             return
         if route.trust is Trust.LISTED:

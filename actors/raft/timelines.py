@@ -489,11 +489,14 @@ class Timelines:
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
 
-    def on_unreported(self, core: Raft, member: MemberId, urls: tuple[str, ...] = (), *, is_sure: bool = True) -> None:
+    def on_unreported(
+        self, core: Raft, member: MemberId, urls: tuple[str, ...] = (), *, is_sure: bool = True, leads: bool = False
+    ) -> None:
         """Note the history of a node that sends no report: etcd, release 0.3, or one that asks for a repair.
 
         If it `is_sure` to have data of this cluster id, that is older than any founding with a timeline; an unknown
-        node then shows a cluster that has grown from an only member. Otherwise it stops nobody, and is only shown.
+        node that `leads` then shows a cluster that has grown from an only member. Without a quorum it can be a copy
+        anywhere. That, like one that is not sure, stops nobody and is only shown.
         """
         table, now = membership.committed_configuration(core), core.now
         record, root, is_alone = table.members.get(member), table.lineage[0], len(table.members) == 1
@@ -507,7 +510,7 @@ class Timelines:
         if rival := self.rivals.get(report.timeline) or self._meet(core, report, unrelated, now, is_proven=True):
             rival.heard_at, rival.is_foreign = now, True
             rival.is_vouched |= is_alone or record is not None
-            rival.is_judged |= is_sure
+            rival.is_judged |= is_sure and (leads or record is not None)
             if is_founded:
                 self._remember(after_report(self.memory, table, report))
             self._judge(core, now)

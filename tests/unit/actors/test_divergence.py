@@ -795,3 +795,14 @@ def test_only_member_shows_the_repair_request_of_a_stranger(
     driver.actor.timelines.on_repair_request(raft_of(driver), request)
     assert [each.peer_urls for each in driver.actor.timelines.views()] == ["http://n7:2380"] * is_shown
     assert not any(each.is_judged for each in driver.actor.timelines.rivals.values()), "it can be of any cluster"
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_unknown_node_of_release_0_3_counts_against_an_only_member_only_with_a_quorum(*, leads: bool) -> None:
+    driver = only_voter()
+    entries, term = raft_of(driver).configurations.entries, raft_of(driver).term
+    entries[:] = [(index, replace(table, timelines=(FOUNDED,))) for index, table in entries]
+    heartbeat = peer.Heartbeat(term=term, commit=Index(0), round=0)
+    message = heartbeat if leads else peer.HeartbeatReply(term=term, round=0)
+    driver.actor.handle(message, Source("raft", STRANGER, StoreId(3), TimelineId(7)), driver.now)
+    assert [each.is_judged for each in driver.actor.timelines.rivals.values()] == [leads]
