@@ -6,6 +6,7 @@ import pytest
 from plants import planted
 
 from actors.raft import repairs, timelines
+from actors.raft.arrival import Call
 from actors.raft.verdict import decide
 from actors.runtime import bootstrap
 from protocol.damage import Departure
@@ -34,6 +35,7 @@ COPY = Accident("timelines, with a copy", "copy")
 LOST_DISK = Accident("timelines, with a lost disk", "lost_disk")
 RESTORE = Accident("timelines, with a restore", "restore")
 PARTITION = Accident("timelines, with a recovery in a partition", "recovery_in_partition")
+ABSENCE = Accident("timelines, with an absence of a day", "long_absence")
 ROLLOUT = Accident("timelines, with volumes that are not mounted", "unmounted_volumes", ticks=300)
 
 
@@ -71,3 +73,8 @@ def marks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 @planted("every member repairs itself onto a bare directory", ROLLOUT, WRITES_STAY)
 def never_holds_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repairs, "disk_verdict", lambda *_, **__: "exempt")
+
+
+@planted("a survivor stops for the cluster that its emptied machines have founded", ABSENCE, QUORUM_STAYS)
+def takes_a_founding_for_its_addition(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timelines, "Call", lambda **facts: Call(**facts | {"is_known": False}))

@@ -131,7 +131,7 @@ def join_by_hand(world: TimelineWorld, leader: Site) -> None:
         if any(each.peer_urls == site.node.peer_urls and not each.store for each in records):
             world.excused |= world.keys_of(site)
             site.replace_directory(None)
-            site.joins, site.peer_urls = True, leader.node.peer_urls
+            site.node.joins, site.peer_urls = True, leader.node.peer_urls
         site.come_back()
 
 

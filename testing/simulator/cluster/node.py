@@ -78,6 +78,9 @@ class SimNode(Host):
         super().__init__(world, initial_member, contacts)
         self.self_repair: Repairer | None = None
         """Without it the machine stops at damage, and a fault undoes the damage."""
+        self.listed_urls: tuple[str, ...] = ()
+        self.joins = False
+        """These two are as in `NodeIdentity`."""
         self.watchdog = Watchdog(self, self._kill_hung)
         self._observer = observer
         self._peers = peers
@@ -429,6 +432,8 @@ class SimNode(Host):
             newest_version=self.newest_version,
             repair=self.self_repair.last_story() if self.self_repair is not None else None,
             memory=self.memory,
+            listed_urls=self.listed_urls,
+            joins=self.joins,
         )
 
     def _announce(self, actor: str, incarnation: Incarnation, receiver: Process) -> None:

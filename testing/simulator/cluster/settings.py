@@ -93,6 +93,12 @@ def node_config(number: int) -> NodeConfig:
     return NodeConfig(name=f"n{number}", client=f"{host}:2379", peer=f"{host}:2380", zmq=f"{host}:2381")
 
 
+def reachable_node_config(number: int) -> NodeConfig:
+    """Return that of a node which other clusters can call. One on loopback does not listen for them at its start."""
+    client, peer, zmq = f"10.0.0.{number}:2379", f"10.0.0.{number}:2380", f"127.0.0.{number}:2381"
+    return NodeConfig(name=f"n{number}", client=client, peer=peer, zmq=zmq, allow_insecure_listen=True)
+
+
 def describe_config(config: ClusterConfig) -> dict[str, Any]:
     """Return the values of a configuration that are not the defaults, by dotted name."""
     plain: dict[str, BaseModel] = {"raft": RaftConfig(), "limits": LimitsConfig(), "storage": StorageConfig()}

@@ -45,8 +45,6 @@ class Site(SelfRepair):
         self.node = node
         self.flags = flags
         self.observer = observer
-        self.joins = False
-        """Its initial cluster state is `existing`."""
         self.is_away = False
         """Nothing runs on it, whether it has power or not."""
         self.has_met = ""
@@ -55,6 +53,9 @@ class Site(SelfRepair):
         """Those of the cluster for which it has last left its own."""
         self.has_identity = False
         node.self_repair = self
+        node.listed_urls = tuple(
+            url for each in flags.initial_members if each.name != node.name for url in each.peer_urls
+        )
         node.wall_clock_error_ms = 0  # the age of a newborn cluster is measured on several machines
 
     @property
@@ -156,7 +157,7 @@ class _Questions(RepairingNode):
                 node.start_actors()
                 return
             contacts, request = self.repair.contacts, self.repair.next_request()
-        elif site.joins:
+        elif site.node.joins:
             contacts, request = self._contacts, encode(JoinRequest(peer_urls=node.peer_urls))
         elif self._has_founded():
             return
@@ -184,7 +185,7 @@ class _Questions(RepairingNode):
             super().receive(head, body)
             return
         try:
-            if not self._site.joins:
+            if not self._site.node.joins:
                 self._inquiry.receive(pack_packet(head, [body]))
             elif (joined := parse_join_reply(pack_packet(head, [body]))) is not None:
                 self._start_as(joined)

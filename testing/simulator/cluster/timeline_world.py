@@ -28,13 +28,14 @@ from testing.simulator.clients.history import Call
 from testing.simulator.clients.kv_workload import write_request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.actor_process import MailboxItem, Process
-from testing.simulator.cluster.settings import node_config
+from testing.simulator.cluster.settings import reachable_node_config
 from testing.simulator.cluster.site import Site
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.plan import FaultPlan
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.status_lines import Show
 
+DAY_MS: Final = 86_400_000
 WRITES_STAY: Final = "no acknowledged write disappears"
 QUORUM_STAYS: Final = "an established quorum never stops"
 COPY_STAYS_OUT: Final = "no copy takes a member's place"
@@ -69,14 +70,15 @@ class TimelineWorld(World):
         """The timelines that the operator has decided for."""
         self.began: dict[int, tuple[int, Site]] = {}
         """By timeline, the oldest first: when and where a log has first had it."""
-        self.skipped_ms = 0
-        """Time that has passed for the wall clocks only."""
+        self._skipped_ms = 0
+        self._aged: set[int] = set()
+        """The timelines from before the last `skip_day`."""
         self.disturbed_us = 0
         """When a fault has last begun, or a node has last started."""
 
     def add_site(self, number: int, others: tuple[InitialMember, ...]) -> Site:
         """Return a new machine without power or data. Its flags name itself and `others`."""
-        config = node_config(number)
+        config = reachable_node_config(number)
         own = InitialMember(NO_MEMBER, config.name, config.peer_urls, ())
         node = self.add_machine(own, (), own.peer_urls)
         node.advertised_client_urls = config.client_urls
@@ -89,7 +91,13 @@ class TimelineWorld(World):
             self.disturbed_us = self.now_us
 
     def unix_ms(self) -> int:
-        return super().unix_ms() + self.skipped_ms
+        return super().unix_ms() + self._skipped_ms
+
+    def skip_day(self) -> None:
+        """Let a day pass for the wall clocks only. Not with a backup, whose times would be doubtful from then on."""
+        if self.config.backup is None:
+            self._skipped_ms += DAY_MS
+            self._aged = set(self.began)
 
     def site_of(self, process: Process) -> Site:
         return cast("Site", self.node_of(process).self_repair)
@@ -116,7 +124,7 @@ class TimelineWorld(World):
     def is_newborn(self, site: Site) -> bool:
         """Return whether a site belongs to a cluster that was founded empty minutes ago."""
         origin = self.logs.configurations.latest(site.node.name).lineage[-1].origin
-        return origin == Origin.FOUNDING and not (self.skipped_ms and site.timeline == next(iter(self.began)))
+        return origin == Origin.FOUNDING and site.timeline not in self._aged
 
     def observe_turn(self, process: Process) -> None:
         """Skip the comparison of the stores, which assumes one history."""

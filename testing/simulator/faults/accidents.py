@@ -9,6 +9,8 @@ from testing.simulator.cluster.site import Site
 from testing.simulator.cluster.timeline_world import TimelineWorld
 
 FIRST_COPY_NUMBER: Final = 11
+LONG_ABSENCE_TIMEOUTS: Final = 30
+"""The steps of `Accidents.long_absence` need so much more time than the others."""
 
 
 class Accidents:
@@ -66,6 +68,21 @@ class Accidents:
         yield 2 + self._pause(1)
         yield from recover(self._world, survivor)
 
+    def long_absence(self) -> Script:
+        """One machine is off for a day, mostly after `recover` on it. The others go on, some without their disks."""
+        world, (absent, *others) = self._world, self._some(len(self._world.sites))
+        for site in others:
+            play(world, self._absence(site, 6 + self._pause(2), is_wiped=self._rng.random() < 0.8))
+        yield 3
+        if self._rng.random() < 0.8:
+            yield from recover(world, absent)
+        yield 2
+        play(world, self._absence(absent, 16 + self._pause(6), is_wiped=False))
+        yield 14
+        for site in (*others, *world.copies):  # one that runs knows its age without the wall clock
+            play(world, self._absence(site, self._pause(2), is_wiped=False))
+        world.skip_day()
+
     def force_in_place(self) -> Script:
         """One machine restarts with --force-new-cluster, while any number of the others is off for a while."""
         world, (forced, *others) = self._world, self._some(len(self._world.sites))
@@ -95,7 +112,7 @@ class Accidents:
         """All disks are emptied, one machine gets a backup, and they start in any order."""
         world = self._world
         source, target = self._rng.choice(world.sites), self._rng.choice(world.sites)
-        if target.joins or not world.keys_of(source):
+        if target.node.joins or not world.keys_of(source):
             return
         member, bits = target.flags.member_id(target.node.name), self._rng.getrandbits(64)
         restored = source.directory().restored(target.flags, member, bits, target.node.unix_ms())
@@ -168,6 +185,7 @@ ACCIDENTS: Final[dict[str, Callable[[Accidents], Script]]] = {
     "copy": Accidents.copy,
     "recovery_in_partition": Accidents.recovery_in_partition,
     "recovery_after_loss": Accidents.recovery_after_loss,
+    "long_absence": Accidents.long_absence,
     "force_in_place": Accidents.force_in_place,
     "lost_disk": Accidents.lost_disk,
     "unmounted_volumes": Accidents.unmounted_volumes,

@@ -9,13 +9,14 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from config.backup import BackupConfig
+from config.cluster import ClusterConfig
 from protocol.errors import ErrorCode
 from storage.wal.reader import WAL_DIR
 from testing.simulator.clients.recovery_operator import add_missing, choose, join_by_hand, recover
-from testing.simulator.cluster.settings import plain_config
+from testing.simulator.cluster.settings import reachable_node_config
 from testing.simulator.cluster.site import Site
 from testing.simulator.cluster.timeline_world import TimelineWorld
-from testing.simulator.faults.accidents import ACCIDENTS, Accidents
+from testing.simulator.faults.accidents import ACCIDENTS, LONG_ABSENCE_TIMEOUTS, Accidents
 from testing.simulator.faults.plan import FAULT_KINDS
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.options import Options
@@ -25,8 +26,8 @@ from testing.simulator.runs.status_lines import Show
 
 SIZES: Final = (3, 3, 3, 3, 2, 5)
 GROWN_CHANCE: Final = 0.3
-AGES_MS: Final = (0, 86_400_000, 86_400_000)
-"""How old the cluster is when the accidents begin: one of minutes gives way to an older one."""
+IS_OLD: Final = (False, True, True)
+"""Whether the cluster is a day old when the accidents begin: one of minutes gives way to an older one."""
 FAULTS: Final = (
     *("partition", "one_way", "loss", "duplicate", "late", "reorder", "pause"),
     *("kill_raft", "kill_group", "kill_everything", "stop", "power_cut", "mid_write_cut", "leader_cut", "cluster_cut"),
@@ -55,7 +56,8 @@ def run_timeline_seed(
     rng = random.Random(f"{seed}/timelines")
     size, is_grown = rng.choice(SIZES), rng.random() < GROWN_CHANCE
     size = options.nodes or size
-    config = plain_config(1 if is_grown or size % 2 == 0 else size)
+    founders = 1 if is_grown or size % 2 == 0 else size
+    config = ClusterConfig(nodes=tuple(reachable_node_config(number + 1) for number in range(founders)))
     settings = {
         "heartbeat_interval_ms": config.raft.election_timeout_ms // HEARTBEATS_PER_TIMEOUT,
         "snapshot_count": rng.choice((3, 10)),
@@ -77,15 +79,16 @@ def run_timeline_seed(
         world.network.heal()
         _found(world, size)
         world.network.faults = world.fault_plan.network
-        age_ms = rng.choice(AGES_MS)
-        world.skipped_ms = 0 if with_backup else age_ms  # times would be doubtful for the whole run
+        if rng.choice(IS_OLD):
+            world.skip_day()
         _write(world, world.rng("writer"))
         world.run_until(world.now_us + world.timeout_us)
         world.faults.begin()
         injector, duration_us = Accidents(world), options.ticks * world.timeout_us // 10
         for kind in kinds:
             world.at(world.now_us + rng.randrange(1 + duration_us // 2), injector.begin, kind)
-        world.run_until(world.now_us + duration_us * 6 // 5)
+        longer_us = LONG_ABSENCE_TIMEOUTS * world.timeout_us * ("long_absence" in kinds)
+        world.run_until(world.now_us + duration_us * 6 // 5 + longer_us)
         healed_us = world.now_us
         _end_faults(world)
         _reunite(world)
@@ -104,7 +107,7 @@ def _found(world: TimelineWorld, size: int) -> None:
             if len(world.sites) == size:
                 return
             site = world.add_site(len(world.sites) + 1, world.sites[-1].flags.initial_members)
-            site.joins = True
+            site.node.joins = True
             world.sites.append(site)
             site.node.boot()
         for leader, *_ in world.quorums():
