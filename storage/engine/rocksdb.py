@@ -371,9 +371,7 @@ class RocksEngine:
         self.on_progress()
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
-        if readahead_bytes:
-            options.set_readahead_size(readahead_bytes)
-            options.fill_cache(False)  # type: ignore[call-arg]  # it would push out what requests need
+        options.set_readahead_size(readahead_bytes)
         return self._db.iter(options), options
 
 
