@@ -26,6 +26,7 @@ UNREADABLE: Final = "is missing, or may not be read"
 STARTS_MAX: Final = 100
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
+NAME_AHEAD_MS_MAX: Final = 86_400_000
 
 
 class ArchiveError(NodeError):
@@ -607,6 +608,14 @@ class Catalog:
         # One that has written a note since then still ran, so the tip can be its drill.
         others += [each for each in self.histories.values() if each.unread_about and each.noted_ms > began_ms]
         return [each for each in dict.fromkeys(others) if each.unread_end and each is not tip]
+
+    def name_from(self, first_ms: int) -> int:
+        """Return a name for a new generation. One that has only a note of late writes would seem to follow it.
+
+        Names only rise, so a file must not move them far.
+        """
+        noted = [key.began_ms for key, each in self.histories.items() if each.is_lost and not each.about]
+        return max([first_ms, *(each + 1 for each in noted if each < first_ms + NAME_AHEAD_MS_MAX)])
 
     def tips(self) -> list[History]:
         """Return the generations with data that no other one is known to continue.

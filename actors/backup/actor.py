@@ -515,9 +515,8 @@ class BackupActor:
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""
         jitter_ms = sum(each.id for each in self._about.lineage) % NAME_JITTER_MS
-        # One that has only a note of late writes would seem to follow it, if its name were later.
-        noted_ms = [key.began_ms for key, each in catalog.histories.items() if each.is_lost and not each.about]
-        generation = self._generation._replace(began_ms=max(self._unix_ms, max([former_ms, *noted_ms]) + 1) + jitter_ms)
+        began_ms = catalog.name_from(max(self._unix_ms, former_ms + 1)) + jitter_ms
+        generation = self._generation._replace(began_ms=began_ms)
         if former_ms < self._expected_ms == max([each.began_ms for each in catalog.histories], default=0):
             generation = generation._replace(began_ms=self._expected_ms)  # the notes of this actor
         while generation in catalog.histories and generation.began_ms != self._expected_ms:

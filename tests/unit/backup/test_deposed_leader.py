@@ -610,3 +610,10 @@ def test_leader_reports_a_late_note_that_is_not_of_its_log_or_is_all_that_is_lef
         leader.bucket.clear()
     leader.store.archive.write_note(GENERATION, "late", 999)
     assert any(logged in repr(each) for each in leader.run(2000) if isinstance(each, Log))
+
+
+@pytest.mark.parametrize(("noted_ms", "name"), [(500, 1000), (5000, 5001), (10**14 - 1, 1000)])
+def test_note_moves_the_name_of_a_generation_only_a_little(noted_ms: int, name: int) -> None:
+    archive = Leader(GENERATION.began_ms).store.archive
+    archive.write_note(GENERATION._replace(began_ms=noted_ms), "late", 9)
+    assert archive.catalog().name_from(1000) == name
