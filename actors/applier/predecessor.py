@@ -27,6 +27,8 @@ from storage.mvcc.records import (
     KV,
     KV_END,
     LINEAGE_KEY,
+    LOST,
+    LOST_KEY,
     STATE_KEY,
     key_value_bytes,
     main_and_sub,
@@ -246,6 +248,9 @@ def _is_common(old: Engine, copy: Engine, revision: int) -> bool:
     unix_ms = _time_of(old, revision)
     if not unix_ms or unix_ms != _time_of(copy, revision) or doubt_of(old, revision) is not None:
         return False
+    own, copied = (set(LOST.iter_unpack(each.get(LOST_KEY) or b"")) for each in (old, copy))
+    if any(shared < revision for shared, _ in own ^ copied):
+        return False  # the revisions that a recovery skips have the time of its last one
     parting = compare(*(History(unpack_lineage(each.get(LINEAGE_KEY)), LOG_START) for each in (old, copy))).parting
     return parting is None or not 0 < parting.highest_ms < unix_ms
 

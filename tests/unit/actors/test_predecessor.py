@@ -22,7 +22,7 @@ from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, Unshared, read_mark, replace_json
-from storage.mvcc.records import LINEAGE_KEY
+from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
 from storage.mvcc.store import MvccStore
 
 KEPT = "damaged.1"
@@ -172,6 +172,18 @@ def test_two_sides_can_use_a_revision_in_the_same_millisecond(
     copy = store_with(tmp_path, "store", [put("there", "")])
     with closing(copy.engine):
         copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage))])
+        assert bool(compare(tmp_path, copy)) == is_contradiction
+
+
+@pytest.mark.parametrize(("shared", "is_contradiction"), [(301, False), (302, True)])
+def test_revision_that_a_recovery_has_skipped_is_not_common(
+    tmp_path: Path, shared: int, *, is_contradiction: bool
+) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("here", "")]).engine.close()
+    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(300, 0, 0, "")._asdict())
+    copy = store_with(tmp_path, "store", [put("there", "")])
+    with closing(copy.engine):
+        copy.engine.write([(LOST_KEY, LOST.pack(shared, 10**9))])
         assert bool(compare(tmp_path, copy)) == is_contradiction
 
 
