@@ -200,7 +200,8 @@ class TimelineWorld(World):
         if self.disturbed_us + 2 * self.timeout_us > asked_since_us or faults.loss or faults.late:
             return
         for leader, *_ in self.quorums():
-            records = self.logs.configurations.latest(leader.node.name).members.values()
+            members = self.logs.configurations.latest(leader.node.name).members
+            records = [members[each] for each in members if each != leader.node.member]  # a forced copy has its address
             is_known = any(record.store and record.peer_urls == site.node.peer_urls for record in records)
             if is_known and self.network.connects(site.node.link, leader.node.link):
                 text = f"{site.node.name} founds a cluster, although {leader.node.name} leads one that knows it"

@@ -79,8 +79,9 @@ class Accidents:
         yield 2
         play(world, self._absence(absent, 16 + self._pause(6), is_wiped=False))
         yield 14
-        for site in (*others, *world.copies):  # one that runs knows its age without the wall clock
-            play(world, self._absence(site, self._pause(2), is_wiped=False))
+        for site in (*world.sites, *world.copies):
+            if not site.is_away:  # one that runs knows its age without the wall clock
+                play(world, self._absence(site, self._pause(2), is_wiped=False))
         world.skip_day()
 
     def force_in_place(self) -> Script:
