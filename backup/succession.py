@@ -183,6 +183,13 @@ class Directory(NamedTuple):
         known, theirs = [each.id for each in self.lineage], history.about.lineage if history.about else ()
         return any(each.origin in (Origin.RECOVERY, Origin.FORCE) and each.id not in known for each in theirs)
 
+    def has_all_of_unused(self, history: History) -> bool:
+        """Return whether that was begun by its timeline, never got data, and notes only writes that it has."""
+        about, late = history.about, [note.number for note in history.notes("late")]
+        if about is None or about.copied or history.named_end != NOWHERE:
+            return False
+        return about.lineage == self.lineage and 0 < max(late, default=0) <= self.last_index
+
     def has_given_up(self, history: History) -> bool:
         """Return whether an operator has recovered it without the rest of that generation."""
         theirs = [each.id for each in history.about.lineage[-1:]] if history.about else []
@@ -271,6 +278,8 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
     def is_excused(other: History) -> bool:
         if other.about is None:
             return False
+        if directory.has_all_of_unused(other):
+            return True
         is_drill = any(other.timelines_after(each) and each.has_run_beside(other) for each in own)
         is_drill &= not other.about.is_successor
         return is_drill or has_fork(other.about.lineage, directory.lineage) or directory.has_given_up(other)

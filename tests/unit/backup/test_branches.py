@@ -940,3 +940,14 @@ def test_a_replaced_node_cedes_no_write_of_a_client(*, is_ceded: bool) -> None:
     assert len(new.archive.catalog().tips()) == (1 if is_ceded else 2)
     assert (succession.successor_of(new.archive, directory_of(new)) is None) == is_ceded
     assert succession.successor_of(old.archive, directory_of(old)) == new.generation
+
+
+@pytest.mark.parametrize("lacks", [0, 1])
+def test_generation_that_was_only_begun_stops_a_start_only_for_writes_that_the_node_lacks(lacks: int) -> None:
+    production, _ = twins()
+    production.describe(HOUR_MS, beats=True)
+    archive, begun = production.archive, production.generation._replace(began_ms=production.generation.began_ms + 5)
+    about = archive.catalog().histories[production.generation].about.model_copy(update={"copied": 0})
+    archive.write_about(History(begun, []), about)
+    archive.write_note(begun, "late", production.store.applied + lacks)
+    assert succession.successor_of(archive, directory_of(production)) == (begun if lacks else None)
