@@ -132,6 +132,17 @@ def check_heard(node: NodeDirectory, recipients: Sequence[Member]) -> None:
             time.sleep(RETRY_S)
 
 
+def check_quorum(members: Sequence[Member], recipients: Sequence[Member]) -> None:
+    """Raise `ConfigError` unless the recipients are most voters. Others can have joined since the list was shown."""
+    voters = [each for each in members if not each.is_learner]
+    others = [each for each in voters if address_of(each) not in map(address_of, recipients)]
+    if 2 * len(others) >= len(voters):
+        raise ConfigError(
+            f"{address_of(others[0])} has become a voter, and without it there would be no quorum; nothing was "
+            "changed: run this command again"
+        )
+
+
 @contextmanager
 def alone(node: NodeDirectory, recipients: Sequence[Member]) -> Iterator[None]:
     """Return a context within which no other rotation begins. All ask the same voter.
@@ -339,6 +350,7 @@ def main(
         rotation = Rotation(node, recipients, sides)
         rotation.check(has_grace=bool(grace) or only == "members")
         check_heard(node, recipients)
+        check_quorum(read_members(node), recipients)
         rotation.begin(read_users(node))
         # 0 is past on every clock.
         ends_s = {side: time.time() + grace_s if side == "clients" and grace_s else 0 for side in sides}

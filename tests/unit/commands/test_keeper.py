@@ -468,3 +468,10 @@ def test_clock_that_is_ahead_makes_no_token(nodes: list[NodeDirectory], ahead_s:
 )
 def test_clock_that_is_behind_revives_no_token(left_s: int, ahead_s: list[float], *, is_valid: bool) -> None:
     assert (not keeper._doubt_of_end(left_s, ahead_s, uptime_s=10)) == is_valid
+
+
+def test_recipients_must_still_be_a_quorum_after_the_confirmation() -> None:
+    rotate.check_quorum(MEMBERS, MEMBERS[:2])
+    rotate.check_quorum([*MEMBERS, Member(id=4, name="c", peer_urls=("https://c:2380",))], MEMBERS[:2])
+    with pytest.raises(ConfigError, match="b:12380 has become a voter"):
+        rotate.check_quorum(MEMBERS, MEMBERS[:1])
