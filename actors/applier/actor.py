@@ -803,16 +803,16 @@ class ApplierActor:
     def _on_watch_message(self, message: EventRequest) -> list[Effect]:
         store, publisher = self.store, self._event_publisher
         if self._is_store_lost and isinstance(message, ReadEvents):
-            return [Send("gateway", EventsUnreadable(read_number=message.read_number))]
+            return [Send("gateway", EventsUnreadable(read_number=message.read_number, is_damaged=True))]
         answers: list[LocalMessage]
         try:
             answers = publisher.handle(message, store)
         except Exception as error:
             if store is None:
                 raise
-            self._errors.report(error, "watch")
+            is_damaged = self._errors.report(error, "watch") is ErrorCode.UNHEALTHY
             if isinstance(message, ReadEvents):
-                answers = [EventsUnreadable(read_number=message.read_number)]
+                answers = [EventsUnreadable(read_number=message.read_number, is_damaged=is_damaged)]
             else:
                 answers = publisher.skip(store)
         effects = [auth_update(store)] if isinstance(message, SubscribeEvents) and store is not None else []

@@ -213,9 +213,10 @@ class ReadEvents(LocalMessage):
 
 
 class EventsUnreadable(LocalMessage):
-    """Response to `ReadEvents` if reading failed because of a bug."""
+    """Response to `ReadEvents` if reading failed because of a bug, or because the store `is_damaged`."""
 
     read_number: int
+    is_damaged: bool = False
 
 
 class EventsRead(LocalMessage):

@@ -1,5 +1,7 @@
 """etcd's rules for watches (etcd-semantics, rules 31 to 43)."""
 
+from unittest.mock import patch
+
 import pytest
 from watch_world import ALL, WatchClient, WatchWorld
 
@@ -593,3 +595,20 @@ def test_catch_up_that_meets_a_bug_cancels_only_its_watcher(world: WatchWorld, e
     assert clients[0].canceled[0].cancel_reason.startswith("rpc error: code = Internal desc = actd: ")
     assert received(clients[1]) == [(3, "PUT", b"good")]
     assert [client.outcome for client in clients] == [None, None]
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_damaged_store_ends_the_stream_if_its_client_can_go_elsewhere(world: WatchWorld, members: int) -> None:
+    world.put(b"bad")
+    client = world.connect()
+    world.watch(client, b"bad", start_revision=2)
+    for _ in range(5):
+        if reads := [each for each in map(codec.decode, world.to_applier) if isinstance(each, ReadEvents)]:
+            world.to_applier.clear()
+            with patch.object(world.core, "members", (None,) * members):
+                world.hub.on_unreadable(EventsUnreadable(read_number=reads[0].read_number, is_damaged=True))
+        else:
+            world.applier_turn()
+        world.gateway_turn()
+    client.read()
+    assert (client.outcome, len(client.canceled)) == ((None, 1) if members == 1 else (ErrorCode.UNHEALTHY, 0))

@@ -92,7 +92,7 @@ class Owner(Protocol):
         ...
 
     def cancel(self, watcher: "Watcher", code: ErrorCode) -> None:
-        """Cancel a watcher that has lost its place, or whose next events cannot be read because of a bug."""
+        """Cancel a watcher that has lost its place, or whose next events cannot be read."""
         ...
 
     def resume(self) -> None:
@@ -509,8 +509,9 @@ class WatchHub:
         if job is None or message.read_number != job.read_number:
             return
         self._job = None
+        code = ErrorCode.UNHEALTHY if message.is_damaged else ErrorCode.INTERNAL
         for watcher in job.watchers:
-            self._suspect(watcher, ErrorCode.INTERNAL, is_cause=len(job.watchers) == 1)
+            self._suspect(watcher, code, is_cause=len(job.watchers) == 1)
 
     def _suspect(self, watcher: Watcher, code: ErrorCode, *, is_cause: bool) -> None:
         if watcher.state is not WatcherState.READING:

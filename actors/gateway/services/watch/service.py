@@ -449,7 +449,14 @@ class WatchStream:
         self._end(watcher, canceled_response(self._service.core.header(0), watcher.watch_id, compacted=compacted))
 
     def cancel(self, watcher: Watcher, code: ErrorCode) -> None:
-        """Cancel a watcher with an error. The stream stays, because Go's client would open it again without end."""
+        """Cancel a watcher with an error. The stream stays, because Go's client would open it again without end.
+
+        Only for a damaged store that is what it should do, if there is another member.
+        """
+        if code is ErrorCode.UNHEALTHY and len(self._service.core.members) > 1:
+            self._close()
+            self.stream.end(code)
+            return
         reason = _TOO_MANY if code is ErrorCode.TOO_MANY_REQUESTS else _cancel_reason(code)
         self._end(watcher, canceled_response(self._header(), watcher.watch_id, reason=reason))
 
