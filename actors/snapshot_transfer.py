@@ -33,7 +33,7 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile, is_of_medium
 from storage.engine.engine import Engine
-from storage.scrub import scrub_slices
+from storage.scrub import copy_check_slices
 from storage.snapshot_dirs import (
     DOUBTED_FILE,
     PARTIAL_SUFFIX,
@@ -244,7 +244,7 @@ class SnapshotSender:
 
     def _search_damage(self, failure: str, now: Millis) -> list[Effect]:
         """Read the snapshot as a scrub does, which tells a bad sector from an outage, and then end with `failure`."""
-        self._reading = scrub_slices(self._open_engine, snapshot_path(self._snapshot))
+        self._reading = copy_check_slices(self._open_engine, snapshot_path(self._snapshot))
         self._failure, self.deadline = failure, now
         return []
 
@@ -392,7 +392,7 @@ class SnapshotReceiver:
         except (PeerFault, DiskFailed) as error:
             return self._fail(str(error))
         if self._file_number == len(self._files):
-            self._reading, self._arrived_at = scrub_slices(self._open_engine, partial_path(self._snapshot)), now
+            self._reading, self._arrived_at = copy_check_slices(self._open_engine, partial_path(self._snapshot)), now
             return [self._progress("receiving"), *self._read(self._reading, now)]
         return [self._progress("receiving"), *self._report.at(self._next_chunk, self._files, now)]
 

@@ -3,7 +3,9 @@
 from collections.abc import Callable, Generator
 from contextlib import closing
 
+from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.engine import Engine, SliceBudget
+from storage.mvcc.store import open_store
 
 
 def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[None, None, None]:
@@ -20,3 +22,10 @@ def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[N
         for _, row in engine.scan_for_damage():
             if budget.is_spent_by(row):
                 yield
+
+
+def copy_check_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[None, None, None]:
+    """As `scrub_slices`, and then open it as a store, in one step: a row with valid checksums can prevent that."""
+    yield from scrub_slices(open_engine, path)
+    with closing(open_engine(path)) as engine:
+        open_store(engine, ClusterId(0), NO_MEMBER)

@@ -10,9 +10,8 @@ from protocol.timeline import NO_TIMELINE, may_be_same, timeline_text
 from protocol.types import Index
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine, ProgressCallback
-from storage.engine.errors import classifying
 from storage.mvcc.records import STATE_KEY, unpack_state
-from storage.mvcc.store import MvccStore
+from storage.mvcc.store import MvccStore, open_store
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
 
 
@@ -69,8 +68,7 @@ class StoreOpener:
     def open(self) -> MvccStore:
         engine = self.engine = self._open_engine(STORE_DIR)
         engine.on_progress = self._on_progress
-        with classifying(engine):
-            return MvccStore(engine, self._identity.cluster, self._identity.member)
+        return open_store(engine, self._identity.cluster, self._identity.member)
 
     def close(self) -> None:
         """Close the engine, if one is open. A damaged one may be unable to flush."""

@@ -32,7 +32,7 @@ A second put writes both again, and ``v a 00 01 ff..fd ff..ff`` -> superseded by
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.errors import Corruption
+from protocol.errors import Corruption, StoreDamaged
 from protocol.types import Index, LeaseId, Revision, Term
 from protocol.varint import read_varint, varint
 from protocol.versions import OLDEST, ClusterVersion
@@ -431,10 +431,10 @@ def unpack_lease(data: bytes) -> LeaseRecord:
     """Return the lease stored as `data`.
 
     Raises:
-        Corruption: the record has an unknown format.
+        StoreDamaged: the record has an unknown format.
     """
     if len(data) != _LEASE.size or data[0] != _LEASE_FORMAT:
-        raise Corruption(f"lease record of {len(data)} bytes and format {data[:1].hex()}")
+        raise StoreDamaged(f"lease record of {len(data)} bytes and format {data[:1].hex()}")
     return LeaseRecord._make(_LEASE.unpack(data)[1:])
 
 

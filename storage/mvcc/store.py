@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
-from protocol.errors import Corruption
+from protocol.errors import Corruption, DiskFailed, StoreDamaged, UnsupportedVersion
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.timeline import NO_TIMELINE, Timeline, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
@@ -19,6 +19,7 @@ from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision, Term
 from protocol.versions import V0_3, V0_4, cluster_version_of
 from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
+from storage.engine.errors import classifying
 from storage.mvcc.apply import CommandHandlers, Result
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
@@ -403,3 +404,19 @@ class MvccStore(CommandHandlers):
         assert unpack_state(self.engine.get(STATE_KEY)) == self.state(), "the stored state is current"
         if self.auth.users or self.auth.roles:
             self.auth.check(self.engine)
+
+
+def open_store(engine: Engine, cluster: ClusterId, member: MemberId) -> MvccStore:
+    """Return the store in `engine`.
+
+    Raises:
+        StoreDamaged: a row cannot be read, or not be decoded.
+        DiskFailed, UnsupportedVersion: the store is not at fault.
+    """
+    try:
+        with classifying(engine):
+            return MvccStore(engine, cluster, member)
+    except (StoreDamaged, DiskFailed, UnsupportedVersion, MemoryError):
+        raise
+    except Exception as error:
+        raise StoreDamaged(f"the store cannot be decoded: {error}") from error

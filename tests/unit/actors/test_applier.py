@@ -77,7 +77,17 @@ from storage.engine.checkpoint import manifest_of
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
-from storage.mvcc.records import KV, STATE_KEY, pack_state, unpack_state
+from storage.mvcc.records import (
+    AUTH_KEY,
+    COUNTS_KEY,
+    KV,
+    LINEAGE_KEY,
+    ROLE,
+    STATE_KEY,
+    USER,
+    pack_state,
+    unpack_state,
+)
 from storage.snapshot_dirs import STORE_DIR, snapshot_path
 
 MEMBER = MemberId(0xA1)
@@ -919,3 +929,14 @@ def test_store_without_its_file_current_is_damaged(node: Node) -> None:
     (node.root / "store" / "CURRENT").unlink()
     node.turn(BuildSnapshot(name="s"))
     assert sent(node.run_background(), StoreDamageFound)
+
+
+@pytest.mark.parametrize("key", [STATE_KEY, AUTH_KEY, COUNTS_KEY, LINEAGE_KEY, USER + b"u", ROLE + b"r"])
+def test_row_that_cannot_be_decoded_is_damage_of_the_store_and_ends_no_member(node: Node, key: bytes) -> None:
+    node.stop()
+    with closing(RocksEngine(node.root, "store", StorageConfig())) as engine:
+        engine.write([(key, b"\xc1\xff\xff")])
+    node.actor = node._make()
+    effects = node.open()
+    assert not [each for each in effects if isinstance(each, Halt)]
+    assert sent(effects, StoreOpened)[0].damage is not None

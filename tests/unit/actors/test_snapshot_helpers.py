@@ -58,7 +58,9 @@ class Transfer:
         arguments = {"to": FOLLOWER, "name": "s", "index": Index(70), "term": Term(4), "configuration": WHO}
         files = [f"{snapshot_path('s')}/{name}" for name in CONTENT]
         self.source, self.copy = (Mock(Engine, files=lambda: files, timings=Timings(lambda: 1.0)) for _ in range(2))
-        self.source.scan_for_damage.return_value = self.copy.scan_for_damage.return_value = ()
+        for engine in (self.source, self.copy):  # an empty store
+            engine.scan_for_damage.return_value = engine.scan.return_value = engine.scan_keys.return_value = ()
+            engine.get.return_value, engine.classify_error = None, lambda error: error
         self.sender = SnapshotSender(identity(LEADER), self.from_disk, lambda _path: self.source, dict(arguments))
         self.sender.start(self.now)
         self.receiver: SnapshotReceiver | None = None
@@ -276,11 +278,15 @@ def test_sender_ends_without_failure_when_its_snapshot_is_dropped() -> None:
     assert Halt("done") in effects
 
 
+@pytest.mark.parametrize("is_row", [True, False])
 @pytest.mark.parametrize("is_at_source", [True, False])
-def test_damaged_block_is_not_staged_and_the_source_believes_only_its_own_files(is_at_source: bool) -> None:
+def test_damage_is_not_staged_and_the_source_believes_only_its_own_files(is_at_source: bool, is_row: bool) -> None:
     transfer = Transfer()
-    transfer.copy.scan_for_damage.side_effect = StoreDamaged("bad block")
-    transfer.source.scan_for_damage.side_effect = StoreDamaged("bad block") if is_at_source else None
+    for engine in (transfer.copy, transfer.source)[: 1 + is_at_source]:
+        if is_row:
+            engine.get.return_value = b"no row has this"
+        else:
+            engine.scan_for_damage.side_effect = StoreDamaged("bad block")
     transfer.answer(transfer.deliver(chunks_of(transfer)))
     assert (transfer.staged, transfer.to_disk.list("stage")) == ([], [])
     told = [type(each.message) for each in transfer.sender.wake(transfer.now) if isinstance(each, Send)]
