@@ -7,11 +7,14 @@ it are undone if the store opens without that write (`storage.mvcc.undo`).
 """
 
 from collections.abc import Callable
+from struct import error as StructError  # noqa: N812
 from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
 
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
-from protocol.errors import Corruption, DiskFailed, StoreDamaged, UnsupportedVersion
+from protocol.errors import Corruption, StoreDamaged
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.timeline import NO_TIMELINE, Timeline, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
@@ -411,12 +414,12 @@ def open_store(engine: Engine, cluster: ClusterId, member: MemberId) -> MvccStor
 
     Raises:
         StoreDamaged: a row cannot be read, or not be decoded.
-        DiskFailed, UnsupportedVersion: the store is not at fault.
+        DiskFailed: the store is not at fault.
     """
     try:
         with classifying(engine):
             return MvccStore(engine, cluster, member)
-    except (StoreDamaged, DiskFailed, UnsupportedVersion, MemoryError):
+    except StoreDamaged:
         raise
-    except Exception as error:
+    except (Corruption, DecodeError, StructError, ValueError, TypeError, LookupError, AssertionError) as error:
         raise StoreDamaged(f"the store cannot be decoded: {error}") from error

@@ -348,7 +348,7 @@ def apply_all(machine: Machine) -> dict[bytes, bytes]:
 @pytest.mark.sources
 def test_power_cut_within_long_entry_is_atomic(monkeypatch: pytest.MonkeyPatch) -> None:
     """Deletions are written one by one here. After a cut between two, the store has the whole entry or nothing."""
-    monkeypatch.setattr("actors.applier.opener.MvccStore", partial(MvccStore, pending_bytes_max=0))
+    monkeypatch.setattr("storage.mvcc.store.MvccStore", partial(MvccStore, pending_bytes_max=0))
     machine = Machine(SimDisk(random.Random(1)), BusyEngine)
     machine.boot(None)
     wanted = apply_all(machine)
