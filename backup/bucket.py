@@ -359,8 +359,8 @@ class Directory:
         files: dict[str, Stored] = {}
         with _failing(self.root, passes=BucketFailed):
             folders = self._call(partial(self._top_folders, prefix))
-            while folders:
-                paths = self._call(partial(_children, folders.pop()), PAGE_BYTES)
+            while folders:  # by name, as an object store does: a copy that ends meanwhile must not lack its pieces
+                paths = self._call(partial(_children, folders.pop(0)), PAGE_BYTES)
                 for name, stored in self._call(partial(self._described, paths), PATH_BYTES * len(paths)).items():
                     if stored is None:
                         folders.append(self.root / name)
