@@ -175,7 +175,13 @@ class BackupActor:
 
     @property
     def deadline(self) -> Millis | None:
-        return min([*self._tasks.wake_at.values(), *filter(None, [self._stop_at])], default=None)
+        return min([*self._tasks.wake_at.values(), *filter(None, [self._ends_at])], default=None)
+
+    @property
+    def _ends_at(self) -> Millis | None:
+        """When a stop gives up. Without the note of a new voter, a restore would not know that it lacks writes."""
+        is_extended = self._has_new_voters and not self._config.restore_at_start
+        return self._stop_at and Millis(self._stop_at + is_extended * (STOP_WITHOUT_DISK_MS_MAX - STOP_MS_MAX))
 
     def start(self, now: Millis) -> list[Effect]:
         self._tasks.add("log", self._check() if self._generation.began_ms else self._lead(), now)
@@ -198,7 +204,7 @@ class BackupActor:
         if report != self._reported:
             self._reported = report
             effects.append(Send("raft", report))
-        has_ended = "log" not in self._tasks or (self._stop_at is not None and now >= self._stop_at)
+        has_ended = "log" not in self._tasks or (self._ends_at is not None and now >= self._ends_at)
         if has_ended and not self._is_relieved:
             effects.append(Log("error", "backup_left_behind", {"archived": self._restorable.revision}))
         return [*effects, Halt("stopped")] if has_ended else effects

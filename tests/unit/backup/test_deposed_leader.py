@@ -12,7 +12,7 @@ from unittest.mock import Mock, patch
 import pyrage
 import pytest
 
-from actors.backup.actor import SOON_MS, BackupActor, Pace
+from actors.backup.actor import SOON_MS, STOP_MS_MAX, STOP_WITHOUT_DISK_MS_MAX, BackupActor, Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
@@ -617,3 +617,14 @@ def test_note_moves_the_name_of_a_generation_only_a_little(noted_ms: int, name: 
     archive = Leader(GENERATION.began_ms).store.archive
     archive.write_note(GENERATION._replace(began_ms=noted_ms), "late", 9)
     assert archive.catalog().name_from(1000) == name
+
+
+def test_stop_waits_longer_for_the_note_of_a_new_voter() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.read = leader.read.model_copy(update={"voters": (1,)})
+    leader.run(2000)
+    actor = leader._actor
+    actor._on_stop(StopActor())
+    usual = actor._ends_at
+    actor._about = actor._about.model_copy(update={"voters": (2,)})  # as the read after the stop shows
+    assert actor._ends_at - usual == STOP_WITHOUT_DISK_MS_MAX - STOP_MS_MAX
