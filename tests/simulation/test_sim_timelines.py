@@ -3,6 +3,7 @@
 import pytest
 from seeds import run_until
 
+from actors.raft.timelines import CALL_ELECTION_TIMEOUTS
 from storage.wal.reader import WAL_DIR
 from testing.simulator.clients.recovery_operator import Script, choose, recover
 from testing.simulator.faults.accidents import ACCIDENTS, Accidents
@@ -202,6 +203,7 @@ def test_lost_majority_elects_nobody_although_the_survivor_cannot_call_it(
             survivor.node.lose_power("script")
             survivor.replace_directory(survivor.directory().forced(1 << 63, survivor.node.unix_ms()))
             survivor.node.boot()
+            yield CALL_ELECTION_TIMEOUTS  # its flags list the others, so it listens first
         else:
             yield from recover(world, survivor)
         yield 3
