@@ -1,7 +1,5 @@
 """etcd's rules for watches (etcd-semantics, rules 31 to 43)."""
 
-from unittest.mock import patch
-
 import pytest
 from watch_world import ALL, WatchClient, WatchWorld
 
@@ -605,7 +603,8 @@ def test_damaged_store_ends_the_stream_if_its_client_can_go_elsewhere(world: Wat
     for _ in range(5):
         if reads := [each for each in map(codec.decode, world.to_applier) if isinstance(each, ReadEvents)]:
             world.to_applier.clear()
-            with patch.object(world.core, "members", (None,) * members):
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(world.core, "members", (None,) * members)
                 world.hub.on_unreadable(EventsUnreadable(read_number=reads[0].read_number, is_damaged=True))
         else:
             world.applier_turn()
