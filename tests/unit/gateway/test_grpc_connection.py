@@ -167,7 +167,8 @@ def test_deadline_reaches_the_core(gateway: EchoGateway, channel: grpc.Channel) 
     (due,) = gateway.core.held.values()
 
     assert due is not None
-    assert before - 1 <= due - 1000 * CALL_S <= gateway.call(gateway.loop.dispatcher.now_ms) + 1
+    rounding_ms = 100  # grpcio rounds its timeout up to three digits, so 30.001 s become 30.1
+    assert before - 1 <= due - 1000 * CALL_S <= gateway.call(gateway.loop.dispatcher.now_ms) + 1 + rounding_ms
     call.cancel()
 
 
