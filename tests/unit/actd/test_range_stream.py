@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from zmq_node import TIMEOUT_S, RawZmqClient, SingleNode
 
 from actd import AsyncClient, CallTimedOut, Client, RequestRefused, calls
+from actors.gateway.core.streams import BURST_BYTES
 from protocol import rpcs
 from protocol.errors import WIRE_ERRORS, ErrorCode
 from protocol.messages.client import OpenStream, StreamEnded, StreamMessages, StreamTaken
@@ -170,10 +171,10 @@ def test_later_writes_do_not_change_streamed_range(client: Client) -> None:
 
 
 def test_compaction_of_its_revision_ends_stream_with_error(client: Client) -> None:
-    """The reader first gets the pairs that were already sent."""
+    """The reader first gets the pairs that were already sent. The range is larger than what is sent ahead."""
     with client.pipeline() as pipeline:
-        for number in range(3000):
-            pipeline.put(f"c/{number % 1500:04}", b"v" * 150)
+        for number in range(400):
+            pipeline.put(f"c/{number:04}", b"v" * (BURST_BYTES // 200))
     stream = client.range_stream("c/")
     assert next(stream).key == b"c/0000"
     last = client.put("c/0001", "new").revision
