@@ -1,6 +1,7 @@
 """etcd's rules for watches (etcd-semantics, rules 31 to 43)."""
 
 import pytest
+from core_parts import view
 from watch_world import ALL, WatchClient, WatchWorld
 
 from actors.gateway.core import streams
@@ -10,7 +11,7 @@ from protocol.errors import ErrorCode
 from protocol.messages.gateway_applier import EventsUnreadable, ReadEvents
 from protocol.protobuf import mvcc_pb2 as mvcc
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Millis
+from protocol.types import MemberId, Millis
 from storage.mvcc import history
 
 ONLY_DELETES = [rpc.WatchCreateRequest.NOPUT]
@@ -595,8 +596,10 @@ def test_catch_up_that_meets_a_bug_cancels_only_its_watcher(world: WatchWorld, e
     assert [client.outcome for client in clients] == [None, None]
 
 
-@pytest.mark.parametrize("members", [1, 3])
-def test_damaged_store_ends_the_stream_if_its_client_can_go_elsewhere(world: WatchWorld, members: int) -> None:
+@pytest.mark.parametrize("is_learner", [True, False])
+def test_damaged_store_ends_the_stream_if_its_client_can_go_elsewhere(world: WatchWorld, *, is_learner: bool) -> None:
+    own = world.core.identity.member
+    members = view(own, "own"), view(MemberId(own + 1), "other")._replace(is_learner=is_learner)
     world.put(b"bad")
     client = world.connect()
     world.watch(client, b"bad", start_revision=2)
@@ -604,10 +607,10 @@ def test_damaged_store_ends_the_stream_if_its_client_can_go_elsewhere(world: Wat
         if reads := [each for each in map(codec.decode, world.to_applier) if isinstance(each, ReadEvents)]:
             world.to_applier.clear()
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(world.core, "members", (None,) * members)
+                patch.setattr(world.core, "members", members)
                 world.hub.on_unreadable(EventsUnreadable(read_number=reads[0].read_number, is_damaged=True))
         else:
             world.applier_turn()
         world.gateway_turn()
     client.read()
-    assert (client.outcome, len(client.canceled)) == ((None, 1) if members == 1 else (ErrorCode.UNHEALTHY, 0))
+    assert (client.outcome, len(client.canceled)) == ((None, 1) if is_learner else (ErrorCode.UNHEALTHY, 0))

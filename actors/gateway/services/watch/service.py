@@ -451,9 +451,11 @@ class WatchStream:
     def cancel(self, watcher: Watcher, code: ErrorCode) -> None:
         """Cancel a watcher with an error. The stream stays, because Go's client would open it again without end.
 
-        Only for a damaged store that is what it should do, if there is another member.
+        Only for a damaged store that is what it should do, if another voter can serve it.
         """
-        if code is ErrorCode.UNHEALTHY and len(self._service.core.members) > 1:
+        core = self._service.core
+        other_voters = [each for each in core.members if not each.is_learner and each.member != core.identity.member]
+        if code is ErrorCode.UNHEALTHY and other_voters:
             self._close()
             self.stream.end(code)
             return
