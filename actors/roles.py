@@ -7,7 +7,6 @@ import os
 import random
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import structlog
 
@@ -15,7 +14,6 @@ from actors.links.peers import PeerLinks
 from actors.raft.fence import Fence
 from actors.raft.handover import settings_of
 from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
-from protocol.errors import ConfigError
 from storage.volumes import Volumes
 
 
@@ -104,7 +102,7 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
 def run_backup(context: ProcessContext) -> int:
     from actors.backup.actor import BackupActor, Pace
     from actors.supervisor.data_dir import BACKUP_MOUNT_FILE
-    from backup.archive import THREADS, Archive, read_identities
+    from backup.archive import THREADS, Archive, KeyMissing
     from backup.bucket import open_bucket
     from protocol.messages.raft_backup import VERIFIED_SUFFIX
     from storage.engine.rocksdb import RocksEngine
@@ -114,16 +112,15 @@ def run_backup(context: ProcessContext) -> int:
 
     config = context.config.backup
     assert config is not None, "raft starts this actor only on a node with a backup"
-    try:
-        identities = read_identities([Path(config.identity_file)] if config.identity_file else [])
-    except (OSError, ConfigError) as error:  # as with a wrong key, only what reads the backup fails
-        identities = []
-        structlog.get_logger().error("backup_failed", task="verify", reason=str(error))
     # A fork looks for the files of its original only at this start, and their volume can come later.
     has_begun, is_fork = bool(context.arguments["has_begun"]), bool(context.arguments["is_fork"])
     memory = LOCKED_DIR / BACKUP_MOUNT_FILE
     bucket = open_bucket(config.url, probes=True, must_exist=has_begun, is_pinned=is_fork, memory=memory)
-    archive = Archive(bucket, config.recipients, identities, THREADS)
+    archive = Archive(bucket, config.recipients, threads=THREADS)
+    try:
+        archive.read_key(config.identity_file)
+    except KeyMissing as error:  # as with a wrong key, only what reads the backup fails
+        structlog.get_logger().error("backup_failed", task="verify", reason=str(error))
     cluster, member = context.identity.cluster, context.identity.member
     pace = Pace(has_hash_checks=context.config.storage.hash_check_interval_ms > 0)
     actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments, pace)

@@ -120,6 +120,14 @@ class Archive:
         vars(twin).update({name: each.copy() for name, each in vars(self).items() if type(each) in (dict, set)})
         return twin
 
+    def read_key(self, file: str) -> None:
+        """Decrypt with what `file` has now, if it is named; raise `KeyMissing` if it lacks a needed key."""
+        try:
+            self._identities = read_identities([Path(file)]) if file else self._identities
+        except (OSError, ConfigError) as error:
+            if self.recipients:
+                raise KeyMissing(f"the setting identity_file gives no key: {error}") from error
+
     def forget(self) -> None:
         """Read all files anew, as a restore would."""
         self._contents, self._intact = {}, set()

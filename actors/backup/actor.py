@@ -917,6 +917,7 @@ class BackupActor:
 
     def _replay(self, method: Callable[..., Result], *arguments: object) -> Result:
         """Call a method of `Replay` for this generation, in a directory that is deleted afterwards."""
+        self._archive.read_key(self._config.identity_file)
         replay = Replay(self._archive, self._disk, self._open_engine)
         path, replay.on_progress = snapshot_path(self._checkpoint + VERIFIED_SUFFIX), self._space_check()
         try:

@@ -250,9 +250,13 @@ def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Bac
 def test_uploads_go_on_without_the_private_key(backed: Backed, tmp_path: Path) -> None:
     identity, key = pyrage.x25519.Identity.generate(), tmp_path / "key.txt"
     key.write_text("emptied")
-    backed.start(f"--backup-recipients={identity.to_public()}", f"--backup-identity-file={key}")
+    backed.start(
+        f"--backup-recipients={identity.to_public()}", f"--backup-identity-file={key}", "--backup-verify-every=1s"
+    )
     backed.put_and_await()
     assert "has no private key" in backed.node.log
+    key.write_text(str(identity))
+    wait_until(lambda: "backup_verified" in backed.node.log, 60, "a verification with the key that has come")
 
 
 def test_damage_before_the_last_copies_is_an_alarm_too(backed: Backed) -> None:
