@@ -88,6 +88,8 @@ class BackupFeed:
         self._term: Term | None = None
         """The term in which this member leads."""
         self._last_led = self._archived_term = Term(0)
+        self._led_ms = 0
+        """The time of its log when it last led. A later one would name a generation after the next leader's."""
         self._began_old = False
         """The last term that it has led began at cluster version 0.3."""
         self._inherited = 0
@@ -119,6 +121,7 @@ class BackupFeed:
             return False
         self._follow_leadership(core, now)
         if self._term is not None:
+            self._led_ms = core.log.unix_ms
             self.uploads.on_commit(core.commit, now)
             if now >= self._remind_at and self.uploads.late_ms(now) >= FAILING_MS:
                 self._remind_at = Millis(now + FAILING_MS)
@@ -129,7 +132,7 @@ class BackupFeed:
         """Let the actor note what it lacks. It cannot know that, because it reads nothing during an upload."""
         if (core := self._actor.core) is not None and self._name and not self._is_check:
             table = core.configuration
-            generation = 0 if has_fork(table.lineage) else table.generation or core.log.unix_ms
+            generation = 0 if has_fork(table.lineage) else table.generation or self._led_ms
             self._actor.emit(Send(BACKUP, WriteOwed(index=_last_write(core), generation=generation)))
 
     def _stop_actor(self) -> None:

@@ -54,6 +54,16 @@ def test_leader_fails_by_its_lag_and_not_by_a_report(
     assert not feed.fitness(now).fails_backup
 
 
+def test_deposed_leader_names_its_note_before_the_generation_of_the_next_one() -> None:
+    feed = BackupFeed(actor := Mock())
+    core = actor.core = Mock(commit=1, term=1, version=4, log=log_of(CommandKind.PUT))
+    core.configuration, core.log.unix_ms, feed._name = Mock(lineage=(), generation=0), 5000, "backup-1"
+    feed._end_turn(core, Millis(1))
+    core.leading, core.log.unix_ms = None, 9000
+    feed._end_turn(core, Millis(2))
+    assert actor.emit.call_args_list[-2].args[0].message == WriteOwed(index=1, generation=5000)
+
+
 def test_fork_names_no_generation_for_a_note_without_a_listing() -> None:
     feed = BackupFeed(actor := Mock())
     actor.core = Mock(commit=1, log=log_of(CommandKind.PUT))
