@@ -33,7 +33,7 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile, is_of_medium
 from storage.engine.engine import Engine
-from storage.scrub import copy_check_slices
+from storage.scrub import scrub_slices
 from storage.snapshot_dirs import (
     DOUBTED_FILE,
     PARTIAL_SUFFIX,
@@ -87,7 +87,7 @@ class _ProgressReport:
         return [Log("info", self._event, {"peer": f"{self._other:x}", "percent": percent, "bytes": sum(sizes)})]
 
 
-def _read_more(slices: Generator[None, None, None]) -> bool:
+def _read_more(slices: Generator[None, None, int]) -> bool:
     """Read one slice, as all bulk work does in a turn; return whether there are more."""
     return next(slices, True) is None
 
@@ -125,7 +125,7 @@ class SnapshotSender:
         self._probes = 0
         self._sent_before_probe: dict[int, int] = {}
         """The number of chunks that were sent before each unanswered probe."""
-        self._reading: Generator[None, None, None] | None = None
+        self._reading: Generator[None, None, int] | None = None
         """The search for the damage that the receiver has reported, or at which a read has failed."""
         self._failure = ""
         self._ended = False
@@ -244,7 +244,7 @@ class SnapshotSender:
 
     def _search_damage(self, failure: str, now: Millis) -> list[Effect]:
         """Read the snapshot as a scrub does, which tells a bad sector from an outage, and then end with `failure`."""
-        self._reading = copy_check_slices(self._open_engine, snapshot_path(self._snapshot))
+        self._reading = scrub_slices(self._open_engine, snapshot_path(self._snapshot))
         self._failure, self.deadline = failure, now
         return []
 
@@ -324,7 +324,7 @@ class SnapshotReceiver:
         self._crc = 0
         self._open_file: DiskFile | None = None
         self._early_chunks: dict[int, peer.SnapshotChunk] = {}
-        self._reading: Generator[None, None, None] | None = None
+        self._reading: Generator[None, None, int] | None = None
         """Set when all files have arrived."""
         self._arrived_at = Millis(0)
         self._staged = False
@@ -392,7 +392,7 @@ class SnapshotReceiver:
         except (PeerFault, DiskFailed) as error:
             return self._fail(str(error))
         if self._file_number == len(self._files):
-            self._reading, self._arrived_at = copy_check_slices(self._open_engine, partial_path(self._snapshot)), now
+            self._reading, self._arrived_at = scrub_slices(self._open_engine, partial_path(self._snapshot)), now
             return [self._progress("receiving"), *self._read(self._reading, now)]
         return [self._progress("receiving"), *self._report.at(self._next_chunk, self._files, now)]
 
@@ -440,7 +440,7 @@ class SnapshotReceiver:
         self._file_offset = 0
         self._crc = 0
 
-    def _read(self, slices: Generator[None, None, None], now: Millis) -> list[Effect]:
+    def _read(self, slices: Generator[None, None, int], now: Millis) -> list[Effect]:
         """Read the next blocks of the received store, and stage it after the last."""
         self.deadline = now
         is_late = now - self._arrived_at > OLD_SENDER_READING_MS

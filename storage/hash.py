@@ -13,7 +13,7 @@ hashes them while it walks them (`CompactedChanges`).
 A periodic `HashCheck` covers a part of the history. A log entry names the part, with the revision and the compacted
 revision at that entry. The same versions count as in HashKV, and for the newest version of a key the row for current
 reads is compared too. A complete check, which verifies a copied store, covers the whole history at once, and
-also leases, rights and the number of keys.
+also leases, the tree of v2, rights and the number of keys.
 
 Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied or
 physically compacted since, or on which rows are stubs; successive checks cover the whole history, then start again.
@@ -70,6 +70,7 @@ from storage.mvcc.records import (
     unpack_old_version,
 )
 from storage.mvcc.values import size_and_crc, stub_of, with_value
+from storage.v2.records import DIRECTORY, DIRECTORY_END, EXPIRY, EXPIRY_END
 
 COMPACTED_CHANGES_KEY: Final = META + b"compacted"
 _BUCKET: Final = b"key"
@@ -84,6 +85,8 @@ _COMMON_TABLES: Final = [
     (ALARM_PREFIX, ALARM_END),
 ]
 """What Hash covers besides the history."""
+_CHECKED_TABLES: Final = [*_LEASE_TABLES, (DIRECTORY, DIRECTORY_END), (EXPIRY, EXPIRY_END)]
+"""What a complete check covers besides the history and `state_crc`."""
 
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
 ROWS_AHEAD_MAX: Final = 2048
@@ -270,19 +273,18 @@ class CheckWalk:
 
     def slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
         """Return the hash, or `INCONSISTENT_STORE`. Call it right after the check's entry."""
-        tables = _LEASE_TABLES if check.is_complete else []
-        scans = [engine.scan_keys(start, end) for start, end in tables]
+        scans = [engine.scan(start, end) for start, end in _CHECKED_TABLES if check.is_complete]
         history = engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0))
         return self._slices(engine, check, scans, history, engine.snapshot(), engine.cursor(VALUE_END))
 
     def _slices(
-        self, engine: Engine, check: HashCheck, scans: list[Iterator[bytes]], history: _Pairs, rows: Rows, values: Rows
+        self, engine: Engine, check: HashCheck, scans: list[_Pairs], history: _Pairs, rows: Rows, values: Rows
     ) -> Generator[None, None, int]:
         self.spans_ahead, self._rows = (), 0
         crc, budget = check.state_crc, SliceBudget(engine.timings)
         while scans:
-            for key in scans.pop():  # no times, in which members can differ after a takeover
-                crc = google_crc32c.extend(crc, key)
+            for key, row in scans.pop():
+                crc = google_crc32c.extend(crc, key + row)
                 if key.startswith(ATTACHMENT) and _is_stray(engine, key):
                     return INCONSISTENT_STORE
                 if budget.is_spent_by(key, lookups=1):

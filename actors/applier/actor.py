@@ -211,6 +211,7 @@ class ApplierActor:
         self._scrub = Scrub(
             interval_ms, Timer(scheduler, self._advance_scrub), disk, self._checkpoints, self._open_checkpoint, unix_ms
         )
+        self._scrub.on_wrong_size = self._correct_size
         self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms, self._errors)
         self._hash_checks.on_inconsistent = self._predecessor.note_only_witness  # such a copy is never verified
         self._inbox = Inbox()
@@ -564,6 +565,12 @@ class ApplierActor:
         log = Log("info", f"copy_{message.result}", {"check": message.number, "missing": len(message.missing)})
         compared = CopyCompared(missing=message.missing)
         return [Send("raft", compared), self._reports.update_gateway(store, self._scheduler.now), log]
+
+    def _correct_size(self, excess_bytes: int) -> None:
+        store = self._require_store()
+        store.correct_size(excess_bytes)
+        log = Log("warning", "store_size_corrected", {"excess_bytes": excess_bytes})
+        self._emit([log, self._reports.update_gateway(store, self._scheduler.now)])
 
     def _advance_scrub(self) -> None:
         before = self._scrub.finished_unix_ms

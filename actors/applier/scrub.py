@@ -44,6 +44,7 @@ class Scrub:
     ) -> None:
         """`timer` calls `advance`."""
         self._timer = timer
+        self.on_wrong_size: Callable[[int], None] = lambda _excess_bytes: None
         self.finished_unix_ms = 0
         """When this store was last read to its end without damage; 0: never."""
         self._interval_ms = interval_ms
@@ -118,7 +119,8 @@ class Scrub:
 
     def _read(self, path: str) -> Generator[None, None, None]:
         """Before a recovery the tables must fit each other too, because the others give up their stores for this."""
-        yield from scrub_slices(self._open_checkpoint, path)
+        if excess_bytes := (yield from scrub_slices(self._open_checkpoint, path)):
+            self.on_wrong_size(excess_bytes)
         if self._is_awaited:
             with closing(self._open_checkpoint(path)) as engine, classifying(engine):
                 state = unpack_state(engine.get(STATE_KEY))

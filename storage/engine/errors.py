@@ -2,7 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from struct import error as StructError  # noqa: N812
 
+from google.protobuf.message import DecodeError
+
+from protocol.errors import Corruption, StoreDamaged
 from storage.engine.engine import Engine
 
 
@@ -16,6 +20,18 @@ def classifying(engine: Engine) -> Iterator[None]:
         if classified is error:
             raise
         raise classified from error
+
+
+@contextmanager
+def decoding(engine: Engine) -> Iterator[None]:
+    """As `classifying`, and a row that has valid checksums but cannot be decoded raises `StoreDamaged` too."""
+    try:
+        with classifying(engine):
+            yield
+    except StoreDamaged:
+        raise
+    except (Corruption, DecodeError, StructError, ValueError, TypeError, LookupError, AssertionError) as error:
+        raise StoreDamaged(f"the store cannot be decoded: {error}") from error
 
 
 def is_of_disk(error: Exception) -> bool:

@@ -7,14 +7,11 @@ it are undone if the store opens without that write (`storage.mvcc.undo`).
 """
 
 from collections.abc import Callable
-from struct import error as StructError  # noqa: N812
 from typing import Final, NamedTuple
-
-from google.protobuf.message import DecodeError
 
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
-from protocol.errors import Corruption, StoreDamaged
+from protocol.errors import Corruption
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.timeline import NO_TIMELINE, Timeline, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
@@ -22,7 +19,7 @@ from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision, Term
 from protocol.versions import V0_3, V0_4, cluster_version_of
 from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
-from storage.engine.errors import classifying
+from storage.engine.errors import decoding
 from storage.mvcc.apply import CommandHandlers, Result
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
@@ -258,6 +255,11 @@ class MvccStore(CommandHandlers):
         self._writer.defragmented()
         self._write_between_entries({})
 
+    def correct_size(self, excess_bytes: int) -> None:
+        """Take off what a scrub has found counted too much; or add, if that is negative."""
+        self._writer.restore_sizes(self.size - excess_bytes, max(0, self.size_in_use - excess_bytes))
+        self._write_between_entries({})
+
     def _apply_configuration(self, entry: Entry) -> None:
         version = cluster_version_of(entry.data)
         if self.version < V0_4 <= version.number:
@@ -416,10 +418,5 @@ def open_store(engine: Engine, cluster: ClusterId, member: MemberId) -> MvccStor
         StoreDamaged: a row cannot be read, or not be decoded.
         DiskFailed: the store is not at fault.
     """
-    try:
-        with classifying(engine):
-            return MvccStore(engine, cluster, member)
-    except StoreDamaged:
-        raise
-    except (Corruption, DecodeError, StructError, ValueError, TypeError, LookupError, AssertionError) as error:
-        raise StoreDamaged(f"the store cannot be decoded: {error}") from error
+    with decoding(engine):
+        return MvccStore(engine, cluster, member)

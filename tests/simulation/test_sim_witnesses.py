@@ -6,12 +6,25 @@ import pytest
 from test_sim_repair import run, started, wipe
 
 from actors.applier.damage import UNREADABLE_FILE
+from protocol.commands import CommandKind
 from protocol.protobuf.auth_pb2 import Role
-from protocol.protobuf.rpc_pb2 import CORRUPT
-from protocol.types import NO_MEMBER
+from protocol.protobuf.rpc_pb2 import CORRUPT, LeaseGrantRequest
+from protocol.types import NO_MEMBER, LeaseId
 from storage.dedup import window_key
 from storage.engine.disk import write_file
-from storage.mvcc.records import KV, PUT, ROLE, log_key, old_key, pack_old_version, trailer
+from storage.mvcc.records import (
+    KV,
+    PUT,
+    ROLE,
+    lease_key,
+    log_key,
+    old_key,
+    pack_lease,
+    pack_old_version,
+    trailer,
+    unpack_lease,
+)
+from storage.v2.records import DIRECTORY, DirectoryRecord, pack_directory
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import store_of
@@ -19,6 +32,7 @@ from testing.simulator.faults.wrong_value import put_at
 from testing.simulator.storage.memory_engine import UNREADABLE
 
 pytestmark = pytest.mark.slow
+LEASE = LeaseId(7)
 
 
 def cluster() -> tuple[World, SimNode, SimNode, SimNode]:
@@ -162,9 +176,20 @@ def misdate_version(node: SimNode) -> None:
     engine.write([(old_key(b"a", trailer(engine.rows[KV + b"a"]).previous_main, 0), pack_old_version(PUT, 99))])
 
 
-@pytest.mark.parametrize("change", [shift_count, add_role, misdate_version])
+def shorten_lease(node: SimNode) -> None:
+    engine = store_of(node).engine
+    engine.write([(lease_key(LEASE), pack_lease(unpack_lease(engine.rows[lease_key(LEASE)])._replace(ttl_s=900)))])
+
+
+def add_directory(node: SimNode) -> None:
+    store_of(node).engine.write([(DIRECTORY + b"/lost", pack_directory(DirectoryRecord(1)))])
+
+
+@pytest.mark.parametrize("change", [shift_count, add_role, misdate_version, shorten_lease, add_directory])
 def test_what_no_partial_check_covers_is_compared_after_a_scrub(change: Callable[[SimNode], None]) -> None:
-    world, _, wrong, _ = cluster()
+    world, leader, wrong, _ = cluster()
+    grant = LeaseGrantRequest(ID=LEASE, TTL=9000).SerializeToString()
+    leader.processes["gateway"].actor.propose(CommandKind.LEASE_GRANT, grant, lambda *_: None)
     put(world, b"a")
     change(wrong)
     wrong.processes["applier"].actor._scrub._timer.set(0)

@@ -63,6 +63,7 @@ from storage.mvcc.status import StatusFields
 from storage.mvcc.store import BatchResults, MvccStore
 from storage.mvcc.values import stub_of, value_key, with_value
 from storage.mvcc.writer import PENDING_BYTES_MAX
+from storage.scrub import logical_bytes
 from storage.v2.apply import V2Response, unpack_v2_response
 
 CLUSTER: Final = ClusterId(0x5EED)
@@ -336,6 +337,7 @@ class StoreDriver:
         self.store.keys.check(self.store.engine)
         check_leases(self.store.engine)
         check_stubs(self.store)
+        assert self.store.size_in_use == sum(logical_bytes(*row) for row in self.store.engine.scan(b"", b"\xff"))
 
     def restart(self, *, crash: bool = False) -> None:
         """Open the store again and apply the entries that it has lost. With `crash`, unflushed changes are lost."""

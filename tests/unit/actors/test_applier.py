@@ -70,7 +70,7 @@ from protocol.protobuf.rpc_pb2 import (
     RangeResponse,
     StatusResponse,
 )
-from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
+from protocol.types import ClusterId, Incarnation, Index, LeaseId, MemberId, Millis, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.engine.checkpoint import manifest_of
@@ -85,6 +85,7 @@ from storage.mvcc.records import (
     ROLE,
     STATE_KEY,
     USER,
+    lease_key,
     pack_state,
     unpack_state,
 )
@@ -789,6 +790,31 @@ def test_scrub_keeps_its_interval_across_restarts_and_reads_the_files_instead_of
     assert "scrub_finished" not in [each.event for each in next_scrub(node) if isinstance(each, Log)], (
         "it meets that again"
     )
+    node.stop()
+
+
+@pytest.mark.parametrize("key", [lease_key(LeaseId(1)), ROLE + b"role", LINEAGE_KEY])
+def test_scrub_finds_a_row_that_a_start_or_a_leader_could_not_decode(tmp_path: Path, key: bytes) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    assert node.actor.store is not None
+    node.actor.store.engine.write([(key, b"\xc1")])
+    assert sent(next_scrub(node), StoreDamageFound)[0].damage.is_usable
+    node.stop()
+
+
+@pytest.mark.parametrize("error_bytes", [1 << 32, -7])
+def test_scrub_corrects_the_size_that_counts_for_the_quota(tmp_path: Path, error_bytes: int) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    node.apply(node.puts(b"a"), node.puts(b"b"))
+    store = node.actor.store
+    assert store is not None
+    right = store.size
+    store._writer.size_in_use += error_bytes
+    node.apply(node.puts())
+    next_scrub(node)
+    assert (store.size, store.size_in_use) == (right, right)
     node.stop()
 
 

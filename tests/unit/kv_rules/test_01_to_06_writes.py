@@ -108,7 +108,7 @@ def test_rule_04_revisions_and_version_after_put_and_delete(store: StoreDriver) 
 
 
 def test_rule_04_put_without_lease_detaches_key(store: StoreDriver) -> None:
-    store.store.engine.write([(b"l" + (7).to_bytes(8, "big"), b"lease")])
+    store.grant(7)
     attached = b"a" + (7).to_bytes(8, "big") + b"k"
     assert store.put(b"k", lease=7).code == ErrorCode.OK
     assert store.range(b"k").response.kvs[0].lease == 7

@@ -156,7 +156,7 @@ def test_rule_12_every_revision_shows_the_pairs_live_at_it(store: StoreDriver) -
 
 def test_rule_14_put_options(store: StoreDriver) -> None:
     """`prev_kv` returns the old pair; `ignore_value` and `ignore_lease` keep the old value and lease."""
-    store.store.engine.write([(b"l" + (7).to_bytes(8, "big"), b"lease")])
+    store.grant(7)
     assert not store.put(b"a", b"1", prev_kv=True).response.HasField("prev_kv")
     previous = store.put(b"a", b"2", lease=7, prev_kv=True).response.prev_kv
     assert (previous.key, previous.value, previous.mod_revision, previous.version) == (b"a", b"1", 2, 1)

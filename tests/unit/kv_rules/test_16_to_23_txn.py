@@ -102,7 +102,7 @@ def test_rule_18_values_compare_bytewise(store: StoreDriver, result: Any, value:
 
 
 def test_rule_18_lease_compare_uses_lease_id(store: StoreDriver) -> None:
-    store.store.engine.write([(b"l" + (7).to_bytes(8, "big"), b"lease")])
+    store.grant(7)
     store.put(b"a", lease=7)
     assert holds(store, Compare(key=b"a", target=Compare.LEASE, lease=7))
     assert not holds(store, Compare(key=b"a", target=Compare.LEASE, lease=8))

@@ -40,12 +40,12 @@ def granted_lease(store: StoreDriver, lease: int) -> GrantedLease:
 
 
 def test_rule_45_grant_returns_id_and_ttl_and_makes_no_revision(store: StoreDriver) -> None:
-    granted = store.grant(7, 60).response
+    granted = store.grant(7).response
     assert (granted.ID, granted.TTL, granted.error, granted.header.revision) == (7, 60, "", 1)
 
 
 def test_rule_45_used_id_and_too_long_ttl_are_refused(store: StoreDriver) -> None:
-    store.grant(7, 60)
+    store.grant(7)
     assert store.grant(7, 90).code == ErrorCode.LEASE_EXISTS
     assert store.grant(8, LEASE_TTL_S_MAX + 1).code == ErrorCode.LEASE_TTL_TOO_LARGE
     assert store.grant(8, LEASE_TTL_S_MAX).code == ErrorCode.OK
@@ -161,7 +161,7 @@ def test_expiry_of_earlier_lease_keeps_new_lease_with_same_id(store: StoreDriver
 
 def test_rule_50_remaining_time_is_stored_and_reset(store: StoreDriver) -> None:
     """It survives a restart; -1 resets it to the full time."""
-    store.grant(7, 60)
+    store.grant(7)
     name = granted_lease(store, 7)
     store.upkeep(recorded=[RemainingTtl(name.lease, name.granted, 12_345)])
     store.restart()
