@@ -38,7 +38,7 @@ def newest(given: list[EtcdMember]) -> EtcdMember:
     ids = {each.log.member for each in given}
     if len(ids) < len(given):
         raise StartRefused("two directories belong to the same member")
-    found = max(given, key=lambda each: each.log.last)
+    found = max(given, key=lambda each: (each.log.last, -each.log.member))
     for voters in found.voters:
         if 2 * len(voters & ids) <= len(voters):
             missing = ", ".join(sorted(name_of(found, each) for each in voters - ids))

@@ -42,7 +42,7 @@ from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk, mapped
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import AppliedRules
-from storage.etcd.takeover import V2Takeover, build_store
+from storage.etcd.takeover import V2Takeover, build_store, consistent_index
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
@@ -278,6 +278,8 @@ def _lineage(source: EtcdMember, first: Index) -> Lineage:
     name = f"etcd {source.log.cluster} {tuple(source.log.last)}"
     if source.is_restored:  # etcdutl keeps the timelines in a snapshot of actd
         return restored_lineage(source.database, name, first)
+    # The store also depends on where the replay has begun, so two runs of the command can make different ones.
+    name += f" {source.log.member} {consistent_index(source.database)} {first}"
     return (Timeline(unnamed_id(name.encode()), int(Origin.TAKEOVER), first=first),)
 
 

@@ -150,6 +150,17 @@ def test_command_makes_directories_of_all_members_from_newest_log(tmp_path: Path
     assert PosixDisk(tmp_path / "new" / "n3").exists("wal")
 
 
+def test_runs_of_the_command_share_a_timeline_only_if_they_start_from_one_database(tmp_path: Path) -> None:
+    """A playbook runs it on each machine, with the own directory first."""
+    given = [str(write_member(tmp_path / f"etcd{member}", member, [1, 2, 3], WRITES)) for member in (1, 2, 3)]
+    timelines = []
+    for number, directories in enumerate((given, given[::-1], given[1:])):
+        assert CliRunner().invoke(app, [str(tmp_path / str(number)), *directories]).exit_code == 0
+        log = DataDirectory(tmp_path / str(number) / "n1", CONFIG, CONFIG.nodes[0].name).read_log()
+        timelines.append(log and log.configuration.lineage)
+    assert timelines[0] == timelines[1] != timelines[2]
+
+
 def refusal_of(target: Path, *given: Path) -> str:
     result = CliRunner().invoke(app, [str(target), *map(str, given)])
     assert (result.exit_code, target.exists()) == (2, False), result.output
