@@ -118,7 +118,8 @@ class TimelineWorld(World):
             raise SimulationFailed(NO_FALSE_ALARM, f"{process!r} finds a difference from {effect.fields['kept']}")
         if effect.event != "serving_stopped" or self.is_newborn(site := self.site_of(process)):
             return
-        if self.logs.has_had_leader(site.timeline):  # or it is a restore, and no quorum yet
+        is_established = self.logs.has_had_leader(site.timeline)  # or it is a restore, and no quorum yet
+        if is_established and site.timeline not in self.given_up:
             raise SimulationFailed(QUORUM_STAYS, f"{process!r} stops serving: {effect.fields['reason']}")
 
     def is_newborn(self, site: Site) -> bool:

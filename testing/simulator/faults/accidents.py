@@ -92,7 +92,8 @@ class Accidents:
         yield self._pause(3)
         if forced.core is not None and forced.core.configuration.is_voter(forced.core.member) and world.keys_of(forced):
             forced.node.lose_power("absent")
-            forced.replace_directory(forced.directory().forced(self._rng.getrandbits(64), forced.node.unix_ms()))
+            bits, unix_ms = self._rng.getrandbits(64), forced.node.unix_ms()
+            forced.replace_directory(forced.directory().forced(bits, unix_ms, in_place=True))
             forced.node.boot()
 
     def lost_disk(self) -> Script:

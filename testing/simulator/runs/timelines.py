@@ -164,7 +164,7 @@ def _reunite(world: TimelineWorld) -> None:
 
 def _knows_of_lost_cluster(world: TimelineWorld) -> bool:
     """Return whether no site has data, and a copy or a memory of the cluster keeps them from founding a new one."""
-    is_remembered = bool(world.copies) or any(site.has_met or site.timeline for site in world.sites)
+    is_remembered = bool(world.copies) or any(site.has_met or site.has_identity for site in world.sites)
     # A repair that was interrupted has moved the log aside.
     return is_remembered and not any(site.timeline and site.node.disk.exists(WAL_DIR) for site in world.sites)
 

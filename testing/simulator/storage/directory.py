@@ -9,6 +9,7 @@ from protocol.entries import Entry, EntryKind, HardState, LogMark, LogPosition, 
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, Times, unpack_lineage
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
+from protocol.urls import connect_urls
 from raft.configuration import LoggedConfigurations, founding_configuration
 from storage.mvcc.records import LINEAGE_KEY, STATE_KEY, unpack_state
 from storage.snapshot_dirs import STORE_DIR, stage_path
@@ -47,7 +48,9 @@ class Directory:
             images = [self.files.get(f"{store}/{IMAGE}") or b"" for store in stores]
             return b"".join([*images, *(entry.data for entry in wal.recovered)])
 
-    def forced(self, bits: int, unix_ms: int, fork_urls: tuple[str, ...] = ()) -> "Directory":
+    def forced(
+        self, bits: int, unix_ms: int, fork_urls: tuple[str, ...] = (), *, in_place: bool = False
+    ) -> "Directory":
         """Return the directory after `--force-new-cluster`, or after `actd fork` at these peer URLs."""
         disk = self.disk()
         with self.open_log(disk) as wal:
@@ -64,7 +67,9 @@ class Directory:
             entry = Entry(term, Index(last.index + 1), EntryKind.CONFIGURATION, configuration.encode())
             wal.append(HardState(term, self.member, entry.index), (entry,))
         members = (InitialMember(self.member, record.name, fork_urls, ()),) if fork_urls else self.initial_members
-        return replace(self, files=disk.files(), initial_members=members, memory=Memory(configuration.lineage[-1].id))
+        former = [url for each in latest.members.values() if in_place and each != record for url in each.peer_urls]
+        memory = Memory(configuration.lineage[-1].id, former_urls=connect_urls(tuple(former)))
+        return replace(self, files=disk.files(), initial_members=members, memory=memory)
 
     def restored(self, founding: InitialCluster, member: MemberId, bits: int, unix_ms: int) -> "Directory | None":
         """Return what `actd restore` makes of a backup of this store; None if it has no timeline on disk yet."""
