@@ -40,23 +40,26 @@ def _cut_index(state: MemberState, last: Index) -> Index:
     """Return where to cut if the store has durably applied everything up to `last`.
 
     Within the memory limit the log keeps `snapshot_catchup_entries` for followers with a short outage, and the entries
-    that a slow but active follower still needs: it would otherwise need a snapshot.
+    that a slow but active follower still needs: it would otherwise need a snapshot. The backup keeps up to half of the
+    limit also in a full log: a gap is for ever.
     """
     config = state.config
     index = state.log.kept_within(last, config.snapshot_catchup_entries, config.max_log_bytes // 4)
     index = max(index, state.damaged_until) if state.damaged_until <= last else index
-    if state.leading is None or state.log.bytes_in_memory > config.max_log_bytes:
+    if state.leading is None:
         return index
+    is_full = state.log.bytes_in_memory > config.max_log_bytes
     since = Millis(state.now - config.election_timeout_ms)
     furthest = last - max(SLOW_ENTRIES_MIN, SLOW_CUTS_MAX * (config.snapshot_count + config.snapshot_catchup_entries))
-    for progress in state.leading.progress.values():
+    for progress in [] if is_full else list(state.leading.progress.values()):
         gets_appends = progress.state is not ProgressState.SNAPSHOT and progress.replied_since(since)
         if gets_appends and furthest <= progress.matched < index and progress.matched >= state.log.mark.index:
             index = progress.matched
     needed = state.backup_needs_after
-    if needed is not None and max(furthest, state.log.mark.index) <= needed < index:
-        index = needed
-    return index
+    if needed is None or not max(furthest, state.log.mark.index) <= needed < index:
+        return index
+    is_small = 2 * state.log.bytes_between(needed, state.log.last.index) <= config.max_log_bytes
+    return needed if is_small or not is_full else index
 
 
 def cut(state: MemberState, durable: Index) -> LogMark | None:

@@ -1,5 +1,7 @@
 """The leader: stuck disks, reads and timers, slow and failed followers, log cuts."""
 
+import pytest
+
 from config.cluster import RaftConfig
 from protocol.entries import LogPosition
 from protocol.errors import ErrorCode
@@ -197,15 +199,17 @@ def test_commit_updates_take_the_link_of_the_entries() -> None:
     assert {(each.message.commit_only, each.bulk) for each in sent} == {(True, True)}
 
 
-def test_log_over_memory_limit_is_cut() -> None:
+@pytest.mark.parametrize(("unread", "kept"), [(0, 0), (1, 1), (2, 0)])
+def test_log_over_memory_limit_is_cut_but_keeps_half_for_the_backup(unread: int, kept: int) -> None:
     cluster = CoreCluster(config=RaftConfig(max_log_bytes=1 << 20))
     leader = cluster.elect(1)
     for number in range(5):
         cluster.propose(1, b"x" * 300_000, number)
         cluster.settle()
     assert snapshot.should_cut(leader.core)
+    leader.core.backup_needs_after = Index(leader.core.log.last.index - unread)
     leader.cut_log()
-    assert leader.core.log.bytes_in_memory <= 1 << 18
+    assert leader.core.log.bytes_in_memory // 300_000 == kept
 
 
 def test_late_rejection_changes_nothing() -> None:
