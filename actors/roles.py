@@ -124,6 +124,7 @@ def run_backup(context: ProcessContext) -> int:
     cluster, member = context.identity.cluster, context.identity.member
     pace = Pace(has_hash_checks=context.config.storage.hash_check_interval_ms > 0)
     actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments, pace)
+    actor.space.spare_bytes = Volumes(context.disk().root, context.config.storage).spare_bytes
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 

@@ -83,7 +83,9 @@ class AppliedReports:
                 effects.append(_log_deletions(store))
             if self._has_backup:
                 point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
-                effects.append(Send("raft", PointApplied.make(point=point, highest_ms=store.highest_ms)))
+                highest_ms, headroom_bytes = store.highest_ms, store.keys.headroom_bytes
+                applied_point = PointApplied.make(point=point, highest_ms=highest_ms, headroom_bytes=headroom_bytes)
+                effects.append(Send("raft", applied_point))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
 

@@ -5,7 +5,7 @@ never delays the log.
 
 Invariants: it writes only committed entries, and only into the generation that the log has committed, so a second
 actor does no harm; no file ends in a later term than its writer has led; it holds one log file and one piece of a copy
-in memory; it takes at most half of the free disk.
+in memory.
 """
 
 from collections.abc import Callable
@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from actors.backup.beats import PAUSE_MS, Beats
+from actors.backup.space import Space
 from actors.backup.tasks import Result, Task, Tasks, call, step_by_step
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
@@ -109,7 +110,7 @@ class BackupActor:
         self.metrics = ActorMetrics()
         self._config, self._pace = config, pace
         self._archive, self._disk, self._open_engine = archive, disk, open_engine
-        self._tasks = Tasks()
+        self._tasks, self.space = Tasks(), Space(disk)
         self._beats = Beats(self._tasks, archive, config.url, pace.log_ms)
         self._checkpoint, self._member = str(arguments["name"]), member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
@@ -462,6 +463,7 @@ class BackupActor:
                 self._beats.paused_at = self._now
             self._clock_offset_ms = read.unix_ms - self._now
         self._beats.on_hold(read.hold)
+        self.space.headroom_bytes = read.headroom_bytes
         self._is_time_sure, self._skipped = read.is_sure, read.skipped
         if self._is_old_version:
             self._known_index = max(self._known_index, read.commit)
@@ -540,7 +542,11 @@ class BackupActor:
     @property
     def _may_lead(self) -> bool:
         """After a stop another member may have begun a generation. But an only voter's writes have no other copy."""
-        return self._stop_at is None or self._about.voters == (self._member,)
+        return self._stop_at is None or self._is_only_voter
+
+    @property
+    def _is_only_voter(self) -> bool:
+        return self._about.voters == (self._member,)
 
     def _introduce(self, history: History) -> bool:
         """Bring the notes of a generation up to date."""
@@ -775,7 +781,7 @@ class BackupActor:
             yield partial(self._introduce, history)
         if is_sound and not wanted and not self._is_copy_old(history):
             return catalog
-        path, check_space = snapshot_path(self._checkpoint), self._space_check()
+        path, check_space = snapshot_path(self._checkpoint), self.space.check()
         built: BackupCheckpointBuilt = yield BuildSnapshot(name=self._checkpoint)
         try:
             if built.index is None:
@@ -905,21 +911,11 @@ class BackupActor:
             or history.log_bytes_after(copy) >= max(history.copy_bytes(copy), pace.copy_bytes_min)
         )
 
-    def _space_check(self) -> Callable[..., None]:
-        """Return a function that fails if half of the space that is free now is gone."""
-        bytes_min = self._disk.free_bytes() // 2
-
-        def check(_size: int = 0) -> None:
-            if self._disk.free_bytes() < bytes_min:
-                raise DiskFailed("half of the free disk space is gone; make room on the member's disk")
-
-        return check
-
     def _replay(self, method: Callable[..., Result], *arguments: object) -> Result:
         """Call a method of `Replay` for this generation, in a directory that is deleted afterwards."""
         self._archive.read_key(self._config.identity_file)
         replay = Replay(self._archive, self._disk, self._open_engine)
-        path, replay.on_progress = snapshot_path(self._checkpoint + VERIFIED_SUFFIX), self._space_check()
+        path, replay.on_progress = snapshot_path(self._checkpoint + VERIFIED_SUFFIX), self.space.check()
         try:
             return method(replay, self._generation, *arguments, path=path)
         finally:
@@ -962,13 +958,15 @@ class BackupActor:
             generation=self._generation.began_ms * self._has_matched or None,
         )
         restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
+        # raft holds an only voter's writes while they are not uploaded, and after a gap no successor could use them.
+        is_useless = bool(first) and not self._is_whole and self._config.restore_at_start and self._is_only_voter
         return BackupReported(
             restorable=restorable,
             progress=dict(progress),
             has_met_clone=self._has_met_clone,
             successor=self._beats.successor,
             beaten_at=self._beats.beaten_at,
-            uploaded=max(self._end.index, self._read_index),
+            uploaded=restorable if is_useless else max(self._end.index, self._read_index),
             checked=self._beats.checked,
             noted_voters=self._noted_voters,
             has_noted_late=self._has_noted_late,

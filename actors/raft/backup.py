@@ -69,6 +69,7 @@ class BackupFeed:
         """Oldest first. Empty on a node without a backup."""
         self.highest: tuple[int, int] = 0, 0
         """An applied index, and the highest time of the store up to there."""
+        self._headroom_bytes = 0
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.fence: Fence | None = None
@@ -250,6 +251,7 @@ class BackupFeed:
         if is_near and points[-1][4] == message.point[4]:  # a file ends where the count of doubts changes
             points.pop()
         points.append(message.point)
+        self._headroom_bytes = message.headroom_bytes
         self._hook.plan()
 
     def highest_ms(self, log: RaftLog) -> int:
@@ -294,6 +296,7 @@ class BackupFeed:
             is_finishing=self.is_finishing,
             hold=self.fence.hold(core, now) if self.fence else 0,
             has_leader=core.leader != NO_MEMBER,
+            headroom_bytes=self._headroom_bytes,
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
 

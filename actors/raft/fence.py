@@ -23,6 +23,8 @@ LEASE_MS: Final = 14_000
 """From the beginning of a beat. It is less than the silence for which a successor waits."""
 UPLOAD_MS: Final = 2000
 """While the uploads of the log are later, writes wait. That bounds what a successor can lack."""
+UNREAD_SHARE: Final = 3
+"""A full log keeps half of its limit for the backup. With a third, there is room for the batches on their way."""
 TICK_MS: Final = 1000
 _WRITES: Final = (ProposeBatch, ForwardProposal)
 _FORWARDED: Final = (ForwardProposal, RequestReadIndex, ForwardLeaseRequests)
@@ -68,8 +70,14 @@ class Fence:
         return self._holds if is_alone and self._checked != self._holds else 0
 
     def holds_writes(self, core: Raft, now: Millis) -> bool:
-        """Whether an upload is late. Reads and keep-alives go on, because the beats still keep a successor away."""
-        return self._uploads.late_ms(now) > UPLOAD_MS and core.configuration.all_voters() == (core.member,)
+        """Whether an upload is late, or the log would soon be cut before the backup has read it.
+
+        Reads and keep-alives go on, because the beats still keep a successor away.
+        """
+        log = core.log
+        unread_bytes = log.bytes_between(max(core.backup_needs_after or log.mark.index, log.mark.index), log.last.index)
+        is_behind = self._uploads.late_ms(now) > UPLOAD_MS or UNREAD_SHARE * unread_bytes > core.config.max_log_bytes
+        return is_behind and core.configuration.all_voters() == (core.member,)
 
     def refuses(self, message: Message, core: Raft, now: Millis) -> bool:
         return self.is_closed(core, now) or (isinstance(message, _WRITES) and self.holds_writes(core, now))

@@ -23,6 +23,8 @@ class PointApplied(LocalMessage):
     point: PointFields
     highest_ms: int = 0
     """As `storage.mvcc.stamps.highest_ms`."""
+    headroom_bytes: int = 0
+    """As in `KeyCount`."""
 
 
 class ReadLog(LocalMessage):
@@ -56,6 +58,7 @@ class LogRead(LocalMessage):
     is_finishing: bool = False
     has_leader: bool = True
     hold: int = 0
+    headroom_bytes: int = 0
 
 
 class WriteOwed(LocalMessage):

@@ -7,14 +7,19 @@ import pytest
 from actors.raft.fence import LEASE_MS, UPLOAD_MS, Fence
 from actors.raft.lag import Lag
 from backup.succession import BEAT_MS, SILENT_BEATS
+from protocol.entries import LOG_START, Entry, EntryKind
 from protocol.messages import peer
-from protocol.types import Millis
+from protocol.types import Index, Millis, Term
+from raft.log import Log
 
 DAY_MS = 86_400_000
 
 
 def voter_of(*voters: int) -> Mock:
-    return Mock(member=1, configuration=Mock(all_voters=lambda: voters))
+    log = Log(LOG_START, [Entry(Term(1), Index(at), EntryKind.COMMANDS, bytes(100)) for at in range(1, 11)])
+    core = Mock(member=1, configuration=Mock(all_voters=lambda: voters), log=log, backup_needs_after=10)
+    core.config.max_log_bytes = 2000
+    return core
 
 
 def report(
@@ -50,6 +55,12 @@ def test_only_writes_wait_while_an_upload_is_stuck() -> None:
         uploads.on_reached(uploaded, Millis(now))
         assert fence.holds_writes(core, Millis(now)) == is_held
         assert not fence.is_closed(core, Millis(now)), "that would also restart the timers of all leases"
+
+
+def test_writes_wait_before_a_cut_of_the_log_could_leave_a_gap() -> None:
+    fence, core = Fence(Mock(), lambda: DAY_MS, Lag()), voter_of(1)
+    for core.backup_needs_after, is_held in ((1, True), (9, False)):
+        assert fence.holds_writes(core, Millis(1)) == is_held
 
 
 def test_applier_is_told_for_how_long_writes_were_held() -> None:

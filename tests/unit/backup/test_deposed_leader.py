@@ -506,6 +506,18 @@ def test_node_without_a_disk_stops_quietly_only_if_its_backup_restores(fault: st
     assert any(isinstance(each, Log) and each.event == "backup_left_behind" for each in effects) == bool(fault)
 
 
+@pytest.mark.parametrize(("voters", "is_uploaded"), [((1,), False), ((1, 2), True)])
+def test_only_voter_without_a_disk_counts_nothing_after_a_gap_as_uploaded(voters: tuple, *, is_uploaded: bool) -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    whole, end = leader.read.model_copy(update={"voters": voters}), leader.store.point._replace(index=900)
+    leader.read = whole
+    leader.run(2000)
+    leader.read = whole.model_copy(update={"is_cut": True, "end": end})
+    sent = [each.message for each in leader.run(2000) if isinstance(each, Send)]
+    reports = [each for each in sent if isinstance(each, BackupReported)]
+    assert any(each.uploaded == end.index for each in reports) == is_uploaded
+
+
 def test_verification_reads_the_manifest_again() -> None:
     leader = Leader(GENERATION.began_ms)
     leader.run(2000)
