@@ -222,6 +222,7 @@ def write_node(
     _remove(target)
     rules = AppliedRules.of(config)
     log, v2_store = source.log, source.members.v2_store
+    with_v2 &= not source.is_restored  # it has no such keys, and all members must make the same log, whatever flags
     v2_keys = V2Takeover(v2_store, log.last, log.member, time.time_ns()) if with_v2 else None
     if v2_store.client_nodes() and not with_v2:
         reason = "etcd serves the keys of API v2 only with --enable-v2; give this flag to take them over"
