@@ -217,7 +217,7 @@ def main(
     systemd: console.Systemd = False,
     backup_url: BackupUrl = "",
     backup_recipients: BackupRecipients = "",
-    restore: Annotated[str, typer.Option(help="URL of a continuous backup, or a snapshot file of etcd or actd")] = "",
+    restore: Annotated[str | None, typer.Option(help="URL of a backup, or a snapshot file of etcd or actd")] = None,
     to: To = END,
     identity: Identities = None,
     generation: Chosen = None,
@@ -226,6 +226,9 @@ def main(
     node = console.open_directory(node_dir)
     lifetime_s, founding = console.seconds("--lifetime", lifetime, LIFETIME_S_MIN), node.path / FOUNDING_FILE
     console.own_member(node, host, port)
+    if restore == "":  # as from a variable that is not set
+        raise ConfigError("--restore: is empty; give a URL or a file, or leave it out to begin without data")
+    restore = restore or ""
     if "://" not in restore and (to != END or identity or generation):
         raise ConfigError("--to, --identity and --generation need --restore URL")
     if restore and node.config.exists() and not founding.exists():

@@ -13,6 +13,7 @@ numbers of nanoseconds, as in Go, or texts as for flags.
 Invariant: every given value is either in the settings, mentioned in a warning, or refused.
 """
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Final, NamedTuple
@@ -81,6 +82,7 @@ def read_command_line(arguments: Sequence[str], table: Mapping[str, Flag]) -> di
             stray = argument if argument != "--" else next(iter(rest), "")
             if argument == "--" and not rest:
                 break
+            stray = re.sub(r"(?<=AGE-SECRET-KEY-)\w+", "...", stray)
             raise CommandLineError(f'"{stray}" is not a valid flag')
         name, equals, value = argument.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):

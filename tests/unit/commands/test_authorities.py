@@ -232,6 +232,7 @@ def test_member_list_is_written_without_other_changes_to_the_configuration(tmp_p
         (init.app, ["--host=0.0.0.0"], "by which other machines reach this one"),
         (init.app, ["--host=192.0.2.77"], "must be an address of this machine"),
         (init.app, ["--host=127.0.0.1", "--lifetime=1y"], "a number with s, m, h or d"),
+        (init.app, ["--host=127.0.0.1", "--restore="], "--restore: is empty"),
         (join.app, ["127.0.0.1", "TOKEN"], "not a whole token"),
         (start.app, [], "has no node"),
         (user.app, ["root", "--prefix=/a"], "other than root"),

@@ -32,6 +32,7 @@ def test_command_line_follows_gos_rules(arguments: list[str], name: str, value: 
         (["--colour=red"], "flag provided but not defined: -colour"),
         (["--name"], "flag needs an argument: -name"),
         (["serve"], '"serve" is not a valid flag'),
+        (["AGE-SECRET-KEY-1QZ"], '"AGE-SECRET-KEY-..." is not a valid flag'),
         (["--pre-vote", "false"], '"false" is not a valid flag'),
         (["--", "serve"], '"serve" is not a valid flag'),
         (["---name=x"], "bad flag syntax: ---name=x"),
