@@ -199,8 +199,11 @@ class History:
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
         self.unread_end = max(unread_moments, key=_point_of).name if self.named_end != self.end else ""
         contradicting, forked = _after_a_fork(moments)
-        # Twice as many after each round of unread ones.
-        self.decisive = [*contradicting, *(file.name for file in moments[-1 - len(unread_moments) :])]
+        # Twice as many after each round of unread or invalid ones; for the latter only such as are no larger.
+        invalid = [file.size for file in files if isinstance(file, LogFile | Copy) and file.name in self.damaged]
+        alike, size_max = [*contradicting[-2 - 2 * len(invalid) :], *moments[-1 - len(invalid) :]], max([-1, *invalid])
+        suspects = [*contradicting[-2:], *moments[-1 - len(unread_moments) :]]
+        self.decisive = [file.name for file in (*suspects, *(each for each in alike if each.size <= size_max))]
         """The files whose names alone would change what is restorable, so that they must be read."""
         self.is_forked = bool(forked)
         """Whether two clusters have written it, because one runs on a copy of the other's disks."""
@@ -514,8 +517,8 @@ def _has_all(later: Lineage, end: Point) -> bool:
     )
 
 
-def _after_a_fork(moments: list[LogFile | Copy]) -> tuple[list[str], list[str]]:
-    """Return the first two files that contradict each other, and all files from there on.
+def _after_a_fork(moments: list[LogFile | Copy]) -> tuple[list[LogFile | Copy], list[str]]:
+    """Return pairs of files that contradict each other, the earliest last; and the names of all files from there on.
 
     Along one log terms never fall, and times only when the count of doubts rises.
     """
@@ -524,17 +527,18 @@ def _after_a_fork(moments: list[LogFile | Copy]) -> tuple[list[str], list[str]]:
         return _point_of(file).doubts, _point_of(file).unix_ms
 
     ordered = sorted(moments, key=lambda file: (-_point_of(file).index, _point_of(file).term, clock(file)))
-    fork, pair = None, []
+    fork, pairs = None, []
     lowest_term = lowest_clock = ordered[0] if ordered else None
     for file in ordered:
         assert lowest_term is not None and lowest_clock is not None, "there are files"  # noqa: PT018
         is_term = _point_of(file).term > _point_of(lowest_term).term
         if is_term or clock(file) > clock(lowest_clock):
             first = file.first if isinstance(file, LogFile) else file.point.index
-            fork, pair = min(fork or first, first), [file.name, (lowest_term if is_term else lowest_clock).name]
+            fork = min(fork or first, first)
+            pairs += [file, lowest_term if is_term else lowest_clock]
         lowest_term = min(lowest_term, file, key=lambda each: _point_of(each).term)
         lowest_clock = min(lowest_clock, file, key=clock)
-    return pair, [] if fork is None else [file.name for file in moments if _point_of(file).index >= fork]
+    return pairs, [] if fork is None else [file.name for file in moments if _point_of(file).index >= fork]
 
 
 class Catalog:

@@ -416,6 +416,17 @@ def test_invalid_files_make_no_generation_an_encrypted_one_and_cost_few_rounds()
     assert (rounds.call_count, listings.call_count) == (11, 1)
 
 
+@pytest.mark.parametrize("index", [1, 900], ids=["contradicting", "beyond the end"])
+def test_invalid_log_files_cost_few_rounds(index: int) -> None:
+    world = World()
+    world.seconds(2)
+    for term in range(9, 1009):
+        world.bucket.put(f"{GENERATION.folder}/log/{index:012}-{index:012}-t{term}-r1-1-1-00000000.zst", b"x")
+    with mock.patch("backup.archive.Catalog", wraps=Catalog) as rounds:
+        assert world.archive.catalog().histories[GENERATION].end == world.point
+    assert rounds.call_count <= 12
+
+
 def denying(world: World, names: Collection[str]) -> Archive:
     """Return a new reader of the world's bucket, which may not read these files."""
     bucket = mock.Mock(wraps=world.bucket)
