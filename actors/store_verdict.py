@@ -40,8 +40,6 @@ class StoreEvidence(NamedTuple):
     """All of them. A voter that has not sent its hash counts as one."""
     has_all_hashes: bool = False
     """Every voter has sent its hash."""
-    have_voters_agreed: bool = False
-    """They have one hash, so only learners object."""
 
 
 class StoreVerdict(Enum):
@@ -72,7 +70,7 @@ def judge_store(evidence: StoreEvidence) -> StoreVerdict:
         return StoreVerdict.QUARANTINE if is_final else StoreVerdict.KEEP
     if outweigh(evidence.agreeing, evidence.against, evidence.witnesses) or not evidence.has_all_hashes:
         return StoreVerdict.KEEP
-    return StoreVerdict.KEEP if evidence.have_voters_agreed else StoreVerdict.DISPUTE
+    return StoreVerdict.DISPUTE
 
 
 def outweigh(these: int, others: int, witnesses: int) -> bool:

@@ -77,7 +77,7 @@ def compared(hashes: dict[MemberId, tuple[int, MemberId]]) -> HashComparison:
         ({A: (7, NO_MEMBER), B: (8, NO_MEMBER), C: (7, NO_MEMBER)}, [A, B, C], "keep replace keep"),  # version 0.3
         ({A: (7, A), B: (7, A), C: (8, C)}, [A, B, C], "dispute dispute dispute"),
         ({A: (7, A), B: (8, A), C: (8, C)}, [A, B, C], "replace keep keep"),
-        ({A: (7, A), B: (8, B)}, [A], "keep keep"),
+        ({A: (7, A), B: (8, B)}, [A], "dispute dispute"),
         ({A: (INCONSISTENT_STORE, A)}, [A], "quarantine"),
         ({A: (INCONSISTENT_STORE, A), B: (INCONSISTENT_STORE, A), C: (4, C)}, [A, B, C], "replace replace keep"),
     ],

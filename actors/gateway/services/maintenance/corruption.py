@@ -118,7 +118,6 @@ class HashComparison:
             against=_witnesses(against),
             witnesses=self._all_witnesses(voters),
             has_all_hashes=all(voter in self.found for voter in voters),
-            have_voters_agreed=len({each.crc for each in self.found.values() if each.member in voters}) == 1,
         )
 
     def verifies(self, member: MemberId, asked: Sequence[MemberId]) -> bool:
@@ -348,14 +347,14 @@ class HashChecks:
 
     def _note_difference(self, comparison: HashComparison, voters: list[MemberId], *, is_complete: bool) -> None:
         """Show a difference that no silent member has decided yet. Checks of other parts of the store do not end it."""
-        sides, present = comparison.sides(), self._disputing & {view.member for view in self._core.members}
+        sides = comparison.sides()
         if comparison.is_undecided(voters):
             if self._core.watermark.is_caught_up:
                 self._show_dispute(sides)
         elif (
             self._disputing
             and not comparison.is_settled
-            and (len(sides) > 1 or (is_complete and present <= comparison.found.keys()))
+            and (len(sides) > 1 or (is_complete and self._disputing <= comparison.found.keys()))
         ):
             self._show_dispute([])
 
