@@ -51,8 +51,8 @@ class OwnDamage:
         return self._disk.exists(UNAGREED_FILE)
 
     def is_doubted(self, stage: str) -> bool:
-        """Whether the source of a staged snapshot has differed from another member."""
-        return self._disk.exists(f"{stage_path(stage)}/{DOUBTED_FILE}")
+        """Whether this store, or the source of a staged snapshot, has differed from another member."""
+        return bool(read_file(self._disk, UNAGREED_FILE)) or self._disk.exists(f"{stage_path(stage)}/{DOUBTED_FILE}")
 
     def note_comparison(self, *, has_agreed: bool) -> None:
         with suppress(DiskFailed):

@@ -939,16 +939,17 @@ def test_store_whose_manifest_was_cut_keeps_the_tables_with_the_last_copy(tmp_pa
     assert set(store.glob("*.sst")) == tables
 
 
-@pytest.mark.parametrize("is_doubted", [False, True])
-def test_store_is_kept_if_the_source_of_its_snapshot_is_doubted(node: Node, *, is_doubted: bool) -> None:
+@pytest.mark.parametrize(("of_source", "own"), [("", ""), ("doubted", ""), ("", "doubted")])
+def test_store_is_kept_if_it_or_the_source_of_its_snapshot_is_doubted(node: Node, of_source: str, own: str) -> None:
     node.apply(node.puts(b"right"))
-    (node.root / UNAGREED_FILE).write_text("doubted" * is_doubted)
+    (node.root / UNAGREED_FILE).write_text(of_source)
     node.actor.store.version = V0_4
     node.turn(BuildSnapshot(name="s"))
     node.run_background()
     shutil.copytree(node.root / snapshot_path("s"), node.root / "stage/s")
+    (node.root / UNAGREED_FILE).write_text(own)
     node.turn(InstallSnapshot(stage="s", index=Index(node.index), term=Term(2)))
-    assert (node.root / "damaged.1" / "unshared.json").exists() == is_doubted
+    assert (node.root / "damaged.1" / "unshared.json").exists() == bool(of_source or own)
 
 
 def test_store_without_its_file_current_is_damaged(node: Node) -> None:
