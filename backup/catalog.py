@@ -199,11 +199,11 @@ class History:
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
         self.unread_end = max(unread_moments, key=_point_of).name if self.named_end != self.end else ""
         contradicting, forked = _after_a_fork(moments)
-        # Twice as many after each round of unread or invalid ones; for the latter only such as are no larger.
+        # Twice as many after each round of unread or invalid ones; for the latter only such of a like size.
         invalid = [file.size for file in files if isinstance(file, LogFile | Copy) and file.name in self.damaged]
         alike, size_max = [*contradicting[-2 - 2 * len(invalid) :], *moments[-1 - len(invalid) :]], max([-1, *invalid])
         suspects = [*contradicting[-2:], *moments[-1 - len(unread_moments) :]]
-        self.decisive = [file.name for file in (*suspects, *(each for each in alike if each.size <= size_max))]
+        self.decisive = [file.name for file in (*suspects, *(each for each in alike if each.size <= 2 * size_max))]
         """The files whose names alone would change what is restorable, so that they must be read."""
         self.is_forked = bool(forked)
         """Whether two clusters have written it, because one runs on a copy of the other's disks."""

@@ -417,14 +417,17 @@ def test_invalid_files_make_no_generation_an_encrypted_one_and_cost_few_rounds()
 
 
 @pytest.mark.parametrize("index", [1, 900], ids=["contradicting", "beyond the end"])
-def test_invalid_log_files_cost_few_rounds(index: int) -> None:
+@pytest.mark.parametrize("sizes", [[1] * 1000, range(1, 1001), range(1000, 0, -1)], ids=["equal", "rise", "fall"])
+def test_invalid_log_files_cost_few_rounds(index: int, sizes: Collection[int]) -> None:
     world = World()
     world.seconds(2)
-    for term in range(9, 1009):
-        world.bucket.put(f"{GENERATION.folder}/log/{index:012}-{index:012}-t{term}-r1-1-1-00000000.zst", b"x")
+    for term, size in enumerate(sizes, 9):
+        world.bucket.put(
+            f"{GENERATION.folder}/log/{index:012}-{index:012}-t{term}-r1-1-{size}-00000000.zst", bytes(size)
+        )
     with mock.patch("backup.archive.Catalog", wraps=Catalog) as rounds:
         assert world.archive.catalog().histories[GENERATION].end == world.point
-    assert rounds.call_count <= 12
+    assert rounds.call_count <= 14
 
 
 def denying(world: World, names: Collection[str]) -> Archive:
