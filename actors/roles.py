@@ -103,7 +103,7 @@ def run_backup(context: ProcessContext) -> int:
     from actors.backup.actor import BackupActor, Pace
     from actors.supervisor.data_dir import BACKUP_MOUNT_FILE
     from backup.archive import THREADS, Archive, KeyMissing
-    from backup.bucket import open_bucket
+    from backup.bucket import Directory, open_bucket
     from protocol.messages.raft_backup import VERIFIED_SUFFIX
     from storage.engine.rocksdb import RocksEngine
 
@@ -124,7 +124,11 @@ def run_backup(context: ProcessContext) -> int:
     cluster, member = context.identity.cluster, context.identity.member
     pace = Pace(has_hash_checks=context.config.storage.hash_check_interval_ms > 0)
     actor = BackupActor(cluster, member, config, archive, context.disk(), open_engine, context.arguments, pace)
-    actor.space.spare_bytes = Volumes(context.disk().root, context.config.storage).spare_bytes
+    root = context.disk().root
+    volumes = Volumes(root, context.config.storage)
+    actor.space.spare_bytes = partial(volumes.spare_bytes, at=root)
+    if isinstance(bucket, Directory):
+        bucket.spare_bytes = lambda folder: volumes.spare_bytes(actor.space.headroom_bytes, folder)
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 

@@ -23,6 +23,7 @@ from config.backup import url_problem
 from protocol.errors import ConfigError, DiskFailed, NodeError
 from protocol.files import publish
 from storage.engine.disk import PosixDisk
+from storage.volumes import UNLIMITED_BYTES
 
 Result = TypeVar("Result")
 
@@ -332,6 +333,8 @@ class Directory:
         self._first: os.stat_result | None = None
         self._mount = self._remembered_mount = ""
         self._memory, self._spares_log = memory, spares_log
+        self.spare_bytes: Callable[[Path], int] = lambda _folder: UNLIMITED_BYTES
+        """What a member on the same volume can spare before its writes stop; set by its process."""
 
     def _check_root(self) -> None:
         with _failing(self.root):
@@ -412,7 +415,7 @@ class Directory:
 
     def check_room(self, size: int) -> None:
         """Raise `BucketFull` if a copy with pieces of `size` bytes would be refused."""
-        if (missing := size - self._call(partial(_room_bytes, self.root, 1))) > 0:
+        if (missing := size - self._call(partial(self._room_bytes, self.root, 1))) > 0:
             raise BucketFull(f"{self.root}: lacks about {missing // 10**6 + 1} MB for the next full copy; make room")
 
     def _read(self, name: str) -> bytes:
@@ -435,7 +438,7 @@ class Directory:
                 PosixDisk(folder.parent).sync_dir(".")
             # A copy stops neither the log nor beats.
             share = 0 if data == NOTE else 1 if "/pieces/" in name and self._spares_log else 0.5
-            if _room_bytes(path.parent, share) < share * len(data):
+            if share and self._room_bytes(path.parent, share) < share * len(data):
                 raise BucketFull(f"{self.root}: its file system is nearly full; make room")
             descriptor, unfinished = tempfile.mkstemp(".partial", dir=path.parent)
             try:
@@ -450,12 +453,12 @@ class Directory:
         self._call(self._check_root)
         self._call(partial((self.root / name).unlink, missing_ok=True))
 
-
-def _room_bytes(folder: Path, share: float) -> int:
-    """Return what is free beyond this share of the spared room; it can be negative."""
-    with _failing(folder):
-        usage = shutil.disk_usage(folder)
-    return int(usage.free - share * min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX))
+    def _room_bytes(self, folder: Path, share: float) -> int:
+        """Return what is free beyond this share of the spared room; it can be negative."""
+        with _failing(folder):
+            usage = shutil.disk_usage(folder)
+        free = min(usage.free, self.spare_bytes(folder))
+        return int(free - share * min(usage.total * SPARED_SHARE, SPARED_BYTES_MAX))
 
 
 def _mount_of(folder: Path) -> str:

@@ -59,15 +59,16 @@ class Volumes:
                     found[device] = place, usage.free, min(self._reserve_bytes, usage.total // RESERVES_PER_VOLUME_MIN)
         return list(found.values())
 
-    def spare_bytes(self, headroom_bytes: int = 0) -> int:
+    def spare_bytes(self, headroom_bytes: int = 0, at: Path | None = None) -> int:
         """Return how much can be written before the alarm is due; negative if it is.
 
-        `headroom_bytes` stay free on the volume of the store, besides its reserves.
+        `headroom_bytes` stay free on the volume of the store, besides its reserves. With `at`, only that volume counts.
         """
         store = _device(self._places[-1])
         spares = [
             free - ALARM_RESERVES * reserve - (headroom_bytes if _device(place) == store else 0)
             for place, free, reserve in self._measure()
+            if at is None or _device(at) == _device(place)
         ]
         return min(spares, default=UNLIMITED_BYTES)
 
