@@ -44,6 +44,7 @@ from protocol.messages.raft_backup import (
     BackupReported,
     BeginGeneration,
     CompareStores,
+    LogFilled,
     LogRead,
     ReadLog,
     WriteOwed,
@@ -171,6 +172,7 @@ class BackupActor:
         self._handlers.add(BackupJobEnded, self._tasks.on_job_ended)
         self._handlers.add(StopActor, self._on_stop)
         self._handlers.add(WriteOwed, self._on_owed)
+        self._handlers.add(LogFilled, lambda _message: self._tasks.hurry("log", or_next=True))
 
     # --- the actor interface ----------------------------------------------------------------------
 
@@ -892,7 +894,7 @@ class BackupActor:
                 raise ArchiveError("the log is not uploaded yet; the copy is tried again")
         try:
             is_equal = yield partial(self._replay, Replay.confirms, store.point.index, store.hash, store.auth)
-        except (ArchiveError, Corruption) as error:
+        except (ArchiveError, Corruption, DiskFailed) as error:  # a witness without room must not prevent a copy
             self._tasks.log("info" if store.is_compared else "warning", "backup_copy_unchecked", reason=str(error))
             return False
         finally:

@@ -12,7 +12,7 @@ from typing import Final
 from actors.raft.effects import ActorEffects
 from actors.raft.fence import Fence
 from actors.raft.handover import is_outvoted
-from actors.raft.lag import Lag
+from actors.raft.lag import Lag, unread_share
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Halt, Log, Send, SpawnHelper
 from backup.entries import last_write
@@ -31,6 +31,7 @@ from protocol.messages.raft_backup import (
     BackupReported,
     BeginGeneration,
     CompareStores,
+    LogFilled,
     LogRead,
     PointApplied,
     PointFields,
@@ -50,6 +51,8 @@ POINT_DISTANCE_BYTES: Final = 4 << 20
 POINT_DISTANCE_BYTES_MAX: Final = 100 << 20
 """A restart forgets the points. More than this would not fit into a file, so it becomes a gap."""
 READ_BYTES_MAX: Final = 8 << 20
+FILLED_SHARE: Final = 1 / 8
+"""With so much of the log unread, the actor does not wait for its next second."""
 RESTART_MS: Final = 1000
 RESTART_MS_MAX: Final = 60_000
 """The pause before the actor starts again doubles with each crash, until one has run for this long."""
@@ -70,6 +73,8 @@ class BackupFeed:
         self.highest: tuple[int, int] = 0, 0
         """An applied index, and the highest time of the store up to there."""
         self._headroom_bytes = 0
+        self._may_wake = False
+        """The actor has read since it was last woken."""
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.fence: Fence | None = None
@@ -253,6 +258,9 @@ class BackupFeed:
         points.append(message.point)
         self._headroom_bytes = message.headroom_bytes
         self._hook.plan()
+        if self._may_wake and self._name and self._term is not None and unread_share(core) > FILLED_SHARE:
+            self._may_wake = False
+            self._actor.emit(Send(BACKUP, LogFilled()))
 
     def highest_ms(self, log: RaftLog) -> int:
         """Return the highest time that this member's history has had; 0 if that is unknown."""
@@ -261,7 +269,7 @@ class BackupFeed:
         return highest_time(self.highest[1], log.between(Index(log.mark.index + 1), log.last.index))
 
     def _on_read(self, message: ReadLog, core: Raft, now: Millis) -> None:
-        after, log = Index(message.after[0]), core.log
+        after, log, self._may_wake = Index(message.after[0]), core.log, not self._is_check
         unix_ms, is_sure = core.wall_clock(now) or (None, False)
         found: dict[str, object] = {}
         end = next((point for point in self.points if point[0] > after), None)

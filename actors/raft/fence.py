@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
-from actors.raft.lag import Lag
+from actors.raft.lag import Lag, unread_share
 from actors.runtime.effects import Log, Send
 from protocol.commands import EMPTY_BATCH
 from protocol.message import Message
@@ -23,7 +23,7 @@ LEASE_MS: Final = 14_000
 """From the beginning of a beat. It is less than the silence for which a successor waits."""
 UPLOAD_MS: Final = 2000
 """While the uploads of the log are later, writes wait. That bounds what a successor can lack."""
-UNREAD_SHARE: Final = 3
+UNREAD_SHARE_MAX: Final = 1 / 3
 """A full log keeps half of its limit for the backup. With a third, there is room for the batches on their way."""
 TICK_MS: Final = 1000
 _WRITES: Final = (ProposeBatch, ForwardProposal)
@@ -58,6 +58,7 @@ class Fence:
         """Return the number of the hold that lasts; 0 if none does."""
         if self._timer.due is None:
             self._timer.set(Millis(now + TICK_MS))
+            self._ticked_at = self._ticked_at or now
         self._is_noted_alone &= core.leading is not None
         is_alone = self._is_noted_alone or core.configuration.all_voters() == (core.member,)
         silence_ms = max(now - self._beaten_at, self._unix_ms() - self._beaten_unix_ms)
@@ -70,17 +71,14 @@ class Fence:
         return self._holds if is_alone and self._checked != self._holds else 0
 
     def holds_writes(self, core: Raft, now: Millis) -> bool:
-        """Whether an upload is late, or the log would soon be cut before the backup has read it.
-
-        Reads and keep-alives go on, because the beats still keep a successor away.
-        """
-        log = core.log
-        unread_bytes = log.bytes_between(max(core.backup_needs_after or log.mark.index, log.mark.index), log.last.index)
-        is_behind = self._uploads.late_ms(now) > UPLOAD_MS or UNREAD_SHARE * unread_bytes > core.config.max_log_bytes
-        return is_behind and core.configuration.all_voters() == (core.member,)
+        """Whether an upload is late. Reads and keep-alives go on, because the beats still keep a successor away."""
+        return self._uploads.late_ms(now) > UPLOAD_MS and core.configuration.all_voters() == (core.member,)
 
     def refuses(self, message: Message, core: Raft, now: Millis) -> bool:
-        return self.is_closed(core, now) or (isinstance(message, _WRITES) and self.holds_writes(core, now))
+        """Writes also wait for a moment while the log would soon be cut before the backup has read it."""
+        is_ahead = unread_share(core) > UNREAD_SHARE_MAX and core.configuration.all_voters() == (core.member,)
+        is_held = isinstance(message, _WRITES) and (is_ahead or self.holds_writes(core, now))
+        return self.is_closed(core, now) or is_held
 
     def drops(self, message: Message, core: Raft, now: Millis) -> bool:
         """Whether this is a request that a learner has forwarded, and must repeat as after a loss."""

@@ -4,6 +4,7 @@ from collections import deque
 from typing import Final
 
 from protocol.types import Millis
+from raft.core import Raft
 
 SAMPLE_MS: Final = 250
 """The lag can be higher by so much."""
@@ -38,3 +39,10 @@ class Lag:
 
     def late_ms(self, now: Millis) -> int:
         return max(now - self._awaited[0][1] - self.interval_ms, 0) if self._awaited else 0
+
+
+def unread_share(core: Raft) -> float:
+    """Return which part of the log's memory limit is taken by entries that the backup may still ask for."""
+    log = core.log
+    after = max(core.backup_needs_after or log.mark.index, log.mark.index)
+    return log.bytes_between(after, log.last.index) / core.config.max_log_bytes

@@ -61,6 +61,10 @@ class LogRead(LocalMessage):
     headroom_bytes: int = 0
 
 
+class LogFilled(LocalMessage):
+    """The backup is to read at once, or the log could be cut before it does."""
+
+
 class WriteOwed(LocalMessage):
     """A client's write up to this index is committed, and the uploads are late or about to end.
 

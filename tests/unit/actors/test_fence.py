@@ -59,8 +59,20 @@ def test_only_writes_wait_while_an_upload_is_stuck() -> None:
 
 def test_writes_wait_before_a_cut_of_the_log_could_leave_a_gap() -> None:
     fence, core = Fence(Mock(), lambda: DAY_MS, Lag()), voter_of(1)
+    report(fence, core, 1, has_looked=True)
     for core.backup_needs_after, is_held in ((1, True), (9, False)):
-        assert fence.holds_writes(core, Millis(1)) == is_held
+        assert fence.refuses(peer.ForwardProposal.model_construct(), core, Millis(1)) == is_held
+        assert not fence.holds_writes(core, Millis(1)), "that would stop the leases during each import"
+
+
+def test_first_tick_counts_no_time_before_the_start() -> None:
+    actor, core = Mock(), voter_of(1)
+    actor.timer.return_value.due = None
+    fence, tick = Fence(actor, lambda: DAY_MS, uploads := Lag()), actor.timer.call_args.args[1]
+    report(fence, core, DAY_MS, has_looked=True)
+    uploads.on_commit(7, Millis(DAY_MS))
+    tick(core, Millis(DAY_MS + 3000))
+    assert actor.emit.call_args.args[0].message.held_ms == 3000
 
 
 def test_applier_is_told_for_how_long_writes_were_held() -> None:

@@ -30,6 +30,7 @@ from protocol.messages.raft_backup import (
     BackupCheckpointBuilt,
     BackupReported,
     BeginGeneration,
+    LogFilled,
     LogRead,
     ReadLog,
     WriteOwed,
@@ -516,6 +517,16 @@ def test_only_voter_without_a_disk_counts_nothing_after_a_gap_as_uploaded(voters
     sent = [each.message for each in leader.run(2000) if isinstance(each, Send)]
     reports = [each for each in sent if isinstance(each, BackupReported)]
     assert any(each.uploaded == end.index for each in reports) == is_uploaded
+
+
+def test_filled_log_is_read_before_the_next_second() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.run(2500)
+
+    def reads(*messages: Message) -> bool:
+        return any(isinstance(each, Send) and isinstance(each.message, ReadLog) for each in leader.run(100, *messages))
+
+    assert (reads(), reads(LogFilled())) == (False, True)
 
 
 def test_verification_reads_the_manifest_again() -> None:
