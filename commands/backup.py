@@ -44,7 +44,7 @@ END: Final = "end"
 Url = Annotated[str, typer.Argument(help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
 To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "10 minutes ago"')]
 Identities = Annotated[list[Path] | None, typer.Option(help="file with the private key of an encrypted backup")]
-Chosen = Annotated[int | None, typer.Option(help="one of `actd backup list`, if the choice is not clear")]
+Chosen = Annotated[int | None, typer.Option(min=1, help="one of `actd backup list`, if the choice is not clear")]
 
 app = Command("backup", __doc__)
 

@@ -7,6 +7,7 @@ import tempfile
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import Any, Final
 
 import typer
@@ -45,6 +46,19 @@ def describe(error: Exception) -> str:
     return f"{line}; if the arguments are right, report it with {file.name}"
 
 
+class _Options(typer.core.TyperCommand):
+    """Refuses an empty value, as from a variable that is not set, which would mean the default in silence."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        options = [each for each in self.params if not (each.multiple or getattr(each, "is_flag", True))]
+        empty = [name for name, value in pairwise(args) if not value]
+        for name in (*empty, *(each[:-1] for each in args if each.endswith("="))):
+            if any(name in each.opts for each in options):
+                print(f"{ctx.command_path}: {name}: is empty; give a value, or leave it out", file=sys.stderr)
+                raise typer.Exit(EXIT_FAILED)
+        return super().parse_args(ctx, args)
+
+
 class Command(typer.Typer):
     """A command line whose functions can just raise: the user gets `name: reason`."""
 
@@ -54,7 +68,7 @@ class Command(typer.Typer):
 
     def command(self, *arguments: Any, **options: Any) -> Callable[[Any], Any]:
         """Return a decorator that registers a function, as `typer.Typer.command` does."""
-        register = super().command(*arguments, **options)
+        register = super().command(*arguments, cls=_Options, **options)
 
         def decorate(function: Any) -> Any:
             register(self._reporting()(function))

@@ -154,13 +154,17 @@ def check_uncalled(peer_url: str, listens_s: float) -> None:
                         )
 
 
+def _lacks_data(node: NodeDirectory) -> bool:
+    return not node.has_data or (node.data / RESTORING_DIR).exists()
+
+
 def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: dict[str, str], restore: str) -> bool:
     """Write the files of a cluster's first node but its data; return whether that is to be written before `finish`.
 
     `shared` are its `backup_flags` and `history_flags`. The URL may have a cluster only if it is the one to `restore`.
     """
     own, founding = console.own_member(node, host, port), node.path / FOUNDING_FILE
-    lacks_data = not node.has_data or (node.data / RESTORING_DIR).exists()
+    lacks_data = _lacks_data(node)
     if node.config.exists():
         has_failed, noted = founding.exists() and lacks_data, node.shared_flags()
         if has_failed and shared != {flag: noted[flag] for flag in (*BACKUP_FLAGS, HISTORY_FLAG) if flag in noted}:
@@ -217,7 +221,7 @@ def main(
     systemd: console.Systemd = False,
     backup_url: BackupUrl = "",
     backup_recipients: BackupRecipients = "",
-    restore: Annotated[str | None, typer.Option(help="URL of a backup, or a snapshot file of etcd or actd")] = None,
+    restore: Annotated[str, typer.Option(help="URL of a backup, or a snapshot file of etcd or actd")] = "",
     to: To = END,
     identity: Identities = None,
     generation: Chosen = None,
@@ -226,13 +230,13 @@ def main(
     node = console.open_directory(node_dir)
     lifetime_s, founding = console.seconds("--lifetime", lifetime, LIFETIME_S_MIN), node.path / FOUNDING_FILE
     console.own_member(node, host, port)
-    if restore == "":  # as from a variable that is not set
-        raise ConfigError("--restore: is empty; give a URL or a file, or leave it out to begin without data")
-    restore = restore or ""
     if "://" not in restore and (to != END or identity or generation):
         raise ConfigError("--to, --identity and --generation need --restore URL")
     if restore and node.config.exists() and not founding.exists():
         raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")
+    if restore and founding.exists() and not _lacks_data(node):
+        remedy = "leave out --restore to go on with it, or move it away to restore anew"
+        raise ConfigError(f"{node.data}: is of an interrupted run, whose source can have been another; {remedy}")
     shared = backup_flags(backup_url, backup_recipients) | history_flags(history)
     if "://" in restore and not backup_url:
         typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")

@@ -91,10 +91,10 @@ def undo(
     overwrite: Annotated[bool, typer.Option("--overwrite", help="also keys that have changed meanwhile")] = False,
     leased: Annotated[bool, typer.Option("--leased", help="also keys whose lease has ended; they get none")] = False,
     backup: Annotated[
-        str, typer.Option(metavar="URL", help="take the old values from there; else the cluster's, if compacted")
-    ] = "",
+        str | None, typer.Option(metavar="URL", help="take the old values from there; else the cluster's, if compacted")
+    ] = None,
     identity: Annotated[list[Path] | None, typer.Option(help="the age key of that backup")] = None,
-    generation: Annotated[int | None, typer.Option(help="take them from this one of `actd backup list`")] = None,
+    generation: Annotated[int | None, typer.Option(min=1, help="take them from this one of `actd backup list`")] = None,
     no_rollback: Annotated[
         bool, typer.Option("--no-rollback", help="the disks were not rolled back, so the backup needs no comparison")
     ] = False,
@@ -104,16 +104,20 @@ def undo(
     """Write the old values of keys as new changes, after a plan and a confirmation. It can be stopped and repeated."""
     if bool(to) == bool(revision) or (to and prefix is None):
         raise Failure("give either a PREFIX and --to TIME_OR_REVISION, or --revision NUMBER", Exit.USAGE)
+    if backup == "":
+        raise Failure("--backup is empty; give a URL, or leave it out", Exit.USAGE)
 
     async def make_plan(plan: Undo) -> None:
         if isinstance(to, datetime):
             await _check_clocks(client, to)
+            if to > datetime.now(UTC) + timedelta(seconds=CLOCK_SKEW_S):
+                raise Failure(f"{to.isoformat(' ', 'seconds')} has not come yet; give an earlier time", Exit.USAGE)
         with progress("compared") as plan.on_progress:
             await (plan.plan_return(to) if to else plan.plan_revert(revision))
 
     async def read_backup(moment: Moment, start: bytes, end: bytes) -> Iterable[KeyValue]:
         return await _read_backup(
-            client, backup, identity or [], generation, moment, start, end, is_trusted=no_rollback
+            client, backup or "", identity or [], generation, moment, start, end, is_trusted=no_rollback
         )
 
     only_backup = bool(backup or generation)  # it can be of another history, which has the same revisions and times

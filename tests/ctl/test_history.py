@@ -360,6 +360,12 @@ def test_undo_needs_exactly_one_target(arguments: tuple) -> None:
     assert "give either" in ctl("undo", *arguments, code=Exit.USAGE).err
 
 
+def test_undo_refuses_an_empty_url_and_a_time_that_has_not_come(client: Client) -> None:
+    client.put("p/a", "1")
+    assert "is empty" in ctl("undo", "p/", "--to", 2, "--backup", "", code=Exit.USAGE).err
+    assert "has not come" in ctl("undo", "p/", "--to", "2099-01-01T00:00Z", code=Exit.USAGE).err
+
+
 def test_user_sees_and_undoes_only_keys_of_own_roles(client: Client, node: Cluster) -> None:
     auth = client.auth
     for name, prefix in (("root", ""), ("ann", "ann/")):

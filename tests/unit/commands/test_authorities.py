@@ -233,6 +233,7 @@ def test_member_list_is_written_without_other_changes_to_the_configuration(tmp_p
         (init.app, ["--host=192.0.2.77"], "must be an address of this machine"),
         (init.app, ["--host=127.0.0.1", "--lifetime=1y"], "a number with s, m, h or d"),
         (init.app, ["--host=127.0.0.1", "--restore="], "--restore: is empty"),
+        (init.app, ["--host=127.0.0.1", "--backup-recipients", ""], "--backup-recipients: is empty"),
         (join.app, ["127.0.0.1", "TOKEN"], "not a whole token"),
         (start.app, [], "has no node"),
         (user.app, ["root", "--prefix=/a"], "other than root"),
@@ -273,6 +274,16 @@ def test_interrupted_init_is_finished_but_lost_data_is_not_replaced(
     node.data.rename(tmp_path / "lost")
     assert "has no data" in CliRunner().invoke(init.app, arguments).output
     assert not node.data.exists()
+
+
+def test_init_takes_no_data_of_an_interrupted_run_for_a_restore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arguments = ["--host=127.0.0.1", f"--dir={tmp_path}"]
+    monkeypatch.setattr(console, "check_ports", lambda _own: None)
+    monkeypatch.setattr(init, "finish", lambda _node: open(tmp_path))  # noqa: PTH123, SIM115
+    assert CliRunner().invoke(init.app, arguments).exit_code == 2
+    assert "is of an interrupted run" in CliRunner().invoke(init.app, [*arguments, "--restore=good.db"]).output
 
 
 def test_systemd_gets_a_valid_unit_and_another_one_is_not_replaced(
