@@ -14,7 +14,7 @@ from actors.links.peers import PeerLinks
 from actors.raft.fence import Fence
 from actors.raft.handover import settings_of
 from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
-from storage.volumes import Volumes
+from storage.volumes import Volumes, full_reserve_bytes
 
 
 def run_raft(context: ProcessContext) -> int:
@@ -127,6 +127,7 @@ def run_backup(context: ProcessContext) -> int:
     root = context.disk().root
     volumes = Volumes(root, context.config.storage)
     actor.space.spare_bytes = partial(volumes.spare_bytes, at=root)
+    actor.space.step_bytes = full_reserve_bytes(context.config.storage)
     if isinstance(bucket, Directory):
         bucket.spare_bytes = lambda folder: volumes.spare_bytes(actor.space.headroom_bytes, folder)
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)

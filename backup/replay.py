@@ -7,7 +7,7 @@ other files have the same data.
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
@@ -166,18 +166,28 @@ class Replay:
     ) -> bool:
         """Return whether the store at the entry `index` has this hash, and this row `AUTH_KEY`.
 
+        The last copy can have the wrong value of the store that is asked about, so the one before it comes first.
+
         Raises:
             ArchiveError: no sound files tell. A log that contradicts the names of its own files is no witness.
         """
-        to = Target(index=index)
-        with closing(self.restore(path, generation, to).engine) as engine:
-            if finish(store_hash_slices(engine)) == hashed and engine.get(AUTH_KEY) == auth:
-                return True
-        history = self._history(generation)
-        store = self._fetch(path, history, copy := history.base(to))
-        with closing(store.engine):
-            self._compare(store, history, copy, "its files")
-        return False
+        history, to = self._history(generation), Target(index=index)
+
+        def gives(copy: Copy) -> bool:
+            with closing((store := self._fetch(path, history, copy)).engine):
+                self._advance(store, history, to)
+                if finish(store_hash_slices(store.engine)) == hashed and store.engine.get(AUTH_KEY) == auth:
+                    return True
+            with closing((store := self._fetch(path, history, copy)).engine):
+                self._compare(store, history, copy, "its files")
+            return False
+
+        last = history.base(to)
+        for earlier in history.last_copies()[:-1]:
+            if not history.manifests[last].is_compared and history.leads_to(earlier.point, to):
+                with suppress(ArchiveError):
+                    return gives(earlier)
+        return gives(last)
 
     def _compare(self, store: MvccStore, history: History, copy: Copy, source: str) -> None:
         actual, recorded = finish(store_hash_slices(store.engine)), self._archive.hashes(history, copy).hash

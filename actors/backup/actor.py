@@ -161,6 +161,8 @@ class BackupActor:
         self._quiet_since, self._listed_at, self._listing_ms = Millis(0), Millis(0), 0
         """When a log file was last written or the bucket listed; when it was listed, and how long that took."""
         self._stop_at: Millis | None = None
+        self._is_filled = False
+        """Raft's log has filled since the last round of reads began."""
         self._verified_s, self._has_failed_verification = 0, False
         self._reported: BackupReported | None = None
         self._handlers: Handlers[[], None] = Handlers()
@@ -172,7 +174,7 @@ class BackupActor:
         self._handlers.add(BackupJobEnded, self._tasks.on_job_ended)
         self._handlers.add(StopActor, self._on_stop)
         self._handlers.add(WriteOwed, self._on_owed)
-        self._handlers.add(LogFilled, lambda _message: self._tasks.hurry("log", or_next=True))
+        self._handlers.add(LogFilled, self._on_filled)
 
     # --- the actor interface ----------------------------------------------------------------------
 
@@ -231,6 +233,11 @@ class BackupActor:
         wait_ms = STOP_WITHOUT_DISK_MS_MAX if self._config.restore_at_start else STOP_MS_MAX
         self._stop_at = self._stop_at or Millis(self._now + wait_ms)
         self._tasks.hurry("log")
+
+    def _on_filled(self, _message: LogFilled) -> None:
+        self._is_filled = True
+        if "log" not in self._tasks.failures:  # a bucket that fails keeps its pauses
+            self._tasks.hurry("log")
 
     def _report_silence(self, what: str) -> Task[None]:
         """A mount that hangs fails no call. After the first listing, the lag shows that."""
@@ -313,6 +320,7 @@ class BackupActor:
         last, has_writes, write_at = self._end, False, self._now
         while True:
             began, is_last = self._now, self._stop_at is not None  # a read from before the stop can lack entries
+            self._is_filled = False
             read, more = yield from self._read_to_point(last)
             yield from self._read_after_hold(last)
             last, is_replaced = Point(*read.end or last), read.is_foreign or self._is_held
@@ -347,7 +355,7 @@ class BackupActor:
                 yield from self._take_leave(read)
                 if self._is_relieved:
                     return
-            is_urgent = last.index < read.applied or self._stop_at is not None
+            is_urgent = last.index < read.applied or self._is_filled or self._stop_at is not None
             yield SOON_MS if is_urgent else max(0, began + self._pace.log_ms - self._now)
 
     def _write_log(self, entries: list[Entry], last: Point) -> Task[bool]:
@@ -777,7 +785,7 @@ class BackupActor:
             return catalog
         requests = [*history.notes("wanted"), *history.notes("damaged")]
         wanted = [note for note in requests if note.number not in self._about.served]
-        if any(note.kind == "damaged" for note in wanted):
+        if has_failed := any(note.kind == "damaged" for note in wanted):
             self._on_vanished()
         if not (self._was_paused and self._about.parted):
             yield partial(self._introduce, history)
@@ -789,7 +797,7 @@ class BackupActor:
             if built.index is None:
                 raise DiskFailed("the store has made no checkpoint")
             point, hashed, files, doubts, skipped, *_ = store = yield from self._examine(path, built.index)
-            only = yield from self._compare_with_log(store, history)
+            only = yield from self._compare_with_log(store, history, has_failed, is_sound and not wanted)
             self._last = max(self._last, point)
             self._sent.add(point)
             catalog = yield self._list
@@ -856,10 +864,11 @@ class BackupActor:
             raise ArchiveError("this member's store differs from those of the others; a copy follows its repair")
         return described
 
-    def _compare_with_log(self, store: Checkpoint, history: History) -> Task[int]:
+    def _compare_with_log(self, store: Checkpoint, history: History, has_failed: bool, can_wait: bool) -> Task[int]:
         """Return `Manifest.only_witness`. Raise `ArchiveError` for a store that is wrong, so that it is never copied.
 
-        The last copy and the log are the witness of a store that has no other.
+        The last copy and the log are the witness of a store that has no other. If a verification `has_failed`, a
+        copy of a wrong store would make the next one pass. A copy that `can_wait` does so until its witness has room.
         """
         is_checked = not store.is_compared and self._is_whole  # otherwise a faulty copy is better than none
         if is_checked and not (yield partial(is_consistent, self._open_engine, snapshot_path(self._checkpoint))):
@@ -872,20 +881,20 @@ class BackupActor:
             is_own = all(each.origin != Origin.TAKEOVER for each in self._about.lineage[-1:])
             is_wanted &= is_own and last is not None and last.is_compared
         else:
-            is_wanted |= has_others and self._pace.has_hash_checks
+            is_wanted |= has_failed or (has_others and self._pace.has_hash_checks)
         if (
             last
             and is_wanted
             and self._is_whole
             and history.knows_skip(store.skipped)
-            and (yield from self._equals_log(store))
+            and (yield from self._equals_log(store, can_wait))
         ):
             return alone if last.only_witness == self._member else 0
         if self._differs_from_log:
             raise ArchiveError(f"this member's store differs from what the last copy and the log give. {WRONG_STORE}")
         return alone
 
-    def _equals_log(self, store: Checkpoint) -> Task[bool]:
+    def _equals_log(self, store: Checkpoint, can_wait: bool) -> Task[bool]:
         """Return False also if that is unknown, which leaves `_differs_from_log` as it is."""
         self._needed, damaged = store.point.index, set(self._archive.damaged)
         while self._end.index < self._needed:
@@ -894,7 +903,9 @@ class BackupActor:
                 raise ArchiveError("the log is not uploaded yet; the copy is tried again")
         try:
             is_equal = yield partial(self._replay, Replay.confirms, store.point.index, store.hash, store.auth)
-        except (ArchiveError, Corruption, DiskFailed) as error:  # a witness without room must not prevent a copy
+        except (ArchiveError, Corruption, DiskFailed) as error:
+            if isinstance(error, DiskFailed) and can_wait and self._config.verify_every_ms and not store.is_compared:
+                raise
             self._tasks.log("info" if store.is_compared else "warning", "backup_copy_unchecked", reason=str(error))
             return False
         finally:
@@ -917,7 +928,7 @@ class BackupActor:
         """Call a method of `Replay` for this generation, in a directory that is deleted afterwards."""
         self._archive.read_key(self._config.identity_file)
         replay = Replay(self._archive, self._disk, self._open_engine)
-        path, replay.on_progress = snapshot_path(self._checkpoint + VERIFIED_SUFFIX), self.space.check()
+        path, replay.on_progress = snapshot_path(self._checkpoint + VERIFIED_SUFFIX), self.space.check(is_replay=True)
         try:
             return method(replay, self._generation, *arguments, path=path)
         finally:
@@ -961,7 +972,8 @@ class BackupActor:
         )
         restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
         # raft holds an only voter's writes while they are not uploaded, and after a gap no successor could use them.
-        is_useless = bool(first) and not self._is_whole and self._config.restore_at_start and self._is_only_voter
+        has_gap = bool(first or self._about.vanished_ms) and not self._is_whole
+        is_useless = has_gap and self._config.restore_at_start and self._is_only_voter
         return BackupReported(
             restorable=restorable,
             progress=dict(progress),

@@ -30,7 +30,6 @@ class Tasks:
         """The kinds of work whose last attempt has failed."""
         self._running: dict[str, Task[None]] = {}
         self._outcomes: dict[str, tuple[Any, Exception | None]] = {}
-        self._hurried: set[str] = set()
         self._effects: list[Effect] = []
 
     def __contains__(self, name: str) -> bool:
@@ -39,12 +38,10 @@ class Tasks:
     def add(self, name: str, task: Task[None], start_at: Millis) -> None:
         self._running[name], self.wake_at[name] = task, start_at
 
-    def hurry(self, name: str, *, or_next: bool = False) -> None:
-        """End the pause of a task, if it is in one; `or_next` otherwise."""
+    def hurry(self, name: str) -> None:
+        """End the pause of a task, if it is in one."""
         if name in self.wake_at:
             self.wake_at[name] = self.now
-        elif or_next:
-            self._hurried.add(name)
 
     def wake(self) -> None:
         for name in [name for name, at in self.wake_at.items() if at <= self.now]:
@@ -58,8 +55,7 @@ class Tasks:
             del self._running[name]
             return
         if isinstance(awaited, int):
-            self.wake_at[name] = Millis(self.now + awaited * (name not in self._hurried))
-            self._hurried.discard(name)
+            self.wake_at[name] = Millis(self.now + awaited)
         elif isinstance(awaited, Message):
             self.tell_raft(awaited)
         else:

@@ -23,7 +23,9 @@ from backup.bucket import open_bucket
 from backup.catalog import ArchiveError
 from backup.reading import open_archive, read_range
 from commands.backup import END, Source
+from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind
+from storage.engine.rocksdb import RocksEngine
 
 pytestmark = pytest.mark.processes
 
@@ -226,6 +228,27 @@ def test_damage_that_the_command_has_found_is_an_alarm_and_no_part_of_the_next_c
     backed.await_metric("actd_backup_vanished_timestamp_seconds")
     wait_until(lambda: not any("damaged" in path.parts for path in backed.files()), 60, "the copy is made")
     assert read_range(url, [], cluster, revision, b"key", None)[0] == revision
+
+
+def test_a_failed_verification_leads_to_no_copy_of_the_wrong_store_that_has_caused_it(backed: Backed) -> None:
+    url, archive = backed.bucket.as_uri(), Archive(open_bucket(backed.bucket.as_uri()))
+    backed.start()
+    backed.put_and_await()
+    backed.client.put("account", "balance=100")
+    backed.node.stop()
+    with contextlib.closing(RocksEngine(backed.bucket.with_name("s1"), "store", StorageConfig())) as engine:
+        engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(b"k", b"s")])
+    (generation,) = archive.catalog().histories
+    archive.write_note(generation, "wanted", 1)
+    backed.start()
+    wait_until(lambda: len(archive.catalog().histories[generation].copies) == 2, 60, "a copy")
+    backed.node.stop()
+    with pytest.raises(ArchiveError, match="the copy before it and the log"):
+        Source(url, END, None, None).verify(backed.bucket.parent, every_copy=False)
+    backed.start()
+    backed.await_metric("actd_backup_failing", task="copy")
+    assert "differs from what the last copy and the log give" in backed.node.log
+    assert len(archive.catalog().histories[generation].copies) == 2
 
 
 def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Backed) -> None:

@@ -25,6 +25,19 @@ def test_work_ends_before_it_would_raise_the_alarm(headroom: int, allowed: int) 
         check()
 
 
+def test_replay_leaves_room_for_the_files_that_rocksdb_writes_at_once() -> None:
+    space = Space(disk := Mock(free_bytes=lambda: 1000))
+    space.spare_bytes, space.step_bytes = lambda _kept: 200, 150
+    copy, replay = space.check(), space.check(is_replay=True)
+    disk.free_bytes = lambda: 940
+    copy()
+    with pytest.raises(DiskFailed):
+        replay()
+    space.step_bytes = 201
+    with pytest.raises(DiskFailed):
+        space.check(is_replay=True)
+
+
 def test_directory_spares_the_headroom_of_a_member_on_its_volume(tmp_path: Path) -> None:
     (tmp_path / STORE_DIR).mkdir()
     bucket, volumes = Directory(tmp_path), Volumes(tmp_path, StorageConfig())
