@@ -40,6 +40,10 @@ class StoreEvidence(NamedTuple):
     """All of them. A voter that has not sent its hash counts as one."""
     has_all_hashes: bool = False
     """Every voter has sent its hash."""
+    awaits_learner: bool = False
+    """A learner has not, and it can be the witness that decides."""
+    have_voters_agreed: bool = False
+    """They have one hash, so only learners object."""
 
 
 class StoreVerdict(Enum):
@@ -68,9 +72,10 @@ def judge_store(evidence: StoreEvidence) -> StoreVerdict:
             return StoreVerdict.REPLACE
         is_final = evidence.has_source or evidence.has_all_hashes
         return StoreVerdict.QUARANTINE if is_final else StoreVerdict.KEEP
-    if outweigh(evidence.agreeing, evidence.against, evidence.witnesses) or not evidence.has_all_hashes:
+    is_open = evidence.awaits_learner or not evidence.has_all_hashes
+    if is_open or outweigh(evidence.agreeing, evidence.against, evidence.witnesses):
         return StoreVerdict.KEEP
-    return StoreVerdict.DISPUTE
+    return StoreVerdict.KEEP if evidence.have_voters_agreed else StoreVerdict.DISPUTE
 
 
 def outweigh(these: int, others: int, witnesses: int) -> bool:

@@ -12,8 +12,8 @@ hashes them while it walks them (`CompactedChanges`).
 
 A periodic `HashCheck` covers a part of the history. A log entry names the part, with the revision and the compacted
 revision at that entry. The same versions count as in HashKV, and for the newest version of a key the row for current
-reads is compared too. A complete check, which verifies a copied store, covers the whole history at once, and
-also leases, the tree of v2, rights and the number of keys.
+reads is compared too. From cluster version 0.4 on, each check also covers the rows without a history that decide what
+an entry does, such as rights and leases. A complete check, which verifies a copied store, covers everything at once.
 
 Invariants: a hash depends only on the revision and the compacted revision, not on what a member has applied or
 physically compacted since, or on which rows are stubs; successive checks cover the whole history, then start again.
@@ -44,6 +44,8 @@ from storage.mvcc.records import (
     LEASE_END,
     LOG,
     META,
+    PASSWORD_SINCE,
+    PASSWORD_SINCE_END,
     PUT,
     ROLE,
     ROLE_END,
@@ -54,6 +56,8 @@ from storage.mvcc.records import (
     USER_END,
     VALUE_END,
     WALKED_KEY,
+    WINDOW_END,
+    WINDOW_PREFIX,
     StoreState,
     attached_key,
     attachment_key,
@@ -70,23 +74,31 @@ from storage.mvcc.records import (
     unpack_old_version,
 )
 from storage.mvcc.values import size_and_crc, stub_of, with_value
-from storage.v2.records import DIRECTORY, DIRECTORY_END, EXPIRY, EXPIRY_END
+from storage.v2.records import DIRECTORY, DIRECTORY_END, EVENT, EVENT_END, EXPIRY, EXPIRY_END, event_key
 
 COMPACTED_CHANGES_KEY: Final = META + b"compacted"
 _BUCKET: Final = b"key"
 _REVISION_KEY: Final = Struct(">QcQ")
 _COMPACTED_CHANGES: Final = Struct(">qqIQ")
 _ZEROS_PER_SLICE: Final = 1 << 20
-_LEASE_TABLES: Final = [(ATTACHMENT, ATTACHMENT_END), (LEASE, LEASE_END)]
 _COMMON_TABLES: Final = [
-    *_LEASE_TABLES,
+    (ATTACHMENT, ATTACHMENT_END),
+    (LEASE, LEASE_END),
     (ROLE, ROLE_END),
     (USER, USER_END),
     (ALARM_PREFIX, ALARM_END),
 ]
 """What Hash covers besides the history."""
-_CHECKED_TABLES: Final = [*_LEASE_TABLES, (DIRECTORY, DIRECTORY_END), (EXPIRY, EXPIRY_END)]
-"""What a complete check covers besides the history and `state_crc`."""
+_CHECKED_TABLES: Final = [
+    *_COMMON_TABLES,
+    (DIRECTORY, DIRECTORY_END),
+    (EXPIRY, EXPIRY_END),
+    (PASSWORD_SINCE, PASSWORD_SINCE_END),
+    (WINDOW_PREFIX, WINDOW_END),
+]
+"""What a check covers besides the history."""
+PARTIAL_TABLE_ROWS_MAX: Final = 5000
+"""Of each of those tables. Only a complete check has the rest."""
 
 LAST_HASH_CHECK_KEY: Final = META + b"checked"
 ROWS_AHEAD_MAX: Final = 2048
@@ -231,18 +243,23 @@ class HashCheck(NamedTuple):
     revision: int
     compacted: int
     is_complete: bool = False
-    state_crc: int = 0
-    """Where the hash begins. What it covers has no history, so it is read with the entry."""
+    state: bytes = b""
+    """What the store has in memory at the entry. Without it, as at cluster version 0.3, a part is only history."""
 
 
-def state_crc(engine: Engine, keys: int, *, is_auth_enabled: bool) -> int:
-    """Hash the number of keys and all rights. No passwords: each member of etcd 3.4 has salts of its own."""
-    crc = int(google_crc32c.value(b"%d %d" % (keys, int(is_auth_enabled))))
+def rights_crc(engine: Engine) -> int:
+    """Hash all roles, and the users without their passwords."""
+    crc = 0
     for key, row in engine.scan(ROLE, ROLE_END):
         crc = int(google_crc32c.extend(crc, key + row))
     for key, row in engine.scan(USER, USER_END):
-        crc = int(google_crc32c.extend(crc, key + User(roles=User.FromString(row).roles).SerializeToString()))
+        crc = int(google_crc32c.extend(crc, key + _without_password(row)))
     return crc
+
+
+def _without_password(user: bytes) -> bytes:
+    """Each member of etcd 3.4 has salts of its own."""
+    return User(roles=User.FromString(user).roles).SerializeToString()
 
 
 def next_hash_check(
@@ -270,10 +287,14 @@ class CheckWalk:
         sparse, and a restore skips a billion revisions."""
         self._rows = 0
         self._next_key = KV
+        self._has_events = False
 
     def slices(self, engine: Engine, check: HashCheck) -> Generator[None, None, int]:
         """Return the hash, or `INCONSISTENT_STORE`. Call it right after the check's entry."""
-        scans = [engine.scan(start, end) for start, end in _CHECKED_TABLES if check.is_complete]
+        tables = _CHECKED_TABLES if check.is_complete or check.state else []
+        rows_max = None if check.is_complete else PARTIAL_TABLE_ROWS_MAX
+        scans: list[_Pairs] = [islice(engine.scan(start, end), rows_max) for start, end in tables]
+        self._has_events = bool(tables) and next(iter(engine.scan_keys(EVENT, EVENT_END)), None) is not None
         history = engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0))
         return self._slices(engine, check, scans, history, engine.snapshot(), engine.cursor(VALUE_END))
 
@@ -281,13 +302,14 @@ class CheckWalk:
         self, engine: Engine, check: HashCheck, scans: list[_Pairs], history: _Pairs, rows: Rows, values: Rows
     ) -> Generator[None, None, int]:
         self.spans_ahead, self._rows = (), 0
-        crc, budget = check.state_crc, SliceBudget(engine.timings)
+        crc, budget = int(google_crc32c.value(check.state)), SliceBudget(engine.timings)
         while scans:
             for key, row in scans.pop():
-                crc = google_crc32c.extend(crc, key + row)
+                may_be_etcds = key.startswith(USER) and rows.get(PASSWORD_SINCE + key[1:]) is None
+                crc = google_crc32c.extend(crc, key + (_without_password(row) if may_be_etcds else row))
                 if key.startswith(ATTACHMENT) and _is_stray(engine, key):
                     return INCONSISTENT_STORE
-                if budget.is_spent_by(key, lookups=1):
+                if budget.is_spent_by(key + row, lookups=1):
                     yield
         crc = yield from self._hash(history, rows, values, check, crc, budget)
         if not (yield from self._are_keys_logged(engine, check)):
@@ -313,6 +335,8 @@ class CheckWalk:
             record = with_value(values, row) if counts else row
             if counts:
                 parts.append(record)
+                if self._has_events:  # a compaction deletes an event with its version
+                    parts.append(rows.get(event_key(version.main)) or b"")
                 is_live = version.kind != TOMBSTONE and not superseded
                 if (row != record and row != stub_of(record)) or (is_live and rows.get(KV + record_key(row)) != row):
                     return INCONSISTENT_STORE

@@ -643,7 +643,8 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
         name, source = names.get(each.member, each.member), names.get(each.origin, each.origin)
         sides.setdefault(each.hash, []).append(name if name == source else f"{name} (a copy of {source})")
     evidence = " against ".join(sorted(" and ".join(sorted(side)) for side in sides.values()))
-    if "CORRUPT" not in reading.alarms:
+    has_alarm = "CORRUPT" in reading.alarms
+    if not has_alarm and {each.id for each in reading.voters} - {each.member for each in hashes}:
         evidence += ". They answer differently, and no further witness has decided who is right."
         remedy = (
             "Start the members that are down, and repair none by hand meanwhile. If one of these is lost, compare the "
@@ -651,7 +652,7 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
             "gets a copy and decides nothing: then writes stop until you choose, and it keeps its old store."
         )
         return Finding("stores_differ", "bad", "The stores of members differ", evidence, remedy)
-    evidence += ". A copy is no second witness, so it is unknown who is right. No write is served."
+    evidence += ". A copy is no second witness, so it is unknown who is right." + " No write is served." * has_alarm
     remedy = (
         "Compare the keys, leases, users and roles of both sides with a backup, or with what you know. "
         "Let a member of the right side lead, "
@@ -664,7 +665,8 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
         "mv DATA_DIR/store DATA_DIR/store.wrong",
         "actdctl alarm disarm",
     )
-    return Finding("corrupt", "bad", "The members disagree about their data", evidence, remedy, steps)
+    kind, steps_needed = ("corrupt", steps) if has_alarm else ("stores_differ", steps[:-1])
+    return Finding(kind, "bad", "The members disagree about their data", evidence, remedy, steps_needed)
 
 
 def _damage(reading: Reading) -> Iterator[Finding]:

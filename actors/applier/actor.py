@@ -85,7 +85,7 @@ from protocol.messages.raft_applier import (
     WritesHeld,
 )
 from protocol.node import NodeIdentity
-from protocol.protobuf.rpc_pb2 import CORRUPT
+from protocol.protobuf.rpc_pb2 import CORRUPT, NOSPACE
 from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
@@ -181,7 +181,7 @@ class ApplierActor:
         self.store: MvccStore | None = None
         self._scheduler = scheduler = Scheduler()
         self._opener = StoreOpener(identity, disk, open_engine, on_progress)
-        self._config = config
+        self._config, self._member = config, identity.member
         self._commit = Index(0)
         self._errors = InternalErrors(self.metrics, self._classify)
         self._leases = LeaseRequests(config, self._errors)
@@ -467,6 +467,7 @@ class ApplierActor:
         is_unshared = (
             self.store is not None and not is_damaged and (is_disputed or self._is_unshared(self.store, message.stage))
         )
+        is_witness = self._is_witness() and not is_damaged and (is_disputed or not is_unshared)
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
         self._hash_checks.cancel()
@@ -476,7 +477,9 @@ class ApplierActor:
         if is_damaged:
             gc.collect()  # an iterator in the traceback of an error keeps RocksDB's lock on the directory's name
         is_worth_keeping = is_damaged and (is_disputed or not self._is_store_empty)
-        repair = self._damage.set_aside(is_worth_keeping=is_worth_keeping, is_unshared=is_unshared)
+        repair = self._damage.set_aside(
+            is_worth_keeping=is_worth_keeping, is_unshared=is_unshared, is_witness=is_witness
+        )
         try:
             store = self._opener.replace(message.stage, message.index)
         except StoreDamaged as error:  # raft waits for the installation; after a restart it asks for another one
@@ -501,6 +504,10 @@ class ApplierActor:
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
         return effects + self._handle_after_entry()
+
+    def _is_witness(self) -> bool:
+        store = self.store
+        return store is not None and store.version >= V0_4 and store.revision > 1 and not store.is_copy
 
     def _is_unshared(self, store: MvccStore, stage: str) -> bool:
         """Whether a store has writes that the snapshot lacks, because it is an older copy that has had a quorum."""
@@ -622,6 +629,7 @@ class ApplierActor:
             effects.append(auth_update(store, is_of_entry=True))
         if reports.has_news(store):
             effects += [reports.update_gateway(store, scheduler.now), *self._defragment(store)]
+            self._scrub.note_full(store.alarms.concerns(NOSPACE, self._member), scheduler.now)
         if self._leases.lessor.leader_term is not None:
             self._update_lease_timers(store, entry, effects)
         if self._event_publisher.active:

@@ -20,6 +20,8 @@ DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
 UNAGREED_FILE: Final = f"{STORE_DIR}/UNAGREED"
 """Empty while a complete check runs, and not empty once a check has shown a difference."""
+BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
+"""In a store that was only behind, and is a witness for the snapshot in its place."""
 
 
 class OwnDamage:
@@ -68,15 +70,20 @@ class OwnDamage:
             return None
         return f"{reason.decode(errors='replace')} (if the store is whole again, remove the file {file})"
 
-    def set_aside(self, *, is_worth_keeping: bool, is_unshared: bool) -> RepairStory | None:
+    def set_aside(self, *, is_worth_keeping: bool, is_unshared: bool, is_witness: bool) -> RepairStory | None:
         """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""
         reason = "the leader's snapshot has other data" if self.known is None else self.known.reason
         mark = Unshared(0, 0, self._unix_ms() // 1000, reason)
         # Those who have outvoted it can have one wrong entry from the same log.
         is_unshared |= self.known is not None and self.known.cause is Damage.DIFFERS
         kept = ""
+        if is_witness:
+            self.remember(BEHIND_FILE, "")
         if is_worth_keeping or is_unshared:
             kept = move_aside(self._disk, (STORE_DIR,), mark if is_unshared else None)
+        elif is_witness and self._disk.exists(BEHIND_FILE):
+            with suppress(DiskFailed):  # a full disk needs its deletion more
+                move_aside(self._disk, (STORE_DIR,), supersedes=False)
         known, self.known = self.known, None
         if known is None:
             return None

@@ -2,7 +2,8 @@
 
 That is so with two voters, and after a recovery. Two stores do not show who is right, so a difference marks the old
 one, and `actdctl doctor` tells a person. Until that is dismissed, a copy without another witness is not verified. A
-failure to read the old store only marks it, and only if no other witness has seen the copy.
+failure to read the old store only marks it, and only if no other witness has seen the copy. A store that was only
+behind is deleted as soon as it has agreed, or another witness has.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -10,7 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from typing import Final
 
-from actors.applier.damage import UNREADABLE_FILE
+from actors.applier.damage import BEHIND_FILE, UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
@@ -21,7 +22,7 @@ from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import classifying, is_of_disk
-from storage.hash import state_crc, superseded_by
+from storage.hash import rights_crc, superseded_by
 from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, read_stories, replace_json, unshared_folders
 from storage.mvcc.records import (
     KV,
@@ -38,7 +39,7 @@ from storage.mvcc.records import (
 from storage.mvcc.stamps import doubt_of, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
-from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 
 COMPARED_FILE: Final = "COMPARED"
 ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
@@ -48,7 +49,7 @@ KEY_BYTES_SHOWN: Final = 200
 
 
 class Predecessor:
-    """The store in the folder of the last repair, until it is compared."""
+    """The store in the folder of the last repair or snapshot, until it is compared."""
 
     def __init__(
         self, disk: Disk, open_for_reading: Callable[[str], Engine], unix_ms: Callable[[], int], errors: InternalErrors
@@ -69,7 +70,7 @@ class Predecessor:
     def store_opened(self, store: MvccStore) -> None:
         """Plan the comparison with `store`, unless it was made before."""
         folder = self._folder()
-        store.is_unconfirmed = bool(folder) or self._is_held()
+        store.is_unconfirmed = (bool(folder) and not self._was_behind(folder)) or self._is_held()
         if folder:
             self._slices = self._compare(folder, store.engine)
             if (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
@@ -78,7 +79,7 @@ class Predecessor:
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
         self._is_only_witness = True
-        if (folder := self._folder()) and not self._disk.exists(f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}"):
+        if (folder := self._folder()) and not self._has_no_other(folder):
             with suppress(DiskFailed):
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
 
@@ -93,9 +94,15 @@ class Predecessor:
         store.is_unconfirmed = self._is_held()
         return [] if store.is_unconfirmed else verify()
 
+    def _has_no_other(self, folder: str) -> bool:
+        return self._disk.exists(f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}")
+
+    def _was_behind(self, folder: str) -> bool:
+        return self._disk.exists(f"{folder}/{BEHIND_FILE}")
+
     def _is_held(self) -> bool:
         disk = self._disk
-        folders = [each for each in unshared_folders(disk) if disk.exists(f"{each}/{STORE_DIR}/{ONLY_WITNESS_FILE}")]
+        folders = filter(self._has_no_other, unshared_folders(disk))
         marks = [read_mark(disk, each) for each in folders]
         return any(mark and mark.reason.startswith(CONTRADICTED) for mark in marks)
 
@@ -122,8 +129,9 @@ class Predecessor:
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
-        what, failure = "", ""
-        if not is_marked or (mark is not None and mark.after):  # otherwise all its data is a finding already
+        what, failure, was_behind = "", "", self._was_behind(folder)
+        is_finding = is_marked and not (mark and mark.after)  # with all its data
+        if self._has_no_other(folder) if was_behind else not is_finding:
             try:
                 self._check_disk(folder)
                 with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
@@ -133,7 +141,7 @@ class Predecessor:
                     raise
                 failure = str(error)
         reason = what and f"{CONTRADICTED} {what}, and may differ in more"
-        if failure and self._disk.exists(f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}"):
+        if failure and self._has_no_other(folder):
             reason = f"the copy in its place may differ: no third store has confirmed it, and this one fails: {failure}"
         with suppress(DiskFailed):  # the next start tries again
             if reason:
@@ -142,6 +150,9 @@ class Predecessor:
                 mark = Unshared(after, store, self._unix_ms() // 1000, reason)
                 replace_json(self._disk, folder, MARK_FILE, mark._asdict())
             write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
+            if was_behind and not (reason or is_marked):
+                self._disk.rename(folder, f"{STAGE_DIR}/{folder}")  # a start deletes what a crash leaves there
+                self._disk.remove_tree(f"{STAGE_DIR}/{folder}")
         if what:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:
@@ -210,8 +221,7 @@ def _has_other_rights(old: Engine, copy: Engine, *, is_applied: bool) -> bool:
     (was_enabled, before), (is_enabled, now) = auth_state_of(old), auth_state_of(copy)
     if now != before:
         return is_applied and now < before
-    rights = {state_crc(each, 0, is_auth_enabled=False) for each in (old, copy)}
-    return len(rights) > 1 or (is_applied and was_enabled and not is_enabled)
+    return rights_crc(old) != rights_crc(copy) or (is_applied and was_enabled and not is_enabled)
 
 
 def _first_missing(old: Engine, copy: Engine, revision: int, *, is_past: bool) -> Generator[list[Effect], None, str]:

@@ -111,6 +111,7 @@ class AppliedReports:
             has_followed=store.source.has_followed,
             is_following=store.follows,
             differs=store.source.differs,
+            is_first=is_first,
             ages=self._ages(store) if is_first and self._age_step_ms else (),
         )
         return Send("gateway", progressed)

@@ -53,7 +53,7 @@ class Scrub:
         self._open_checkpoint = open_checkpoint
         self._unix_ms = unix_ms
         self._count = 0
-        self._is_awaited = False
+        self._is_awaited = self._has_been_full = False
         self._name = ""
         self._slices: Generator[None, None, None] | None = None
         self._now = Millis(0)
@@ -80,6 +80,12 @@ class Scrub:
         if not self._name:
             self._timer.set(now)
         return []
+
+    def note_full(self, is_full: bool, now: Millis) -> None:
+        """Count the store once when it is first said to be full: a wrong size would raise the alarm again and again."""
+        if is_full and not (self._has_been_full or self._name) and self._timer.due is not None:
+            self._timer.set(now)
+        self._has_been_full |= is_full
 
     def _answer(self, *, has_failed: bool) -> list[Effect]:
         is_awaited, self._is_awaited = self._is_awaited, False

@@ -19,7 +19,7 @@ from storage.engine.engine import SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import AppliedRules
 from storage.etcd.takeover import build_store, consistent_index
-from storage.hash import hash_slices, state_crc
+from storage.hash import hash_slices, rights_crc
 from storage.mvcc.records import LEASE, LEASE_END, unpack_lease
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STORE_DIR
@@ -40,7 +40,7 @@ class Content(NamedTuple):
     """What does not depend on how far a member has got with a compaction, or on its clock."""
 
     keys: tuple[int, int]
-    rights: int
+    rights: tuple[bool, int]
     leases: dict[bytes, int]
     """Their times to live."""
     passwords: dict[str, bytes]
@@ -48,7 +48,7 @@ class Content(NamedTuple):
 
 def content_of(store: MvccStore) -> Content:
     history = finish(hash_slices(store.engine, store.revision, store.compacted, SLICE_ROWS))
-    rights = state_crc(store.engine, 0, is_auth_enabled=store.auth.enabled)
+    rights = store.auth.enabled, rights_crc(store.engine)
     leases = {key: unpack_lease(row).ttl_s for key, row in store.engine.scan(LEASE, LEASE_END)}
     passwords = {name: user.password for name, user in store.auth.users.items()}
     return Content((store.revision, history), rights, leases, passwords)

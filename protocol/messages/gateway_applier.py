@@ -90,7 +90,8 @@ class StoreProgressed(LocalMessage):
     `copied_at`: the store is a copy that is not verified yet, and was installed or opened at this index.
     `is_doubted`: no client is to get the pairs of this copy.
     `last_batch`: the highest incarnation and number of this member's batches that it has applied.
-    `ages`: for a periodic compaction, after a start of the store or the gateway: revisions with their least age in ms.
+    `is_first`: since a start of the store or the gateway.
+    `ages`: only then, for a periodic compaction: revisions with their least age in ms.
     """
 
     applied: Index
@@ -106,6 +107,7 @@ class StoreProgressed(LocalMessage):
     has_followed: bool = False
     is_following: bool = False
     differs: bool = False
+    is_first: bool = False
     ages: tuple[tuple[int, int], ...] = ()
 
 

@@ -45,7 +45,6 @@ from storage.hash import (
     CompactedChanges,
     HashCheck,
     next_hash_check,
-    state_crc,
 )
 from storage.leases import LeaseStore
 from storage.mvcc.compaction import PendingPhysicalCompaction, check_compaction
@@ -389,17 +388,26 @@ class CommandHandlers:
             return _OK_WITHOUT_BODY
         number, span = Index(self.applied + 1), decode_hash_check(body)
         if span is None:
-            crc = state_crc(self.engine, self._writer.keys.total, is_auth_enabled=self.auth.enabled)
-            check = HashCheck(number, 1, self.revision, self.revision, self.compacted, True, crc)
+            check = HashCheck(number, 1, self.revision, self.revision, self.compacted, True)
         else:
             check, stored = next_hash_check(
                 self.engine, number, span, self.revision, self.compacted, starts_again=self.version >= V0_4
             )
             self._writer.unwritten.changes[LAST_HASH_CHECK_KEY] = stored
+        if self.version >= V0_4:
+            state = (self._writer.keys.total, self.revision, self.compacted, int(self.auth.enabled))
+            check = check._replace(state=b"%d %d %d %d" % state)
         # One check runs at a time, and a member that has applied these entries one by one would skip this one too.
         if self._check is None or not self._check.is_complete:
             self._check = check
         return _OK_WITHOUT_BODY
+
+    def _note_member_hashes(self, kinds_and_bodies: list[Any]) -> None:
+        """Take them also from a duplicate, or a store that wrongly skips a member's batches would never be outvoted."""
+        for at in range(0, len(kinds_and_bodies), 2):
+            body = kinds_and_bodies[at + 1]
+            if kinds_and_bodies[at] == CommandKind.AS_NODE and body[0] == CommandKind.MEMBER_HASH:
+                self._member_hashes.append(decode_member_hash(body[1:]))
 
     def take_hash_checks(self) -> tuple[HashCheck | None, list[MemberHash]]:
         """Return the newest hash check and the members' hashes since the last call."""

@@ -305,6 +305,11 @@ def _stamp_from(engine: Engine, revision: int) -> Stamp | None:
     return None
 
 
+def has_stamp_after(engine: Engine, revision: int) -> bool:
+    """Return whether an entry that was written to its end has made a later revision."""
+    return _stamp_from(engine, revision + 1) is not None
+
+
 def stamp_of(engine: Engine, revision: int) -> Stamp | None:
     """Return the stamp of a revision that is not compacted, or None if its time is unknown."""
     stamp = _stamp_from(engine, revision)

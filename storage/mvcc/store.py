@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
-from protocol.errors import Corruption
+from protocol.errors import Corruption, StoreDamaged
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.timeline import NO_TIMELINE, Timeline, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
@@ -42,6 +42,7 @@ from storage.mvcc.records import (
     pack_state,
     unpack_state,
 )
+from storage.mvcc.stamps import has_stamp_after
 from storage.mvcc.undo import EarlyWrites, undo_unfinished_entry
 from storage.mvcc.writer import PENDING_BYTES_MAX, KeyWriter
 from storage.skipped_entries import apply_error, last_index_of, origin_of, rows_to_skip, skip_row
@@ -78,11 +79,13 @@ class MvccStore(CommandHandlers):
         pending_bytes_max: int = PENDING_BYTES_MAX,
     ) -> None:
         state = unpack_state(engine.get(STATE_KEY))
+        if has_stamp_after(engine, state.revision):  # acknowledged writes would be undone
+            raise StoreDamaged(f"the store's state has revision {state.revision}, but an entry has made a later one")
         self.rolled_back = undo_unfinished_entry(engine, state.applied, state.revision)
         """Versions undone at opening, from an entry that was not applied completely."""
         self._early_writes = EarlyWrites(engine)
         writer = KeyWriter(engine, self._write_early, pending_bytes_max)
-        writer.restore_sizes(state.size, state.size_in_use)
+        writer.restore_sizes(state.size, min(state.size, state.size_in_use))
         super().__init__(engine, writer, state, cluster, member)
         self._timings = engine.timings
         self._compaction_began = -1.0
@@ -237,6 +240,7 @@ class MvccStore(CommandHandlers):
     def _apply_commands(self, data: bytes) -> BatchResults | None:
         origin, kinds_and_bodies = decode_kinds_and_bodies(data)
         if not self._windows.admit(origin, self._writer.unwritten.changes):
+            self._note_member_hashes(kinds_and_bodies)
             return None
         encode = origin.member == self._member
         results = self._run(origin, kinds_and_bodies, encode=encode)

@@ -299,6 +299,10 @@ def test_dispute_says_who_agrees_with_whom() -> None:
     (finding,) = diagnose(reading, reading, lambda _name: None)
     assert "n1 and n2 (a copy of n1) against n3." in finding.evidence
     assert kinds(member(1), member(2), member(3, ";".join(lines[2:]))) == ["stores_differ"]
+    reading = Reading(NOW, (member(1), member(2), member(3, ";".join(lines[1:]))))  # as if one were a learner
+    (finding,) = diagnose(reading, reading, lambda _name: None)
+    assert "No write" not in finding.evidence
+    assert "move its store away" in finding.remedy
 
 
 @pytest.mark.parametrize(

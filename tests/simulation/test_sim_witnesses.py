@@ -10,8 +10,9 @@ from protocol.commands import CommandKind
 from protocol.protobuf.auth_pb2 import Role
 from protocol.protobuf.rpc_pb2 import CORRUPT, LeaseGrantRequest
 from protocol.types import NO_MEMBER, LeaseId
-from storage.dedup import window_key
+from storage.dedup import BatchWindow, window_key
 from storage.engine.disk import write_file
+from storage.kept_data import unshared_folders
 from storage.mvcc.records import (
     KV,
     PUT,
@@ -186,7 +187,7 @@ def add_directory(node: SimNode) -> None:
 
 
 @pytest.mark.parametrize("change", [shift_count, add_role, misdate_version, shorten_lease, add_directory])
-def test_what_no_partial_check_covers_is_compared_after_a_scrub(change: Callable[[SimNode], None]) -> None:
+def test_everything_is_compared_after_a_scrub(change: Callable[[SimNode], None]) -> None:
     world, leader, wrong, _ = cluster()
     grant = LeaseGrantRequest(ID=LEASE, TTL=9000).SerializeToString()
     leader.processes["gateway"].actor.propose(CommandKind.LEASE_GRANT, grant, lambda *_: None)
@@ -198,13 +199,52 @@ def test_what_no_partial_check_covers_is_compared_after_a_scrub(change: Callable
     assert [node for node in world.nodes if node.disk.exists("damaged.1")] == [wrong]
 
 
-def test_store_that_skips_the_leaders_batches_is_a_finding() -> None:
-    world, leader, wrong, _ = cluster()
-    store_of(wrong)._windows._windows[window_key(leader.member)].incarnation += 1 << 40
+@pytest.mark.parametrize("skipped", [0, 1, 2])
+def test_store_that_skips_the_batches_of_a_member_is_replaced(skipped: int) -> None:
+    world, *nodes = cluster()
+    wrong = nodes[1]
+    key, window = window_key(nodes[skipped].member), BatchWindow(incarnation=1 << 40)
+    store_of(wrong)._windows._windows[key] = window
+    store_of(wrong).engine.write([(key, window.pack())])
     world.states.on_store = lambda *_: None  # the simulator would see it first
-    put(world, b"skipped")
     run(world, 190)
-    assert wrong.processes["gateway"].actor.metrics.status.dispute
+    assert [node for node in nodes if node.disk.exists("damaged.1")] == [wrong]
+
+
+@pytest.mark.parametrize("change", [add_role, shorten_lease])
+def test_rows_without_history_are_compared_soon_after_a_start(change: Callable[[SimNode], None]) -> None:
+    world, leader, wrong, _ = cluster()
+    grant = LeaseGrantRequest(ID=LEASE, TTL=9000).SerializeToString()
+    leader.processes["gateway"].actor.propose(CommandKind.LEASE_GRANT, grant, lambda *_: None)
+    put(world, b"a")
+    change(wrong)
+    store_of(wrong).engine.flush()
+    world.states.on_store = lambda *_: None
+    wrong.lose_power("script")
+    wrong.boot()
+    run(world, 8)
+    assert [node for node in world.nodes if node.disk.exists("damaged.1")] == [wrong]
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+@pytest.mark.parametrize("is_third_down", [False, True])
+def test_store_that_was_behind_is_deleted_only_if_its_successor_is_confirmed(
+    *, is_wrong: bool, is_third_down: bool
+) -> None:
+    world, leader, behind, third = cluster()
+    behind.lose_power("script")
+    for key in (b"c", b"d", b"e"):
+        put(world, key)
+    if is_third_down:
+        third.lose_power("script")
+    if is_wrong:
+        falsify(leader)
+    behind.boot()
+    run(world, 30)
+    assert world.counts["log_snapshot_install_started"] == 1
+    assert behind.disk.exists("damaged.1") == is_wrong
+    assert unshared_folders(behind.disk) == ["damaged.1"] * (is_wrong and is_third_down)
+    assert store_of(behind).is_corrupt == is_wrong
 
 
 def test_verified_copy_is_a_witness() -> None:

@@ -23,7 +23,7 @@ from commands.snapshot import copy_store
 from config.cluster import ClusterConfig, LimitsConfig, StorageConfig
 from config.node import NodeConfig
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
-from protocol.entries import Entry, EntryKind, LogMark
+from protocol.entries import Entry, EntryKind, LogMark, with_time
 from protocol.errors import Corruption, ErrorCode
 from protocol.message import Message
 from protocol.messages.gateway_applier import (
@@ -58,6 +58,7 @@ from protocol.messages.raft_applier import (
 )
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import (
+    NOSPACE,
     AlarmRequest,
     AlarmType,
     CompactionRequest,
@@ -801,6 +802,27 @@ def test_scrub_finds_a_row_that_a_start_or_a_leader_could_not_decode(tmp_path: P
     node.actor.store.engine.write([(key, b"\xc1")])
     assert sent(next_scrub(node), StoreDamageFound)[0].damage.is_usable
     node.stop()
+
+
+def test_first_alarm_of_its_own_size_begins_a_scrub(tmp_path: Path) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    next_scrub(node)
+    alarm, began = AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=NOSPACE, memberID=MEMBER), node.now
+    node.apply(node.commands(CommandKind.ALARM, alarm.SerializeToString()))
+    next_scrub(node)
+    assert node.now - began < CONFIG.storage.scrub_interval_ms // 2
+    node.stop()
+
+
+def test_start_undoes_no_complete_entry_for_a_wrong_revision(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.open()
+    node.apply(*[each._replace(data=with_time(each.data, 5000)) for each in (node.puts(b"a"), node.puts(b"b"))])
+    node.stop()
+    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as engine:
+        engine.write([(STATE_KEY, pack_state(unpack_state(engine.get(STATE_KEY))._replace(revision=2)))])
+    assert "an entry has made a later one" in sent(Node(tmp_path).open(), StoreOpened)[0].damage.reason
 
 
 @pytest.mark.parametrize("error_bytes", [1 << 32, -7])

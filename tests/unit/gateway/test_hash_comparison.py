@@ -45,6 +45,7 @@ from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.auth_pb2 import User
 from protocol.types import NO_MEMBER, Incarnation, Index, MemberId, Millis, Revision, Term
+from protocol.versions import V0_4
 from storage.hash import LAST_HASH_CHECK_KEY, CheckWalk, HashCheck, next_hash_check
 from storage.mvcc.records import ROLE, USER, attachment_key, lease_key
 from storage.mvcc.store import MvccStore
@@ -77,7 +78,7 @@ def compared(hashes: dict[MemberId, tuple[int, MemberId]]) -> HashComparison:
         ({A: (7, NO_MEMBER), B: (8, NO_MEMBER), C: (7, NO_MEMBER)}, [A, B, C], "keep replace keep"),  # version 0.3
         ({A: (7, A), B: (7, A), C: (8, C)}, [A, B, C], "dispute dispute dispute"),
         ({A: (7, A), B: (8, A), C: (8, C)}, [A, B, C], "replace keep keep"),
-        ({A: (7, A), B: (8, B)}, [A], "dispute dispute"),
+        ({A: (7, A), B: (8, B)}, [A], "keep keep"),
         ({A: (INCONSISTENT_STORE, A)}, [A], "quarantine"),
         ({A: (INCONSISTENT_STORE, A), B: (INCONSISTENT_STORE, A), C: (4, C)}, [A, B, C], "replace replace keep"),
     ],
@@ -279,6 +280,7 @@ def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
 def complete_hash(before: Callable[[MvccStore], object], after: Callable[[MvccStore], object] = id) -> int:
     """Return the hash of a new store that is changed `before` and `after` the entry of the check."""
     driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))
+    driver.store.version = V0_4
     before(driver.store)
     command = [CommandKind.AS_NODE, bytes([CommandKind.HASH_CHECK]) + encode_hash_check(None)]
     data = encode_batch(Origin(ME, Incarnation(1), 1), command)

@@ -103,8 +103,10 @@ class HashComparison:
                 sides.setdefault(each.crc, []).append(each)
         return list(sides.values())
 
-    def evidence(self, member: MemberId, voters: Sequence[MemberId], *, may_repair: bool) -> StoreEvidence | None:
-        """Return what speaks against the store of `member`; None if nothing does."""
+    def evidence(
+        self, member: MemberId, voters: Sequence[MemberId], stores: Sequence[MemberId] = (), *, may_repair: bool
+    ) -> StoreEvidence | None:
+        """Return what speaks against the store of `member`; None if nothing does. `stores` has the learners too."""
         own, sides = self.found.get(member), self.sides()
         others = [side for side in sides if own not in side]
         if own is None or (not others and own.crc != INCONSISTENT_STORE):
@@ -118,6 +120,8 @@ class HashComparison:
             against=_witnesses(against),
             witnesses=self._all_witnesses(voters),
             has_all_hashes=all(voter in self.found for voter in voters),
+            awaits_learner=any(each not in self.found and each not in voters for each in stores),
+            have_voters_agreed=len({each.crc for each in self.found.values() if each.member in voters}) == 1,
         )
 
     def verifies(self, member: MemberId, asked: Sequence[MemberId]) -> bool:
@@ -169,6 +173,7 @@ class HashChecks:
         self._complete = {Index(0): HashComparison(Index(0))}
         self._compare_timer = Timer(core.scheduler, self._compare)
         self._timer = Timer(core.scheduler, self._begin)
+        self._start_timer = Timer(core.scheduler, self._check_after_start)
         self._copied_at: Index | None = None
         self._copy_timer = Timer(core.scheduler, self._check_copy)
         self._copy_began: Millis | None = None
@@ -196,7 +201,10 @@ class HashChecks:
             self._compare()
         self._alarms = message.alarms
         if self._interval_ms and self._timer.due is None:
-            self._timer.set(Millis(self._core.scheduler.now + self._interval_ms))
+            core = self._core
+            self._timer.set(Millis(core.scheduler.now + self._interval_ms))
+            if message.is_first and message.applied and message.copied_at is None:
+                self._start_timer.set(Millis(core.scheduler.now + core.config.raft.heartbeat_interval_ms))
         if message.copied_at != self._copied_at:
             self._on_copy(message.copied_at)
 
@@ -206,6 +214,14 @@ class HashChecks:
         self._missed += 1
         if core.is_leader or (self._missed % MISSED_CHECKS_MAX == 0 and core.has_leader()):
             core.propose(CommandKind.HASH_CHECK, encode_hash_check(self._size.begin(now)), _ignore)
+
+    def _check_after_start(self) -> None:
+        """Rows have taken the place of the memory, and a wrong one could end a lease before the next check."""
+        core, now = self._core, self._core.scheduler.now
+        is_ready = core.watermark.is_caught_up
+        self._start_timer.set(None if is_ready else Millis(now + core.config.raft.election_timeout_ms))
+        if is_ready and core.version >= V0_4 and len(core.members) > 1:
+            core.propose(CommandKind.HASH_CHECK, encode_hash_check(1), _ignore)
 
     def _compare(self) -> None:
         """Have all members hash their whole stores, as soon as the cluster takes the request."""
@@ -308,7 +324,8 @@ class HashChecks:
         comparison.found[logged.member] = logged
         own, voters = core.identity.member, self._voters()
         self._note_difference(comparison, voters, is_complete=logged.is_complete)
-        evidence = comparison.evidence(own, voters, may_repair=core.config.raft.max_repairs > 0)
+        stores = [view.member for view in core.members if view.name]  # a learner can know better too
+        evidence = comparison.evidence(own, voters, stores, may_repair=core.config.raft.max_repairs > 0)
         verdict = StoreVerdict.KEEP if evidence is None else judge_store(evidence)
         is_undecided = comparison.is_undecided(voters)
         if evidence is not None and is_undecided:
@@ -317,7 +334,6 @@ class HashChecks:
             comparison.is_settled = True
             self._act(comparison, verdict, is_outvoted=evidence.has_source and verdict is not StoreVerdict.DISPUTE)
         elif logged.is_complete and comparison.verifies(own, voters):
-            stores = [view.member for view in core.members if view.name]  # a learner can know better too
             if self._copied_at is not None and comparison.verifies(own, stores):
                 self._tell_applier(comparison, "verified")
             if not is_undecided:
@@ -347,14 +363,14 @@ class HashChecks:
 
     def _note_difference(self, comparison: HashComparison, voters: list[MemberId], *, is_complete: bool) -> None:
         """Show a difference that no silent member has decided yet. Checks of other parts of the store do not end it."""
-        sides = comparison.sides()
+        sides, present = comparison.sides(), self._disputing & {view.member for view in self._core.members}
         if comparison.is_undecided(voters):
             if self._core.watermark.is_caught_up:
                 self._show_dispute(sides)
         elif (
             self._disputing
             and not comparison.is_settled
-            and (len(sides) > 1 or (is_complete and self._disputing <= comparison.found.keys()))
+            and (len(sides) > 1 or (is_complete and present <= comparison.found.keys()))
         ):
             self._show_dispute([])
 

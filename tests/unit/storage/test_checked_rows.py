@@ -1,0 +1,51 @@
+"""Which rows the members compare. A new table fails here until a check covers it, or it is listed."""
+
+import pytest
+from auth_world import READ, AuthStoreDriver, grant, hashed
+
+from backup.replay import finish
+from protocol.entries import EntryKind
+from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import Index
+from protocol.v2 import V2Action, V2Command
+from protocol.versions import V0_4
+from raft.configuration import Configuration
+from storage.hash import COMPACTED_CHANGES_KEY, CheckWalk, HashCheck
+from storage.mvcc import records
+
+NOT_COMPARED = (
+    records.ORIGIN_KEY,  # members differ in these
+    records.COUNTS_KEY,
+    records.KEY_BYTES_KEY,
+    records.STATE_KEY,  # `HashCheck.state` has what is common of these
+    records.AUTH_KEY,
+    records.VERSION_KEY,  # the log has these too
+    records.LINEAGE_KEY,
+    records.STAMP,  # a compaction deletes or rewrites these at each member's own pace
+    records.JUMP_KEY,
+    COMPACTED_CHANGES_KEY,
+)
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_check_notices_a_change_in_any_row(*, is_complete: bool) -> None:
+    driver = AuthStoreDriver()
+    driver.apply(EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode())
+    driver.unix_ms = 1_800_000_000_000
+    driver.do(rpc.AuthUserAddRequest(name="u", hashedPassword=hashed("pw")), rpc.AuthRoleAddRequest(name="r"))
+    driver.do(grant("r", READ, b"a"))
+    driver.grant(7)
+    driver.put(b"lock", lease=7)
+    driver.put(b"large", bytes(5000))
+    driver.v2(V2Command(V2Action.SET, b"/d/k", b"v", expires_ns=10**18, now_ns=1))
+    driver.alarm(rpc.AlarmRequest.ACTIVATE, rpc.NOSPACE, 5)
+    engine, revision = driver.store.engine, driver.store.revision
+    check = HashCheck(Index(1), 1, revision, revision, -1, is_complete, state=b"equal")
+    right, rows = finish(CheckWalk().slices(engine, check)), list(engine.scan(b"", b"\xff"))
+    unnoticed = []
+    for key, row in rows:
+        engine.write([(key, row[:-1] + bytes([row[-1] ^ 1]) if row else None)])
+        if finish(CheckWalk().slices(engine, check)) == right and not key.startswith(NOT_COMPARED):
+            unnoticed.append(key)
+        engine.write([(key, row)])
+    assert (len({key[:1] for key, _ in rows}), unnoticed) == (12, [])
