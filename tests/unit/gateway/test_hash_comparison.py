@@ -277,6 +277,19 @@ def test_difference_is_shown_until_a_silent_voter_has_decided_it() -> None:
     assert [two_to_one.is_undecided(voters) for voters in ([A, B, C], [A, B, third])] == [False, True]
 
 
+def test_difference_of_a_learner_stops_no_write_and_ends_with_its_removal() -> None:
+    gateway = make_core()
+    lead(gateway, 1)
+    progress(gateway, 5)
+    gateway.members = (view(ME, "me"), view(OTHER, "learner")._replace(is_learner=True))
+    log(gateway, 4, ME, 1)
+    log(gateway, 4, OTHER, 2)
+    assert (len(gateway.metrics.status.dispute), turn(gateway)) == (2, [])
+    gateway.members = gateway.members[:1]
+    log(gateway, 5, ME, 1)
+    assert not gateway.metrics.status.dispute
+
+
 def complete_hash(before: Callable[[MvccStore], object], after: Callable[[MvccStore], object] = id) -> int:
     """Return the hash of a new store that is changed `before` and `after` the entry of the check."""
     driver = StoreDriver(lambda: SimEngine(SimDisk(Random(1)), "store"))

@@ -370,7 +370,7 @@ class HashChecks:
         elif (
             self._disputing
             and not comparison.is_settled
-            and (len(sides) > 1 or (is_complete and present <= comparison.found.keys()))
+            and (len(sides) > 1 or len(present) < 2 or (is_complete and present <= comparison.found.keys()))
         ):
             self._show_dispute([])
 
