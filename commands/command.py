@@ -5,14 +5,14 @@ import subprocess
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, Final
 
 import typer
 
-from protocol.errors import InvariantViolation, NodeError
+from protocol.errors import ConfigError, InvariantViolation, NodeError
 
 EXIT_FAILED: Final = 2
 UNEXPECTED: Final = "unexpected"
@@ -46,17 +46,13 @@ def describe(error: Exception) -> str:
     return f"{line}; if the arguments are right, report it with {file.name}"
 
 
-class _Options(typer.core.TyperCommand):
-    """Refuses an empty value, as from a variable that is not set, which would mean the default in silence."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        options = [each for each in self.params if not (each.multiple or getattr(each, "is_flag", True))]
-        empty = [name for name, value in pairwise(args) if not value]
-        for name in (*empty, *(each[:-1] for each in args if each.endswith("="))):
-            if any(name in each.opts for each in options):
-                print(f"{ctx.command_path}: {name}: is empty; give a value, or leave it out", file=sys.stderr)
-                raise typer.Exit(EXIT_FAILED)
-        return super().parse_args(ctx, args)
+def _refuse_empty(parameters: Sequence[Any], arguments: list[str]) -> None:
+    """An empty value, as from a variable that is not set, would mean the default in silence."""
+    options = [each for each in parameters if not (each.multiple or getattr(each, "is_flag", True))]
+    empty = [name for name, value in pairwise(arguments) if not value]
+    for name in (*empty, *(each[:-1] for each in arguments if each.endswith("="))):
+        if any(name in each.opts for each in options):
+            raise ConfigError(f"{name}: is empty; give a value, or leave it out")
 
 
 class Command(typer.Typer):
@@ -68,7 +64,15 @@ class Command(typer.Typer):
 
     def command(self, *arguments: Any, **options: Any) -> Callable[[Any], Any]:
         """Return a decorator that registers a function, as `typer.Typer.command` does."""
-        register = super().command(*arguments, cls=_Options, **options)
+        reporting = self._reporting
+
+        class Parser(typer.core.TyperCommand):
+            def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+                with reporting():
+                    _refuse_empty(self.params, args)
+                return super().parse_args(ctx, args)
+
+        register = super().command(*arguments, cls=Parser, **options)
 
         def decorate(function: Any) -> Any:
             register(self._reporting()(function))

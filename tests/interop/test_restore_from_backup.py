@@ -309,7 +309,7 @@ def test_mistakes_get_one_line(saved: Backup, tmp_path: Path) -> None:
         ((*saved.arguments, file, "--to=now"), "writes may be missing"),
         ((saved.url, file, f"--identity={__file__}"), "has no private key"),
         ((*saved.arguments, file, "--to=noon"), "--to: "),
-        ((*saved.arguments, file, "--to="), "--to: '' is neither"),
+        ((*saved.arguments, file, "--to="), "--to: is empty"),
         ((*saved.arguments, file, "--to=2"), "earliest moment that can be restored is revision 3"),
         ((*saved.arguments, file, "--generation=5"), "no generation 5"),
         ((*saved.arguments, file, "--name=a"), "either --snapshot or"),
