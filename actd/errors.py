@@ -60,13 +60,13 @@ class FutureRevision(RequestRefused):
 class DoubtfulTime(RequestRefused):
     """The cluster's clocks had jumped or did not agree, so the time can mean each revision from `first` to `last`.
 
-    `last` is 0 at a read-only copy that may not have that time yet.
+    `last` is 0 if that is unknown, as at a read-only copy that may not have that time yet.
     """
 
-    def __init__(self, first: int, last: int) -> None:
+    def __init__(self, first: int, last: int, text: str = "") -> None:
         reason = "the cluster's time was doubtful then, or a restore or recovery has left a gap"
         behind = "this read-only copy may still lack writes of that time; ask its source, or give a revision"
-        super().__init__(f"{reason}; give one of the revisions from {first} to {last}" if last else behind)
+        super().__init__(text or (f"{reason}; give one of the revisions from {first} to {last}" if last else behind))
         self.first, self.last = first, last
 
 

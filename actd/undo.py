@@ -12,12 +12,14 @@ import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Final, Literal, NamedTuple, Self
 
 import msgpack
 
 from actd.aio import AsyncClient
 from actd.calls import Key, prefix_range
+from actd.clocks import check_clocks
 from actd.errors import Compacted, LeaseNotFound, TooLarge, Unsupported
 from actd.moments import Moment
 from actd.results import KeyValue
@@ -109,7 +111,12 @@ class Undo:
 
         The first change of a key after that moment is the mistake. So a key has changed meanwhile if it has another
         value after several changes, or is new and has a lease, as a lock that somebody holds.
+
+        Raises:
+            DoubtfulTime: also if the cluster's clock and this machine's give the time different revisions.
         """
+        if isinstance(moment, datetime):
+            await check_clocks(self.client, moment)
         compared = 0
         async for key, old, now in _joined(self._pairs_at(moment), self._present()):
             if self.only_backup:

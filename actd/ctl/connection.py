@@ -1,5 +1,6 @@
 """etcdctl's connection flags and variables, for every command that talks to a cluster."""
 
+import asyncio
 import functools
 import getpass
 import inspect
@@ -10,6 +11,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import urlsplit
@@ -18,6 +20,7 @@ import typer
 
 from actd import ActdError, AsyncClient, Client, CurveKeys
 from actd._tls import TlsFiles
+from actd.clocks import check_clocks
 from actd.ctl.server import server_module
 from actd.endpoints import ENDPOINTS_VARIABLE, default_directory, endpoints_in, is_local
 from actd.metrics import fetch_status
@@ -197,12 +200,20 @@ FLAGS: Final = frozenset(parameter.annotation.__metadata__[0].default for parame
 """The names of the connection flags. Each has a value."""
 
 
+async def _check_times(connection: Connection, times: list[datetime]) -> None:
+    async with connection.async_client() as client:
+        for each in times:
+            await check_clocks(client, each)
+
+
 def with_connection(command: Callable[..., None]) -> Callable[..., None]:
     """Return a function for typer that has the connection flags in place of the parameter `connection` of `command`."""
 
     @functools.wraps(command)
     def connected(**arguments: Any) -> None:
         connection = _connection(**{name: arguments.pop(name) for name in _PARAMETERS})
+        if times := [each for each in arguments.values() if isinstance(each, datetime)]:
+            asyncio.run(_check_times(connection, times))
         command(connection=connection, **arguments)
 
     own = [each for each in inspect.signature(command).parameters.values() if each.name != "connection"]

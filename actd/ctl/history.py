@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import os
-import statistics
-import time
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from itertools import islice
@@ -21,7 +19,7 @@ from actd.ctl.keys import counted, moment_option
 from actd.ctl.output import Json, Yes, confirm, json_field, note, print_json, print_line, progress
 from actd.ctl.server import server_module
 from actd.doctor import Doctor
-from actd.doctor.reading import CLOCK_SKEW_S, clock_ahead_s
+from actd.doctor.reading import CLOCK_SKEW_S
 from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
 from actd.units import duration_text
@@ -104,14 +102,12 @@ def undo(
     """Write the old values of keys as new changes, after a plan and a confirmation. It can be stopped and repeated."""
     if bool(to) == bool(revision) or (to and prefix is None):
         raise Failure("give either a PREFIX and --to TIME_OR_REVISION, or --revision NUMBER", Exit.USAGE)
+    if isinstance(to, datetime) and to > datetime.now(UTC) + timedelta(seconds=CLOCK_SKEW_S):
+        raise Failure(f"{to.isoformat(' ', 'seconds')} has not come yet; give an earlier time", Exit.USAGE)
     if backup == "":
         raise Failure("--backup is empty; give a URL, or leave it out", Exit.USAGE)
 
     async def make_plan(plan: Undo) -> None:
-        if isinstance(to, datetime):
-            await _check_clocks(client, to)
-            if to > datetime.now(UTC) + timedelta(seconds=CLOCK_SKEW_S):
-                raise Failure(f"{to.isoformat(' ', 'seconds')} has not come yet; give an earlier time", Exit.USAGE)
         with progress("compared") as plan.on_progress:
             await (plan.plan_return(to) if to else plan.plan_revert(revision))
 
@@ -140,36 +136,6 @@ def undo(
             raise Failure(f"{error}: give a PREFIX that you may read and write", Exit.DENIED) from error
         finally:
             runner.run(client.close())
-
-
-async def _check_clocks(client: AsyncClient, moment: datetime) -> None:
-    """Refuse a time that means another revision by this machine's clock than by one that the log can have."""
-    asked_time = time.time()
-    try:
-        state = await client.member_status()
-    except ActdError:
-        return
-    own_s = clock_ahead_s(state, asked_time)
-    learners = {f"{each.id:x}" for each in await client.members() if each.is_learner} if state.links else set()
-    links = [link for link in state.links if link.member not in learners]
-    clocks_s = [own_s + link.clock_ahead_s for link in links if link.clock_ahead_s is not None]
-    clocks_s += [] if state.is_learner else [own_s]
-    if not clocks_s:
-        raise Failure("this learner knows no voter's clock yet; ask a voter, or give a revision", Exit.REFUSED)
-    for ahead_s in sorted({statistics.median_low(clocks_s), statistics.median_high(clocks_s)}):  # two are no majority
-        if abs(ahead_s) > CLOCK_SKEW_S:
-            await _check_clock(client, moment, ahead_s)
-
-
-async def _check_clock(client: AsyncClient, moment: datetime, ahead_s: float) -> None:
-    revisions = "a revision"
-    with contextlib.suppress(Compacted):
-        own, theirs = [await client.revision_at(moment + timedelta(seconds=each)) for each in (ahead_s, 0)]
-        if own == theirs:
-            return
-        revisions = f"revision {own} if the time is of this machine, or {theirs} if it is of the cluster"
-    differs = f"{duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
-    raise Failure(f"the cluster's clock is {differs} this machine's; give {revisions}", Exit.REFUSED)
 
 
 async def _read_backup(

@@ -15,10 +15,10 @@ import pytest
 from clusters import Cluster, running, wait_until
 from command_line import ctl
 
-from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, undo
+from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, clocks, undo
 from actd.calls import Call
 from actd.ctl import history
-from actd.ctl.failure import Exit, Failure
+from actd.ctl.failure import Exit
 from actd.moments import parse_moment
 from actd.results import Member
 from actd.watch import AsyncWatch
@@ -146,7 +146,7 @@ def test_time_stands_for_a_revision(client: Client, node: Cluster) -> None:
         client.get("d/a", revision=then)
 
 
-def test_undo_refuses_a_time_that_is_another_revision_by_the_members_clock(
+def test_commands_refuse_a_time_that_is_another_revision_by_the_members_clock(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = client.put("p/a", "old").revision
@@ -157,10 +157,11 @@ def test_undo_refuses_a_time_that_is_another_revision_by_the_members_clock(
     behind = earlier - then
     skewed = MemberStatus(links=(Link(member="2", clock_ahead_s=3), Link(member="3", clock_ahead_s=0)))
     monkeypatch.setattr(AsyncClient, "member_status", AsyncMock(return_value=skewed))
-    monkeypatch.setattr(history, "CLOCK_SKEW_S", 0)
-    monkeypatch.setattr(history, "clock_ahead_s", lambda *_: behind.total_seconds())
-    refused = ctl("undo", "p/", "--to", then, "--yes", code=Exit.REFUSED)
-    assert f"revision {first} if the time is of this machine, or {last - 1} if" in refused.err
+    monkeypatch.setattr(clocks, "CLOCK_SKEW_S", 0)
+    monkeypatch.setattr(clocks, "clock_ahead_s", lambda *_: behind.total_seconds())
+    for command in (("undo", "p/", "--yes", "--to"), ("get", "p/a", "--at"), ("export", "p/", "--at")):
+        refused = ctl(*command, then, code=Exit.REFUSED)
+        assert f"revision {first} if the time is of this machine, or {last - 1} if" in refused.err
 
 
 @pytest.mark.parametrize(
@@ -185,8 +186,8 @@ def test_undo_compares_with_both_of_two_voters_and_with_no_learner(
     )
     client.members.return_value = [Member(id=each, is_learner=each == learner) for each in (1, 2)]
     client.revision_at.side_effect = lambda at: int(at.timestamp())
-    with pytest.raises(Failure, match="give revision") if is_refused else nullcontext():
-        asyncio.run(history._check_clocks(client, datetime.now(UTC)))
+    with pytest.raises(RequestRefused, match="give revision") if is_refused else nullcontext():
+        asyncio.run(clocks.check_clocks(client, datetime.now(UTC)))
 
 
 def test_undo_to_a_time_asks_and_spares_later_work(client: Client) -> None:

@@ -1,0 +1,43 @@
+"""Compares the clock of this machine with those of the voters, before a time of the one is asked of the others."""
+
+import contextlib
+import statistics
+import time
+from datetime import datetime, timedelta
+
+from actd.aio import AsyncClient
+from actd.doctor.reading import CLOCK_SKEW_S, clock_ahead_s
+from actd.errors import ActdError, Compacted, DoubtfulTime
+from actd.units import duration_text
+
+
+async def check_clocks(client: AsyncClient, moment: datetime) -> None:
+    """Raise `DoubtfulTime` if `moment` means another revision by this machine's clock than by the cluster's."""
+    asked_time = time.time()
+    try:
+        state = await client.member_status()
+    except ActdError:
+        return
+    own_s = clock_ahead_s(state, asked_time)
+    members = await client.members(linearizable=False) if state.links else ()
+    learners = {f"{each.id:x}" for each in members if each.is_learner}
+    links = [link for link in state.links if link.member not in learners]
+    clocks_s = [own_s + link.clock_ahead_s for link in links if link.clock_ahead_s is not None]
+    clocks_s += [] if state.is_learner else [own_s]
+    if not clocks_s:
+        raise DoubtfulTime(0, 0, "this learner knows no voter's clock yet; ask a voter, or give a revision")
+    for ahead_s in sorted({statistics.median_low(clocks_s), statistics.median_high(clocks_s)}):  # two are no majority
+        if abs(ahead_s) > CLOCK_SKEW_S:
+            await _check_clock(client, moment, ahead_s)
+
+
+async def _check_clock(client: AsyncClient, moment: datetime, ahead_s: float) -> None:
+    revisions, own, theirs = "a revision", 0, 0
+    with contextlib.suppress(Compacted):
+        own, theirs = [await client.revision_at(moment + timedelta(seconds=each)) for each in (ahead_s, 0)]
+        if own == theirs:
+            return
+        revisions = f"revision {own} if the time is of this machine, or {theirs} if it is of the cluster"
+    differs = f"{duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
+    text = f"the cluster's clock is {differs} this machine's; give {revisions}"
+    raise DoubtfulTime(min(own, theirs), max(own, theirs), text)
