@@ -27,6 +27,9 @@ STARTS_MAX: Final = 100
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
 NAME_AHEAD_MS_MAX: Final = 86_400_000
+CLOCK_SAMPLES: Final = 10
+MERGE_MS: Final = 300_000
+"""A merged file is stored within this time after its last entry."""
 
 
 class ArchiveError(NodeError):
@@ -323,8 +326,11 @@ class History:
         return index <= max([self.manifests[copy].skipped for copy in self.copies[-1:]], default=0)
 
     def last_copies(self) -> list[Copy]:
-        """Return the newest copy, and before it the last but one, unless that needs another key."""
-        return [copy for copy in self.copies[-2:] if self.manifests[copy].recipients == self.recipients]
+        """Return the newest copy, and before it the last one that is not refuted, unless that needs another key."""
+        earlier = self._unrefuted(self.copies[:-1]) or self.copies[:-1]
+        return [
+            copy for copy in (*earlier[-1:], *self.copies[-1:]) if self.manifests[copy].recipients == self.recipients
+        ]
 
     def logs_after(self, index: int) -> list[LogFile]:
         """Return the files with the entries after `index`, up to the first gap."""
@@ -379,6 +385,19 @@ class History:
         for doubts, unix_ms in told.items():
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
 
+    def clock_error_ms(self, unix_ms: int) -> int:
+        """Return how far the log's times near this one were steadily ahead of the bucket's; 0 if nothing shows that.
+
+        Files that were copied, or uploaded after an outage, were stored at once, and so show nothing.
+        """
+        logs = [log for log in (*self.logs, *self.redundant) if log.last.unix_ms and not log.last.is_doubtful]
+        near = sorted(logs, key=lambda log: abs(log.last.unix_ms - unix_ms))[:CLOCK_SAMPLES]
+        made, stored = [log.last.unix_ms for log in near], [self.stored_ms[log.name] for log in near]
+        if not near or not STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored)):
+            return 0
+        ahead_ms, log = max((log.last.unix_ms - self.stored_ms[log.name], log) for log in near)
+        return ahead_ms if not -(MERGE_MS if log.level else JUMP_MS) <= ahead_ms <= JUMP_MS else 0
+
     def has_begun(self, target: Target) -> bool:
         """Return whether its first copy is not after `target`."""
         return any(target.distance_from(self._corrected(start_of(copy))) >= 0 for copy in self.copies[:1])
@@ -400,8 +419,9 @@ class History:
     def base(self, target: Target) -> Copy:
         """Return the latest copy from which `target` can be restored, or raise `ArchiveError`."""
         earlier = [copy for copy in self.copies if target.distance_from(self._corrected(start_of(copy))) >= 0]
-        if earlier and self.leads_to(earlier[-1].point, target):
-            return earlier[-1]
+        for copy in (*self._unrefuted(earlier)[-1:], *earlier[-1:]):
+            if self.leads_to(copy.point, target):
+                return copy
         if earlier:
             raise self.refusal_of(target, self.reach(earlier[-1].point))
         problem = self._first_damage() or f"generation {self.generation.began_ms} has no copy of the store that old"
@@ -413,6 +433,16 @@ class History:
         raise ArchiveError(
             f"{problem}. The earliest moment that can be restored is {point_text(start_of(self.copies[0]))}"
         )
+
+    def _unrefuted(self, copies: list[Copy]) -> list[Copy]:
+        """Leave out a refuted copy, and the later ones that no second member has confirmed: they have its values."""
+        first = min([note.number for note in self.notes("refuted")], default=self.end.index + 1)
+        return [copy for copy in copies if copy.point.index < first or self.manifests[copy].is_compared]
+
+    def has_lost_files(self) -> bool:
+        """Return whether its own notes name moments that it lacks."""
+        kept_ms = self.end.unix_ms - self.spans[0].first.unix_ms if self.spans else 0
+        return self.about is not None and self.has_lost_moments(self.about, may_have_aged=kept_ms >= self.about.keep_ms)
 
     def has_lost_moments(self, noted: About, *, may_have_aged: bool) -> bool:
         """Return whether a span begins at a copy that was within one. The first may, if `keep` can explain that."""
@@ -430,6 +460,9 @@ class History:
             raise self.refusal(self.end, f"{self.unread_about}, so it is unknown who else has written")
         if any(note.number > self.end.index for note in self.notes("late")):
             raise self.refusal(self.end, "a member has had later entries, which its leader may have written elsewhere")
+        has_log = any(log.last.index > copy.point.index for log in self.logs[-1:] for copy in self.copies[-1:])
+        if self.about and (self.about.copied > self.end.index or (self.has_lost_files() and not has_log)):
+            raise self.refusal(self.end, "files that the cluster has written are gone, which can be the last ones too")
         seen = {note.number for note in self.notes("seen")}
         unseen = [f"{voter:x}" for voter in (self.about.voters if self.about else ()) if voter not in seen]
         if unseen:

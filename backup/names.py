@@ -36,12 +36,12 @@ _TIME: Final = "([0-9]{1,14})"
 _POINT: Final = rf"{_NUMBER}-t{_NUMBER}-r{_NUMBER}-{_TIME}(?:d{_NUMBER})?"
 _NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}})/(.*)-{_NUMBER}-[0-9a-f]{{8}}(\..*)")
 FOLDER: Final = re.compile(
-    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|cut|late))?)?"
+    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|refuted|cut|late))?)?"
 )
 _LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
 _COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
 _PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")
-_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|cut|late)/([0-9]{1,20})")
+_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|refuted|cut|late)/([0-9]{1,20})")
 
 
 class Point(NamedTuple):
@@ -112,6 +112,7 @@ class Note(NamedTuple):
 
     Of the kind `about` the highest number counts. `seen` has the id of a member that has found the generation at its
     URL, `wanted` asks for a full copy, and `damaged` does so after a verification has failed.
+    `refuted` has the index of a copy that differs from the copy before it and the log.
     `cut` has the index after a gap in the log: an end before that is not the cluster's. `late` has an entry for
     which a follower has waited in vain, so the leader may write to another place.
     """

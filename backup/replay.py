@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged
+from backup.bucket import BucketFailed
 from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import CommandKind, Origin, decode_kinds_and_bodies, encode_batch
@@ -77,6 +78,10 @@ def finish(slices: Generator[None, None, Outcome]) -> Outcome:
             next(slices)
         except StopIteration as stop:
             return cast("Outcome", stop.value)
+
+
+class _HashDiffers(ArchiveError):
+    """A store of sound files is not the one that the cluster has recorded."""
 
 
 class Replay:
@@ -157,7 +162,12 @@ class Replay:
                 self._advance(store, history, Target(index=history.end.index))
             elif history.leads_to(copy.point, Target(index=following.point.index)):
                 self._advance(store, history, Target(index=following.point.index))
-                self._compare(store, history, following, "the copy before it and the log")
+                try:
+                    self._compare(store, history, following, "the copy before it and the log")
+                except _HashDiffers:
+                    with suppress(BucketFailed):  # so that no restore begins there, and no later copy hides it
+                        self._archive.write_note(history.generation, "refuted", following.point.index, may_be_old=True)
+                    raise
             else:  # the moments up to the gap are restorable too
                 self._advance(store, history, Target(index=history.reach(copy.point).index))
 
@@ -192,7 +202,7 @@ class Replay:
     def _compare(self, store: MvccStore, history: History, copy: Copy, source: str) -> None:
         actual, recorded = finish(store_hash_slices(store.engine)), self._archive.hashes(history, copy).hash
         if actual != recorded:
-            raise ArchiveError(
+            raise _HashDiffers(
                 f"{copy.name}: the cluster has recorded the hash {recorded:x}, but {source} give {actual:x}"
             )
 

@@ -121,6 +121,9 @@ class Source:
         return sum(piece.size for piece in pieces) + sum(log.size for log in logs)
 
     def print_plan(self) -> None:
+        if self._target.unix_ms is not None and (ahead_ms := self._history.clock_error_ms(self._target.unix_ms)):
+            differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'} the bucket's"
+            typer.echo(f"warning: the cluster's clock was {differs} then, and --to is by the cluster's", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
@@ -202,8 +205,7 @@ class Source:
         for name, reason in history.damaged.items():
             error = ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
             raise _with_alarm(error, self._archive, generation)
-        about, kept_ms = history.about, history.end.unix_ms - history.spans[0].first.unix_ms if history.spans else 0
-        if about and history.has_lost_moments(about, may_have_aged=kept_ms >= about.keep_ms):
+        if history.has_lost_files():
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)

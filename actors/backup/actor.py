@@ -890,7 +890,7 @@ class BackupActor:
             and (yield from self._equals_log(store, can_wait))
         ):
             return alone if last.only_witness == self._member else 0
-        if self._differs_from_log:
+        if self._differs_from_log and (self._is_whole or not self._config.restore_at_start):  # or writes wait for ever
             raise ArchiveError(f"this member's store differs from what the last copy and the log give. {WRONG_STORE}")
         return alone
 

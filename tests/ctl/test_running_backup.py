@@ -268,6 +268,11 @@ def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Bac
         file.unlink()
     with pytest.raises(ArchiveError, match="are gone"):
         Source(backed.bucket.as_uri(), END, None, None).verify(backed.bucket.parent, every_copy=False)
+    shutil.rmtree(backed.bucket / generation.folder / "log")
+    for _ in range(2):  # also without the last copy
+        with pytest.raises(ArchiveError, match="can be the last ones too"):
+            Source(backed.bucket.as_uri(), END, None, None)
+        max(backed.bucket.rglob("copies/*")).unlink()
 
 
 def test_uploads_go_on_without_the_private_key(backed: Backed, tmp_path: Path) -> None:

@@ -99,6 +99,30 @@ def test_each_index_and_time_restores_keys_leases_and_users() -> None:
     assert world.replay().verify(GENERATION, every_copy=True) == world.point
 
 
+def test_copy_that_a_verification_has_refuted_is_no_base_and_no_witness() -> None:
+    world = World()
+    world.put(b"account", b"balance=100")
+    world.log()
+    right, engine = world.hash, world.store.engine
+    engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(KV, b"s")])
+    for _ in range(2):
+        world.apply(EntryKind.NOOP, b"")
+        world.log()
+        world.copy()
+        with pytest.raises(ArchiveError, match="the copy before it and the log"):
+            world.replay().verify(GENERATION)
+        assert hash_of(world.restore()) == right
+
+
+@pytest.mark.parametrize(("late_ms", "expected"), [(1000, 0), (20_000, -20_000), (-20_000, 20_000), (None, 0)])
+def test_bucket_shows_a_clock_that_was_steadily_wrong_unless_it_is_a_copy(late_ms: int | None, expected: int) -> None:
+    world = World()
+    world.seconds(10)
+    history = world.history()
+    history.stored_ms = {log.name: log.last.unix_ms + late_ms if late_ms else 2 * START_MS for log in history.logs}
+    assert history.clock_error_ms(world.unix_ms - 5000) == expected
+
+
 def test_wrong_revision_of_one_leader_spoils_only_the_moments_until_its_repair() -> None:
     world = World()
     world.put(b"swapped")
