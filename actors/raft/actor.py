@@ -193,7 +193,7 @@ class RaftActor(ActorEffects):
         self.addresses = PeerAddresses(self)
         self.backup = BackupFeed(self)
         self.probes = PeerProbes(self, self.backup, lambda: self.store_repair.damage is not None, LostDisks().wake)
-        self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits)
+        self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits, self.backup.highest_ms)
         self.removal = OwnRemoval(self, self.timelines.on_replaced, lambda member: self.is_connected(member))
         self.repairs = Repairs(self, self.timelines.is_contested)
         self.store_repair = StoreRepair(self, self.repairs)

@@ -61,6 +61,7 @@ from protocol.versions import V0_4
 from raft import membership
 from raft.configuration import Configuration
 from raft.core import Raft
+from raft.log import Log as RaftLog
 from raft.recovery import is_quorum, moved_urls
 
 QUORUM_ELECTION_TIMEOUTS: Final = 3
@@ -99,8 +100,14 @@ class Timelines:
     """Which packets are of this member's history, and what it does about the others."""
 
     def __init__(
-        self, actor: ActorEffects, addresses: PeerAddresses, probes: PeerProbes, random_bits: Callable[[int], int]
+        self,
+        actor: ActorEffects,
+        addresses: PeerAddresses,
+        probes: PeerProbes,
+        random_bits: Callable[[int], int],
+        highest_ms: Callable[[RaftLog], int],
     ) -> None:
+        self._highest_ms = highest_ms
         self._actor = actor
         self._addresses = addresses
         self._probes = probes
@@ -399,7 +406,7 @@ class Timelines:
         secrets = [*self._tickets, *[record.store for record in records]]
         # One that has given way claims no age, or after a jump of its clock the other one would give way too.
         has_age = timeline.is_named and self.memory.withdrawn_for == NO_TIMELINE
-        age_ms = self._since_founding(timeline, self._unix_ms(core), core.now) * has_age
+        age_ms = self._since_founding(core, timeline, self._unix_ms(core), core.now) * has_age
         is_age_known = timeline.origin == Origin.FOUNDING and age_ms > -OLDER_BY_MS
         report = peer.TimelineReport(
             cluster=identity.cluster,
@@ -578,11 +585,17 @@ class Timelines:
             return None
         if not timeline.is_named:
             return 0 if core.log.mark.index == 0 and core.configuration.version >= V0_4 else None
-        age_ms = self._since_founding(timeline, unix_ms or 0, now)  # one in the future shows only a wrong clock
+        age_ms = self._since_founding(core, timeline, unix_ms or 0, now)  # one in the future shows only a wrong clock
         return max(0, age_ms) if unix_ms and -OLDER_BY_MS < age_ms < NEWBORN_MS else None
 
-    def _since_founding(self, timeline: Timeline, unix_ms: int, now: Millis) -> int:
-        return unix_ms - timeline.unix_ms if self._founded_at is None else now - self._founded_at
+    def _since_founding(self, core: Raft, timeline: Timeline, unix_ms: int, now: Millis) -> int:
+        """A clock that is set back makes no cluster young again whose log has had later times."""
+        if self._founded_at is not None:
+            return now - self._founded_at
+        age_ms = unix_ms - timeline.unix_ms
+        return (
+            max(age_ms, self._highest_ms(core.log) - timeline.unix_ms) if -OLDER_BY_MS < age_ms < NEWBORN_MS else age_ms
+        )
 
     def _is_younger(self, core: Raft, report: peer.TimelineReport, now: Millis) -> bool:
         is_descendant = is_named(self.own) and self.own in [each.id for each in report.lineage]  # under any cluster id

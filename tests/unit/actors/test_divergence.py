@@ -374,6 +374,8 @@ def test_a_founding_in_the_future_makes_no_newborn(since_ms: int | None, age_ms:
         assert timelines._age_ms(raft_of(driver), driver.now) == age_ms
         if since_ms is not None and age_ms is None:
             assert timelines._report(raft_of(driver)).age_ms > NEWBORN_MS, "an empty one gives way to it"
+        driver.actor.backup.highest = 1, founding.unix_ms + NEWBORN_MS
+        assert timelines._age_ms(raft_of(driver), driver.now) is None, "nor does a clock that was set back"
 
 
 @pytest.mark.parametrize("awaits_add", [False, True])
