@@ -86,7 +86,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} knows of a voter that has lost its disk."}
       - alert: ActdDataInDoubt
-        expr: actd_store_dispute_info > 0 or actd_log_diverged_info > 0 or actd_log_deleted_info > 0 or actd_log_damaged_info > 0
+        expr: actd_store_dispute_info > 0 or actd_store_undecided > 0 or actd_log_diverged_info > 0 or actd_log_deleted_info > 0 or actd_log_damaged_info > 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} has found data that differs or is deleted."}

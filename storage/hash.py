@@ -42,7 +42,9 @@ from storage.mvcc.records import (
     KV_END,
     LEASE,
     LEASE_END,
+    LINEAGE_KEY,
     LOG,
+    LOST_KEY,
     META,
     PASSWORD_SINCE,
     PASSWORD_SINCE_END,
@@ -55,6 +57,7 @@ from storage.mvcc.records import (
     USER,
     USER_END,
     VALUE_END,
+    VERSION_KEY,
     WALKED_KEY,
     WINDOW_END,
     WINDOW_PREFIX,
@@ -73,6 +76,7 @@ from storage.mvcc.records import (
     trailer,
     unpack_old_version,
 )
+from storage.mvcc.stamps import TIME_KEYS, stamp_bounds
 from storage.mvcc.values import size_and_crc, stub_of, with_value
 from storage.v2.records import DIRECTORY, DIRECTORY_END, EVENT, EVENT_END, EXPIRY, EXPIRY_END, event_key
 
@@ -95,6 +99,7 @@ _CHECKED_TABLES: Final = [
     (EXPIRY, EXPIRY_END),
     (PASSWORD_SINCE, PASSWORD_SINCE_END),
     (WINDOW_PREFIX, WINDOW_END),
+    *[(key, key + b"\0") for key in (VERSION_KEY, LINEAGE_KEY, LOST_KEY, *TIME_KEYS)],
 ]
 """What a check covers besides the history."""
 PARTIAL_TABLE_ROWS_MAX: Final = 5000
@@ -294,6 +299,8 @@ class CheckWalk:
         tables = _CHECKED_TABLES if check.is_complete or check.state else []
         rows_max = None if check.is_complete else PARTIAL_TABLE_ROWS_MAX
         scans: list[_Pairs] = [islice(engine.scan(start, end), rows_max) for start, end in tables]
+        times = stamp_bounds(max(check.first, check.compacted), check.last) if tables else []
+        scans += [engine.scan(start, end) for start, end in times]
         self._has_events = bool(tables) and next(iter(engine.scan_keys(EVENT, EVENT_END)), None) is not None
         history = engine.scan(log_key(check.first, 0), log_key(check.last + 1, 0))
         return self._slices(engine, check, scans, history, engine.snapshot(), engine.cursor(VALUE_END))

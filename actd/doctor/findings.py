@@ -129,7 +129,7 @@ def diagnose(before: Reading, now: Reading, full_in_s: Callable[[str], float | N
         *_diverged(now),
         *(finding for finding in passing(now) if finding.title in earlier),
     ]
-    found += [*_lost_disks(now), *_damage(now), *_feeders(now), *_retentions(now)]
+    found += [*_lost_disks(now), *_damage(now), *_undecided(now), *_feeders(now), *_retentions(now)]
     found += [*_alarms(now), *_setup(now), *_elections(now), *_clocks(now), *_history(now), *_backup(now)]
     for member in now.answering:
         old = next((each for each in before.answering if each.id == member.id and each is not member), None)
@@ -667,6 +667,14 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
     )
     kind, steps_needed = ("corrupt", steps) if has_alarm else ("stores_differ", steps[:-1])
     return Finding(kind, "bad", "The members disagree about their data", evidence, remedy, steps_needed)
+
+
+def _undecided(reading: Reading) -> Iterator[Finding]:
+    for name in [each.name for each in reading.answering if each.state.is_store_undecided]:
+        evidence = "Another store has differed from it, and was replaced before a third one could say who is right."
+        remedy = "Compare its keys, leases and rights with a backup, and write what is right. Then, on its machine:"
+        title, steps = f"The store of {name} may be wrong", ("rm DATA_DIR/store/UNDECIDED",)
+        yield Finding("store_undecided", "bad", title, evidence, remedy, steps)
 
 
 def _damage(reading: Reading) -> Iterator[Finding]:

@@ -558,6 +558,9 @@ class ApplierActor:
             reason = f"the store differs from those of the other members in hash check {message.number}"
             return self._lose_store(Damage.DIFFERS, reason)
         if message.result in ("doubted", "agreed"):
+            # With the alarm, a person says that the difference has ended.
+            if message.result == "agreed" and message.witnesses < 2 and not store.alarms.has(CORRUPT):
+                self._damage.note_no_witness()
             self._damage.note_comparison(has_agreed=message.result == "agreed")
             if message.result == "doubted":
                 self._damage.remember(UNAGREED_FILE, message.result)
@@ -928,6 +931,7 @@ class ApplierActor:
         self.metrics.status.scrub_interval_s = self._config.storage.scrub_interval_ms / 1000
         if self.store is not None:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
+            self.metrics.status.is_store_undecided = self._damage.is_undecided
             self.metrics.status.deletion = last_deletion(self.store)
 
     def _classify(self, error: Exception) -> Exception:

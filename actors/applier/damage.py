@@ -20,6 +20,8 @@ DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
 UNAGREED_FILE: Final = f"{STORE_DIR}/UNAGREED"
 """Empty while a complete check runs, and not empty once a check has shown a difference."""
+UNDECIDED_FILE: Final = f"{STORE_DIR}/UNDECIDED"
+"""The store that has differed from this one is gone, and no other witness has decided. A person deletes the file."""
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
 """In a store that was only behind, and is a witness for the snapshot in its place."""
 
@@ -55,6 +57,15 @@ class OwnDamage:
     def is_doubted(self, stage: str) -> bool:
         """Whether this store, or the source of a staged snapshot, has differed from another member."""
         return bool(read_file(self._disk, UNAGREED_FILE)) or self._disk.exists(f"{stage_path(stage)}/{DOUBTED_FILE}")
+
+    @property
+    def is_undecided(self) -> bool:
+        return self._disk.exists(UNDECIDED_FILE)
+
+    def note_no_witness(self) -> None:
+        """Note that only this store and its copies have taken part in an agreement."""
+        if read_file(self._disk, UNAGREED_FILE):
+            self.remember(UNDECIDED_FILE, "")
 
     def note_comparison(self, *, has_agreed: bool) -> None:
         with suppress(DiskFailed):

@@ -28,6 +28,8 @@ from storage.mvcc.records import (
     KV,
     KV_END,
     LINEAGE_KEY,
+    LOG,
+    LOG_END,
     LOST,
     LOST_KEY,
     STATE_KEY,
@@ -212,7 +214,8 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
                 start = key + b"\0"
                 break
         else:
-            return (yield from _first_missing(old, copy, revision, is_past=is_past))
+            missing = yield from _first_missing(old, copy, revision, is_past=is_past)
+            return missing or ((yield from _first_changed(old, copy)) if is_past else "")
         yield []
 
 
@@ -238,6 +241,19 @@ def _first_missing(old: Engine, copy: Engine, revision: int, *, is_past: bool) -
                     yield []
             return ""
         after = next(copy.scan_keys(after + b"\0", KV_END), b"")  # the copy's keys lead past the damaged block
+    return ""
+
+
+def _first_changed(old: Engine, copy: Engine) -> Generator[list[Effect], None, str]:
+    """Return in words a version of their common history that differs. Later writes can have been made from it."""
+    budget = SliceBudget(copy.timings)
+    with _past_wrong_checksums(old):
+        for key, row in old.scan(LOG, LOG_END):
+            copied = copy.get(key)  # none if it is compacted
+            if copied not in (None, row) and with_value(old, row) != with_value(copy, copied or row):
+                return f"another value for {record_key(row)[:KEY_BYTES_SHOWN]!r} at revision {main_and_sub(row)[0]}"
+            if budget.is_spent_by(row, lookups=1):
+                yield []
     return ""
 
 

@@ -293,6 +293,7 @@ class MemberStatus(EtcdStatus):
     scrub_interval_s: Annotated[float, Gauge("actd_store_scrub_interval_seconds")] = 0
     damage: Annotated[DamagedStore | None, Gauge("actd_store_damaged_info")] = None
     dispute: Annotated[tuple[DisputedHash, ...], Gauge("actd_store_dispute_info")] = ()
+    is_store_undecided: Annotated[bool, Gauge("actd_store_undecided")] = False
     damaged_log: Annotated[str | None, Gauge("actd_log_damaged_info", "file")] = None
     deleted_directory: Annotated[str | None, Gauge("actd_log_deleted_info", "directory")] = None
     unshared_folders: Annotated[tuple[str, ...], Gauge("actd_unshared_writes_info", "folder")] = ()

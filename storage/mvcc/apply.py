@@ -396,7 +396,7 @@ class CommandHandlers:
             self._writer.unwritten.changes[LAST_HASH_CHECK_KEY] = stored
         if self.version >= V0_4:
             state = (self._writer.keys.total, self.revision, self.compacted, int(self.auth.enabled))
-            check = check._replace(state=b"%d %d %d %d" % state)
+            check = check._replace(state=b"%d %d %d %d %d %d" % (*state, self._stamps.unix_ms, self._stamps.doubts))
         # One check runs at a time, and a member that has applied these entries one by one would skip this one too.
         if self._check is None or not self._check.is_complete:
             self._check = check

@@ -10,8 +10,8 @@ so the stretch also takes in the revisions with later times, and lasts until the
 times that differ by more than any zones one is believed: the earlier, if the log has leapt over it, and otherwise the
 later (docs/decisions/0056).
 
-Invariants: the rows depend only on the log, and outside of doubtful stretches their times never decrease. No hash
-and no size of the store counts them, because those are etcd's.
+Invariants: the rows depend only on the log, so nothing is concluded from one that a compaction may have deleted; outside
+of doubtful stretches their times never decrease. Hash checks cover them, but not etcd's hashes and sizes.
 """
 
 from struct import Struct
@@ -52,6 +52,8 @@ _NOOP: Final = int(EntryKind.NOOP)
 JUMP_MS: Final = 10_000
 """A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
 STEPS_MAX: Final = 64
+TIME_KEYS: Final = (FLOOR_KEY, HIGHEST_KEY, JUMP_KEY, LEAP_KEY, TAKEN_BACK_KEY, TERM_START_KEY, UNDONE_KEY)
+"""The rows that decide about later times."""
 SETTING_MS: Final = 600_000
 """A machine sets its clock within this time after its start."""
 ASKER_SKEW_MS: Final = 60_000
@@ -126,7 +128,7 @@ class StampWriter:
         is_sure, back_ms = not has_doubtful_time(entry), self.unix_ms - unix_ms
         if back_ms <= ZONES_MS and (starts := self._starts_before_jump(entry)):
             self._take_back(min(unix_ms, *starts), compacted)  # the jump can be what has set the clock
-        elif -back_ms > ZONES_MS and is_sure and (starts := self._starts_refuted_by(unix_ms)):
+        elif -back_ms > ZONES_MS and is_sure and (starts := self._starts_refuted_by(unix_ms, compacted)):
             self._take_back(min(starts), compacted)  # the clock that was believed then was the wrong one
             self._write_steps(UNDONE_KEY, [each for each in self._steps(UNDONE_KEY) if each.to_ms > unix_ms])
         elif back_ms <= 0 and is_sure:
@@ -144,14 +146,14 @@ class StampWriter:
             return []
         return [each.from_ms for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
 
-    def _starts_refuted_by(self, unix_ms: int) -> list[int]:
+    def _starts_refuted_by(self, unix_ms: int, compacted: int) -> list[int]:
         """Return the last time before each doubt whose end a leap to `unix_ms` calls into question.
 
         That is one which a start has just ended, and however late, one whose given up times the leap passes.
         """
         recent = [each for each in self._steps(JUMP_KEY) if 0 <= self.unix_ms - each.to_ms < SETTING_MS]
         ended = [(each, doubt_of(self._unwritten.engine, each.first)) for each in recent if not self.doubts % 2]
-        steps = [each for each, doubt in ended if doubt is not None and doubt.until_ms == each.to_ms]
+        steps = [each for each, doubt in ended if doubt and doubt.last >= compacted and doubt.until_ms == each.to_ms]
         steps += [each for each in self._steps(UNDONE_KEY) if self.unix_ms < each.to_ms <= unix_ms]
         return [each.from_ms for each in steps]
 
@@ -241,7 +243,8 @@ class StampWriter:
         open_floor_ms = _floor_ms(engine)
         floor_ms = (max(self.unix_ms, open_floor_ms) + 1) & ~_GAP | open_floor_ms & _GAP
         gap = _doubt_from(engine, first - 1)
-        if gap is not None and gap.last < gap.first == first and gap.until_ms > after_ms:  # its end is taken back too
+        # Its end is taken back too.
+        if gap is not None and compacted <= gap.last < gap.first == first and gap.until_ms > after_ms:
             self._unwritten.changes[_doubt_key(gap.last)] = None
             after_ms, floor_ms = min(after_ms, gap.after_ms), floor_ms | _GAP
         self._drop_doubts(first)
@@ -438,6 +441,11 @@ def is_of_other_history(earlier: Engine, later: Engine) -> bool:
     if theirs.first <= revision:
         return theirs.unix_ms != ours.unix_ms
     return theirs.unix_ms < ours.unix_ms and state.doubts == later_state.doubts
+
+
+def stamp_bounds(first: int, last: int) -> list[tuple[bytes, bytes]]:
+    """Return the engine bounds of the stamps that end at these revisions, and of the doubts that end there or later."""
+    return [(_KEY.pack(STAMP, first), _KEY.pack(STAMP, last + 1)), (_doubt_key(first), DOUBT_END)]
 
 
 def delete_stamps(engine: Engine, changes: dict[bytes, bytes | None], first: int, end: int) -> None:

@@ -815,6 +815,18 @@ def test_first_alarm_of_its_own_size_begins_a_scrub(tmp_path: Path) -> None:
     node.stop()
 
 
+@pytest.mark.parametrize("witnesses", [1, 2])
+def test_difference_stays_a_finding_if_only_a_copy_has_agreed_since(tmp_path: Path, witnesses: int) -> None:
+    node = Node(tmp_path)
+    node.open()
+    node.turn(StoreCompared(number=Index(5), result="doubted", witnesses=1))
+    node.turn(StoreCompared(number=Index(6), result="agreed", witnesses=witnesses))
+    node.restart()
+    node.actor.measure()
+    assert node.actor.metrics.status.is_store_undecided == (witnesses == 1)
+    node.stop()
+
+
 def test_start_undoes_no_complete_entry_for_a_wrong_revision(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.open()

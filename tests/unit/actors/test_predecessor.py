@@ -76,6 +76,7 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
         ([put("last", "100")], [put("last", "100"), put("last", "900"), put("more", ""), role("later")], ""),
         ([put("last", "100")], [put("last", "900")], "another value for b'last'"),
         ([put("last", "1" * 50_000)], [put("last", "9" * 50_000)], "another value for b'last'"),
+        ([put("last", "100")], [put("last", "900"), put("last", "901")], "b'last' at revision 302"),
         ([put("last", "100")], [put("lasu", "100")], "another value for b'lasu'"),
         ([put("last", "100"), put("last", "200")], [put("last", "100")], ""),
         ([role("reader")], [role("writer")], "other users or roles"),
@@ -88,7 +89,7 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
         ([put("last", "100")], [delete("no such key")], "revision 301, although"),
     ],
     ids=[
-        *("later writes", "value", "large value", "key", "the copy is behind", "rights"),
+        *("later writes", "value", "large value", "overwritten value", "key", "the copy is behind", "rights"),
         *("skipped change of rights", "the copy is behind with rights"),
         *("deleted too much", "and compacted", "later deletion", "compacted later deletion", "skipped write"),
     ],

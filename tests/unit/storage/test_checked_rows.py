@@ -1,5 +1,7 @@
 """Which rows the members compare. A new table fails here until a check covers it, or it is listed."""
 
+from random import Random
+
 import pytest
 from auth_world import READ, AuthStoreDriver, grant, hashed
 
@@ -19,11 +21,7 @@ NOT_COMPARED = (
     records.KEY_BYTES_KEY,
     records.STATE_KEY,  # `HashCheck.state` has what is common of these
     records.AUTH_KEY,
-    records.VERSION_KEY,  # the log has these too
-    records.LINEAGE_KEY,
-    records.STAMP,  # a compaction deletes or rewrites these at each member's own pace
-    records.JUMP_KEY,
-    COMPACTED_CHANGES_KEY,
+    COMPACTED_CHANGES_KEY,  # a compaction writes it at each member's own pace
 )
 
 
@@ -49,3 +47,29 @@ def test_check_notices_a_change_in_any_row(*, is_complete: bool) -> None:
             unnoticed.append(key)
         engine.write([(key, row)])
     assert (len({key[:1] for key, _ in rows}), unnoticed) == (12, [])
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_pace_of_a_compaction_changes_no_hash_whatever_the_clocks_do(seed: int) -> None:
+    """Otherwise healthy members would outvote each other."""
+    rng, unix_ms, (eager, lazy) = Random(seed), 1_800_000_000_000, (drivers := (AuthStoreDriver(), AuthStoreDriver()))
+    for driver in drivers:
+        driver.apply(EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode())
+    for _ in range(80):
+        unix_ms += rng.choice([1, 1, 1, -1]) * rng.choice([1, 500, 500, 5000, 60_000, 7_200_000, 10**9])
+        step, is_doubtful, back = rng.randrange(7), rng.random() < 0.2, rng.randrange(3)
+        for driver in drivers:
+            driver.unix_ms, driver.is_doubtful, store = unix_ms, is_doubtful, driver.store
+            if step == 0:
+                driver.compact(max(store.revision - back, 1))
+            elif step == 1:
+                store.begin_gap(store.revision)
+            elif step == 2:
+                driver.v2(V2Command(V2Action.SET, b"/%d" % back, b"v", now_ns=1))
+            else:
+                driver.put(b"/%d" % back)
+        eager.finish_compaction()
+        state = eager.store.state()
+        check = HashCheck(Index(1), 1, state.revision, state.revision, state.compacted, is_complete=True)
+        assert len({finish(CheckWalk().slices(each.store.engine, check)) for each in drivers}) == 1
+        assert state[-2:] == lazy.store.state()[-2:]
