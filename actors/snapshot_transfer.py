@@ -33,6 +33,7 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile, is_of_medium
 from storage.engine.engine import Engine
+from storage.kept_data import delete_behind
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import (
     DOUBTED_FILE,
@@ -357,7 +358,10 @@ class SnapshotReceiver:
         self._files = tuple((safe_name(name), size, crc) for name, size, crc in offer.files)
         self._delete_partial()
         self._disk.remove_tree(stage_path(self._snapshot))
-        needed, free = sum(size for _, size, _ in self._files), self._disk.free_bytes()
+        needed = sum(size for _, size, _ in self._files)
+        if needed > self._disk.free_bytes():  # that store would stay until this member has caught up
+            delete_behind(self._disk)
+        free = self._disk.free_bytes()
         if self._is_repair:  # the damaged data is kept, so the alarm NOSPACE would follow and last
             free = max(0, min(free, self.spare_bytes()))
         if needed > free:

@@ -51,6 +51,7 @@ from storage.mvcc.records import (
     PUT,
     ROLE,
     ROLE_END,
+    STATE_KEY,
     STUB,
     TOMBSTONE,
     TRAILER_BYTES,
@@ -75,6 +76,7 @@ from storage.mvcc.records import (
     record_key,
     trailer,
     unpack_old_version,
+    unpack_state,
 )
 from storage.mvcc.stamps import TIME_KEYS, stamp_bounds
 from storage.mvcc.values import size_and_crc, stub_of, with_value
@@ -380,6 +382,13 @@ class CheckWalk:
             if budget.is_spent_by(row):
                 yield
         self.spans_ahead = (*spans, revision - checked) if count < ROWS_AHEAD_MAX else tuple(spans)
+
+
+def complete_check_slices(engine: Engine) -> Generator[None, None, int]:
+    """Return the hash of all that a complete check covers of a store that is not written, or `INCONSISTENT_STORE`."""
+    state = unpack_state(engine.get(STATE_KEY))
+    check = HashCheck(state.applied, 1, state.revision, state.revision, state.compacted, is_complete=True)
+    return CheckWalk().slices(engine, check)
 
 
 def _is_indexed(engine: Rows, row_key: bytes, row: bytes) -> bool:

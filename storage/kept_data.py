@@ -11,18 +11,21 @@ import json
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from pydantic import TypeAdapter
 
 from protocol.damage import RepairStory
 from storage.engine.disk import Disk, read_file, write_file
-from storage.snapshot_dirs import STORE_DIR
+from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 from storage.wal.reader import WAL_DIR
 
 STORIES_FILE: Final = "repairs.json"
 STORIES_MAX: Final = 100
 KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
+BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
+"""In a store that was only behind, and is a witness for the snapshot in its place."""
 
 
 class Unshared(NamedTuple):
@@ -64,9 +67,20 @@ def unshared_folders(disk: Disk) -> list[str]:
 def read_mark(disk: Disk, folder: str) -> Unshared | None:
     """Return the mark of a folder; None if it has none, or a damaged one."""
     try:
-        return TypeAdapter(Unshared).validate_json(read_file(disk, f"{folder}/{MARK_FILE}") or b"")
+        fields = TypeAdapter(dict[str, object]).validate_json(read_file(disk, f"{folder}/{MARK_FILE}") or b"")
+        checksum, mark = fields.pop("checksum", None), TypeAdapter(Unshared).validate_python(fields)
     except ValueError:
         return None
+    return mark if checksum == _checksum(mark) else None
+
+
+def write_mark(disk: Disk, folder: str, mark: Unshared) -> None:
+    """Write it durably, with a checksum: another `after` would shorten the export."""
+    replace_json(disk, folder, MARK_FILE, mark._asdict() | {"checksum": _checksum(mark)})
+
+
+def _checksum(mark: Unshared) -> int:
+    return crc32(json.dumps(mark).encode())
 
 
 def _is_marked(disk: Disk, folder: str) -> bool:
@@ -86,7 +100,7 @@ def unfinished_folder(disk: Disk, store: int, names: Sequence[str]) -> str:
 def mark_folder(disk: Disk, names: Sequence[str], mark: Unshared) -> str:
     """Return the folder for these files, which now has a durable mark. A repeated call returns the same folder."""
     folder = unfinished_folder(disk, mark.store, names) or _new_folder(disk)
-    replace_json(disk, folder, MARK_FILE, mark._asdict())
+    write_mark(disk, folder, mark)
     disk.sync_dir(".")
     return folder
 
@@ -118,6 +132,14 @@ def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None, *
         if is_superseded and not _is_marked(disk, folder):
             disk.remove_tree(folder)
     return kept
+
+
+def delete_behind(disk: Disk) -> None:
+    """Delete the stores that were only behind, and are not marked."""
+    for folder in kept_folders(disk).values():
+        if disk.exists(f"{folder}/{BEHIND_FILE}") and not _is_marked(disk, folder):
+            disk.rename(folder, f"{STAGE_DIR}/{folder}")  # a start deletes what a crash leaves there
+            disk.remove_tree(f"{STAGE_DIR}/{folder}")
 
 
 def replace_json(disk: Disk, folder: str, name: str, content: object) -> None:

@@ -671,7 +671,7 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
 
 def _undecided(reading: Reading) -> Iterator[Finding]:
     for name in [each.name for each in reading.answering if each.state.is_store_undecided]:
-        evidence = "Another store has differed from it, and was replaced before a third one could say who is right."
+        evidence = "It has differed from another one. That store or those keys are gone, and no third has decided."
         remedy = "Compare its keys, leases and rights with a backup, and write what is right. Then, on its machine:"
         title, steps = f"The store of {name} may be wrong", ("rm DATA_DIR/store/UNDECIDED",)
         yield Finding("store_undecided", "bad", title, evidence, remedy, steps)

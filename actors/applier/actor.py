@@ -18,7 +18,7 @@ from traceback import format_exception
 from typing import Final
 from zlib import crc32
 
-from actors.applier.damage import DIFFERS_FILE, UNAGREED_FILE, UNREADABLE_FILE, OwnDamage
+from actors.applier.damage import DIFFERS_FILE, UNREADABLE_FILE, OwnDamage
 from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.inbox import Inbox
 from actors.applier.lessor import LeaseRequests, Lessor
@@ -557,14 +557,8 @@ class ApplierActor:
         if message.result == "differs":
             reason = f"the store differs from those of the other members in hash check {message.number}"
             return self._lose_store(Damage.DIFFERS, reason)
-        if message.result in ("doubted", "agreed"):
-            # With the alarm, a person says that the difference has ended.
-            if message.result == "agreed" and message.witnesses < 2 and not store.alarms.has(CORRUPT):
-                self._damage.note_no_witness()
-            self._damage.note_comparison(has_agreed=message.result == "agreed")
-            if message.result == "doubted":
-                self._damage.remember(UNAGREED_FILE, message.result)
-            return []
+        if message.result in ("doubted", "decided", "agreed"):
+            return self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT))
         if message.witnesses < 2:
             self._predecessor.note_only_witness()
         return self._predecessor.confirm(store, partial(self._on_confirmed, message, store))

@@ -8,22 +8,22 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from actors.runtime.effects import Effect, Log
 from protocol.damage import Damage, RepairStory, StoreDamage
 from protocol.errors import DiskFailed
+from protocol.messages.gateway_applier import StoreCompared
 from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import UNREADABLE
-from storage.kept_data import Unshared, move_aside, note_story, read_stories
+from storage.kept_data import BEHIND_FILE, Unshared, move_aside, note_story, read_stories
 from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, stage_path
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
 UNAGREED_FILE: Final = f"{STORE_DIR}/UNAGREED"
-"""Empty while a complete check runs, and not empty once a check has shown a difference."""
+"""Empty while a complete check runs, and not empty while a difference is undecided."""
 UNDECIDED_FILE: Final = f"{STORE_DIR}/UNDECIDED"
-"""The store that has differed from this one is gone, and no other witness has decided. A person deletes the file."""
-BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
-"""In a store that was only behind, and is a witness for the snapshot in its place."""
+"""A difference has ended before a witness has decided it: the other store or the rows are gone. A person deletes it."""
 
 
 class OwnDamage:
@@ -62,10 +62,18 @@ class OwnDamage:
     def is_undecided(self) -> bool:
         return self._disk.exists(UNDECIDED_FILE)
 
-    def note_no_witness(self) -> None:
-        """Note that only this store and its copies have taken part in an agreement."""
-        if read_file(self._disk, UNAGREED_FILE):
-            self.remember(UNDECIDED_FILE, "")
+    def on_compared(self, message: StoreCompared, *, has_alarm: bool) -> list[Effect]:
+        """Note a difference, its decision, or an agreement. With the alarm CORRUPT, a person says when it has ended."""
+        has_differed = bool(read_file(self._disk, UNAGREED_FILE))
+        if message.result == "agreed":
+            if has_differed and not has_alarm:
+                self.remember(UNDECIDED_FILE, "")
+            self.note_comparison(has_agreed=True)
+        elif has_differed != (message.result == "doubted"):
+            self.remember(UNAGREED_FILE, "" if has_differed else message.result)
+            fields: dict[str, object] = {"check": message.number, "remedy": "see `actdctl doctor`"}
+            return [] if has_differed else [Log("error", "stores_differ", fields)]
+        return []
 
     def note_comparison(self, *, has_agreed: bool) -> None:
         with suppress(DiskFailed):

@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from typing import Final
 
-from actors.applier.damage import BEHIND_FILE, UNREADABLE_FILE
+from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
@@ -23,7 +23,16 @@ from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import classifying, is_of_disk
 from storage.hash import rights_crc, superseded_by
-from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, read_stories, replace_json, unshared_folders
+from storage.kept_data import (
+    BEHIND_FILE,
+    Unshared,
+    delete_behind,
+    kept_folders,
+    read_mark,
+    read_stories,
+    unshared_folders,
+    write_mark,
+)
 from storage.mvcc.records import (
     KV,
     KV_END,
@@ -41,7 +50,7 @@ from storage.mvcc.records import (
 from storage.mvcc.stamps import doubt_of, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
-from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
+from storage.snapshot_dirs import STORE_DIR
 
 COMPARED_FILE: Final = "COMPARED"
 ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
@@ -149,12 +158,9 @@ class Predecessor:
             if reason:
                 after, store = (mark.after, mark.store) if mark else (0, 0)
                 reason += "; `export --all` has all its keys" * (after > 0)
-                mark = Unshared(after, store, self._unix_ms() // 1000, reason)
-                replace_json(self._disk, folder, MARK_FILE, mark._asdict())
+                write_mark(self._disk, folder, Unshared(after, store, self._unix_ms() // 1000, reason))
             write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
-            if was_behind and not (reason or is_marked):
-                self._disk.rename(folder, f"{STAGE_DIR}/{folder}")  # a start deletes what a crash leaves there
-                self._disk.remove_tree(f"{STAGE_DIR}/{folder}")
+            delete_behind(self._disk)
         if what:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:

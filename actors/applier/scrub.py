@@ -18,8 +18,7 @@ from protocol.types import Millis
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine
 from storage.engine.errors import classifying
-from storage.hash import CheckWalk, HashCheck
-from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.hash import complete_check_slices
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import SCRUB_PREFIX, STORE_DIR, snapshot_path
 
@@ -129,9 +128,7 @@ class Scrub:
             self.on_wrong_size(excess_bytes)
         if self._is_awaited:
             with closing(self._open_checkpoint(path)) as engine, classifying(engine):
-                state = unpack_state(engine.get(STATE_KEY))
-                check = HashCheck(state.applied, 1, state.revision, state.revision, state.compacted, is_complete=True)
-                if (yield from CheckWalk().slices(engine, check)) == INCONSISTENT_STORE:
+                if (yield from complete_check_slices(engine)) == INCONSISTENT_STORE:
                     raise DiskFailed("the tables of the store contradict each other")
 
     def _on_checkpoint(self, name: str, has_failed: bool) -> list[Effect]:

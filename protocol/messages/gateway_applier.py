@@ -331,7 +331,7 @@ class MemberHashLogged(LocalMessage):
     hash: MemberHash
 
 
-ComparisonResult = Literal["differs", "doubted", "agreed", "verified", "unopposed"]
+ComparisonResult = Literal["differs", "doubted", "decided", "agreed", "verified", "unopposed"]
 
 
 class StoreCompared(LocalMessage):

@@ -10,8 +10,8 @@ so the stretch also takes in the revisions with later times, and lasts until the
 times that differ by more than any zones one is believed: the earlier, if the log has leapt over it, and otherwise the
 later (docs/decisions/0056).
 
-Invariants: the rows depend only on the log, so nothing is concluded from one that a compaction may have deleted; outside
-of doubtful stretches their times never decrease. Hash checks cover them, but not etcd's hashes and sizes.
+Invariants: the rows depend only on the log, so nothing is concluded from one that a compaction may have deleted.
+Outside of doubtful stretches their times never decrease. Hash checks cover them, but not etcd's hashes and sizes.
 """
 
 from struct import Struct

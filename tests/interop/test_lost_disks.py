@@ -14,7 +14,8 @@ from test_never_empty import Member, start
 from test_repair import await_repair, cluster, garble_the_identity, identity, metrics, write
 
 from actd import Client
-from storage.kept_data import MARK_FILE, Unshared
+from storage.engine.disk import PosixDisk
+from storage.kept_data import Unshared, write_mark
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.long]
 
@@ -92,7 +93,7 @@ def test_unshared_writes_are_a_finding_across_repairs_until_they_are_dismissed(t
             start(member)
             await_repair(member, members, "log")
             if is_first:
-                (member.data / "damaged.1" / MARK_FILE).write_text(json.dumps(Unshared(shared, 0, 0, "")._asdict()))
+                write_mark(PosixDisk(member.data), "damaged.1", Unshared(shared, 0, 0, ""))
         client.delete("only here")
 
         export, plan, dismiss = (each.split() for each in findings(members[0])["unshared_writes"]["commands"])

@@ -815,15 +815,14 @@ def test_first_alarm_of_its_own_size_begins_a_scrub(tmp_path: Path) -> None:
     node.stop()
 
 
-@pytest.mark.parametrize("witnesses", [1, 2])
-def test_difference_stays_a_finding_if_only_a_copy_has_agreed_since(tmp_path: Path, witnesses: int) -> None:
+@pytest.mark.parametrize("results", [["doubted", "agreed"], ["doubted", "decided", "agreed"], ["agreed"]])
+def test_difference_stays_a_finding_if_it_ends_undecided(tmp_path: Path, results: list[str]) -> None:
     node = Node(tmp_path)
     node.open()
-    node.turn(StoreCompared(number=Index(5), result="doubted", witnesses=1))
-    node.turn(StoreCompared(number=Index(6), result="agreed", witnesses=witnesses))
+    node.turn(*[StoreCompared(number=Index(5), result=each) for each in results])
     node.restart()
     node.actor.measure()
-    assert node.actor.metrics.status.is_store_undecided == (witnesses == 1)
+    assert node.actor.metrics.status.is_store_undecided == (len(results) == 2)
     node.stop()
 
 

@@ -21,7 +21,7 @@ from protocol.types import NO_MEMBER, ClusterId, Index, Term
 from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import MARK_FILE, Unshared, read_mark, replace_json
+from storage.kept_data import MARK_FILE, Unshared, read_mark, write_mark
 from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
 from storage.mvcc.store import MvccStore
 
@@ -110,7 +110,7 @@ def test_only_the_same_version_with_other_contents_is_a_contradiction(
 @pytest.mark.parametrize("value", ["100", "900"])
 def test_store_with_writes_of_its_own_is_compared_up_to_them(tmp_path: Path, value: str) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("account", "100"), put("side", "old")]).engine.close()
-    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(301, 5, 0, "parted")._asdict())
+    write_mark(PosixDisk(tmp_path), KEPT, Unshared(301, 5, 0, "parted"))
     copy = store_with(tmp_path, "store", [put("account", value), put("side", "recovered")], last_ms=2000)
     with closing(copy.engine):
         reason = compare(tmp_path, copy)
@@ -119,7 +119,7 @@ def test_store_with_writes_of_its_own_is_compared_up_to_them(tmp_path: Path, val
 
 def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp_path: Path) -> None:
     store_with(tmp_path, f"{KEPT}/store", [role("reader"), put("side", "old")]).engine.close()
-    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(301, 5, 0, "parted")._asdict())
+    write_mark(PosixDisk(tmp_path), KEPT, Unshared(301, 5, 0, "parted"))
     copy = store_with(tmp_path, "store", [role("writer")])
     with closing(copy.engine):
         assert "other users or roles" in compare(tmp_path, copy)
@@ -129,7 +129,7 @@ def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp
 
 def test_times_that_stand_still_show_no_common_past(tmp_path: Path) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("side", "old")], last_ms=-100).engine.close()
-    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(300, 5, 0, "parted")._asdict())
+    write_mark(PosixDisk(tmp_path), KEPT, Unshared(300, 5, 0, "parted"))
     copy = store_with(tmp_path, "store", [put("other side", "")], last_ms=-100)
     with closing(copy.engine):
         assert compare(tmp_path, copy) == "parted"
@@ -138,7 +138,7 @@ def test_times_that_stand_still_show_no_common_past(tmp_path: Path) -> None:
 @pytest.mark.parametrize("later_ms", [0, 2000])
 def test_deletion_contradicts_a_parted_store_only_in_their_common_past(tmp_path: Path, later_ms: int) -> None:
     store_with(tmp_path, f"{KEPT}/store", [delete("key 7"), put("side", "old")]).engine.close()
-    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(301, 5, 0, "parted")._asdict())
+    write_mark(PosixDisk(tmp_path), KEPT, Unshared(301, 5, 0, "parted"))
     copy = store_with(tmp_path, "store", [delete("key 7", "key 71")], last_ms=later_ms)
     with closing(copy.engine):
         assert ("lost the key" in compare(tmp_path, copy)) == (not later_ms)
@@ -181,7 +181,7 @@ def test_revision_that_a_recovery_has_skipped_is_not_common(
     tmp_path: Path, shared: int, *, is_contradiction: bool
 ) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("here", "")]).engine.close()
-    replace_json(PosixDisk(tmp_path), KEPT, MARK_FILE, Unshared(300, 0, 0, "")._asdict())
+    write_mark(PosixDisk(tmp_path), KEPT, Unshared(300, 0, 0, ""))
     copy = store_with(tmp_path, "store", [put("there", "")])
     with closing(copy.engine):
         copy.engine.write([(LOST_KEY, LOST.pack(shared, 10**9))])
@@ -259,3 +259,13 @@ def test_start_repeats_an_interrupted_comparison_but_not_a_dismissed_one(tmp_pat
         assert compare(tmp_path, copy)
         (tmp_path / KEPT / MARK_FILE).unlink()
         assert not compare(tmp_path, copy)
+
+
+def test_mark_with_any_flipped_bit_is_damaged_or_the_same(tmp_path: Path) -> None:
+    (tmp_path / KEPT).mkdir()
+    write_mark(disk := PosixDisk(tmp_path), KEPT, mark := Unshared(112, 5, 9, "parted"))
+    right = (tmp_path / KEPT / MARK_FILE).read_bytes()
+    assert read_mark(disk, KEPT) == mark
+    for at in range(len(right)):
+        (tmp_path / KEPT / MARK_FILE).write_bytes(right[:at] + bytes([right[at] ^ 4]) + right[at + 1 :])
+        assert read_mark(disk, KEPT) in (None, mark)

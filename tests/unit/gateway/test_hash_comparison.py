@@ -193,7 +193,7 @@ def test_restart_during_a_dispute_and_a_disarm_each_compare_the_whole_stores() -
         ((1, 1), True, ["agreed"]),
         ((1, 1), False, []),
         ((1, 2), False, ["doubted"]),
-        ((1, 2, 1), True, ["doubted", "agreed"]),
+        ((1, 2, 1), True, ["doubted", "decided", "agreed"]),
         ((1, 2, 2), True, ["doubted", "differs"]),
     ],
 )

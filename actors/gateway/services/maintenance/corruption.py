@@ -330,6 +330,8 @@ class HashChecks:
         is_undecided = comparison.is_undecided(voters)
         if evidence is not None and is_undecided:
             self._tell_applier(comparison, "doubted")
+        elif evidence is not None and outweigh(evidence.agreeing, evidence.against, evidence.witnesses):
+            self._tell_applier(comparison, "decided")
         if evidence is not None and verdict is not StoreVerdict.KEEP and not comparison.is_settled:
             comparison.is_settled = True
             self._act(comparison, verdict, is_outvoted=evidence.has_source and verdict is not StoreVerdict.DISPUTE)
