@@ -95,7 +95,7 @@ class About(BaseModel):
     peer_urls: tuple[tuple[str, ...], ...] = Field((), fail_fast=True)
     """Those of each voter."""
     branches: tuple[int, ...] = Field((), fail_fast=True)
-    """The generations of its cluster that it has seen while it ran, except the ancestors that it continues."""
+    """The generations that it has seen while it ran, except the ancestors that it continues."""
     parted: tuple[int, ...] = Field((), fail_fast=True)
     """The timelines of those that descend from it. Their own descendants are branches too, and can delete them."""
     beats: bool = False

@@ -6,9 +6,8 @@ from typing import NamedTuple
 
 from backup.names import Point
 from backup.replay import finish, keys_hash_slices
-from protocol.entries import INCONSISTENT_STORE
 from storage.engine.engine import Engine
-from storage.hash import CheckWalk, HashCheck, tables_hash_slices
+from storage.hash import complete_check_slices, tables_hash_slices
 from storage.mvcc.records import AUTH_KEY, STATE_KEY, unpack_state
 from storage.mvcc.stamps import taken_back
 from storage.scrub import scrub_slices
@@ -38,9 +37,7 @@ def describe(open_engine: Callable[[str], Engine], path: str) -> Checkpoint:
         return Checkpoint(point, hashed, engine.files(), taken_back(engine), skipped, engine.get(AUTH_KEY), keys)
 
 
-def is_consistent(open_engine: Callable[[str], Engine], path: str) -> bool:
-    """Return whether the tables of the store in `path` agree with each other."""
+def check(open_engine: Callable[[str], Engine], path: str) -> int:
+    """Return what `complete_check_slices` does for the store in `path`."""
     with closing(open_engine(path)) as engine:
-        state = unpack_state(engine.get(STATE_KEY))
-        check = HashCheck(state.applied, 1, state.revision, state.revision, state.compacted, is_complete=True)
-        return finish(CheckWalk().slices(engine, check)) != INCONSISTENT_STORE
+        return finish(complete_check_slices(engine))

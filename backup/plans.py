@@ -182,7 +182,10 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     thinned -= set(history.copies[-1:])
     if all(age_ms[copy] < DAY_MS + THINNING_MS for copy in thinned):
         thinned = set()
-    base = max([copy.point.index for copy in lasting if age_ms[copy] >= keep_ms], default=0)
+    aged, refuted = {copy.point.index for copy in lasting if age_ms[copy] >= keep_ms}, history.notes("refuted")
+    if any(note.number == copy.point.index for note in refuted for copy in history.copies[-1:]):
+        aged = {index for index in aged if index < refuted[0].number}  # only those show that the store is wrong
+    base = max(aged, default=0)
     kept = {copy for copy in history.manifests if copy.point.index >= base} - thinned
     shared = {name for copy in kept for name in history.pieces_of(copy)}
     freed = {name for copy in history.manifests.keys() - kept for name in history.pieces_of(copy)}

@@ -34,7 +34,7 @@ from storage.alarms import ALARM_END, ALARM_PREFIX
 from storage.dedup import window_key
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, Engine, delete_rows
-from storage.hash import hash_slices, tables_hash_slices
+from storage.hash import complete_check_slices, hash_slices, tables_hash_slices
 from storage.mvcc.records import (
     AUTH_KEY,
     COUNTS_END,
@@ -172,9 +172,9 @@ class Replay:
                 self._advance(store, history, Target(index=history.reach(copy.point).index))
 
     def confirms(
-        self, generation: Generation, index: int, hashed: int, auth: bytes | None, *, path: str = WORK_DIR
+        self, generation: Generation, index: int, hashed: int, checked: int, auth: bytes | None, *, path: str = WORK_DIR
     ) -> bool:
-        """Return whether the store at the entry `index` has this hash, and this row `AUTH_KEY`.
+        """Return whether the store at the entry `index` has this hash, this complete check, and this row `AUTH_KEY`.
 
         The last copy can have the wrong value of the store that is asked about, so the one before it comes first.
 
@@ -186,7 +186,8 @@ class Replay:
         def gives(copy: Copy) -> bool:
             with closing((store := self._fetch(path, history, copy)).engine):
                 self._advance(store, history, to)
-                if finish(store_hash_slices(store.engine)) == hashed and store.engine.get(AUTH_KEY) == auth:
+                hashes = finish(store_hash_slices(store.engine)), finish(complete_check_slices(store.engine))
+                if hashes == (hashed, checked) and store.engine.get(AUTH_KEY) == auth:
                     return True
             with closing((store := self._fetch(path, history, copy)).engine):
                 self._compare(store, history, copy, "its files")

@@ -46,7 +46,7 @@ def _latest(archive: Archive, cluster: int, asked: Collection[str]) -> tuple[His
         )
     end = Directory(0, history.about.lineage, history.generation.began_ms, history.end.index, is_only_voter=True)
     # A stranger can be its successor: etcdutl keeps neither id nor lineage.
-    if catalog.strangers and (other := _successor(archive.catalog(is_for_node=True), end)):
+    if catalog.strangers and (other := _successor(archive.catalog(is_for_node=True), end, has_data=False)):
         raise ArchiveError(
             f"the backup also has {other.folder}, which can be later. If that is the right one, give this node the "
             "initial flags of that cluster; move the folder of the other one to another URL"
@@ -204,7 +204,7 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
     """Return a generation that can have later writes: any but its own, and those that it continues.
 
     A descendant that it has run beside is a drill, unless that has restored at its start: to a cluster that has hung,
-    this one looks the same.
+    this one looks the same. So is an unrelated cluster without that setting.
 
     All clusters count, because a restore can change the id and lose the lineage. If there is none, the member shows
     that it is back and looks again, so a node that restores now either is found or gives up. A bucket that refuses
@@ -271,7 +271,7 @@ def has_leader(archive: Archive, directory: Directory, pause: Callable[[float], 
     return False
 
 
-def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
+def _successor(catalog: Catalog, directory: Directory, *, has_data: bool = True) -> Generation | None:
     own = [each for each in catalog.histories.values() if directory.owns(each) and not directory.is_left_by(each)]
     timeline = directory.lineage[-1]
 
@@ -281,6 +281,8 @@ def _successor(catalog: Catalog, directory: Directory) -> Generation | None:
         if directory.has_all_of_unused(other):
             return True
         is_drill = any(other.timelines_after(each) and each.has_run_beside(other) for each in own)
+        is_stranger = has_data and set(other.about.lineage).isdisjoint(directory.lineage) and not other.about.beats
+        is_drill |= is_stranger and any(each.about and other.generation.began_ms in each.about.branches for each in own)
         is_drill &= not other.about.is_successor
         return is_drill or has_fork(other.about.lineage, directory.lineage) or directory.has_given_up(other)
 

@@ -10,7 +10,7 @@ in memory.
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 from actors.backup.beats import PAUSE_MS, Beats
@@ -20,8 +20,8 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from backup.archive import Archive, KeyMissing
-from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Span, Target, start_of
-from backup.checkpoint import Checkpoint, describe, is_consistent
+from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
+from backup.checkpoint import Checkpoint, check, describe
 from backup.entries import last_write
 from backup.losses import find_losses
 from backup.names import Copy, Generation, Point
@@ -31,7 +31,7 @@ from backup.succession import BEAT_MS, ceding, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
-from protocol.entries import Entry, MemberHash, time_of
+from protocol.entries import INCONSISTENT_STORE, Entry, MemberHash, time_of
 from protocol.errors import Corruption, DiskFailed, NodeError
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
@@ -715,7 +715,8 @@ class BackupActor:
             for each in catalog.beside(self._about.lineage)
             if each is not history and not self._has_replaced(each, history)
         ]
-        branches = tuple(each.generation.began_ms for each in others)
+        strangers = catalog.strangers[-STARTS_MAX:] if self._config.restore_at_start else []
+        branches = tuple(each.began_ms for each in (*(other.generation for other in others), *strangers))
         parted = tuple(last.id for each in others for last in each.timelines_after(history)[-1:])
         vanished_ms = max(self._about.vanished_ms, history.about.vanished_ms if history.about else 0)
         is_successor = self._about.is_successor or bool(history.about and history.about.is_successor)
@@ -871,7 +872,8 @@ class BackupActor:
         copy of a wrong store would make the next one pass. A copy that `can_wait` does so until its witness has room.
         """
         is_checked = not store.is_compared and self._is_whole  # otherwise a faulty copy is better than none
-        if is_checked and not (yield partial(is_consistent, self._open_engine, snapshot_path(self._checkpoint))):
+        check_store = cache(partial(check, self._open_engine, snapshot_path(self._checkpoint)))
+        if is_checked and (yield check_store) == INCONSISTENT_STORE:
             raise ArchiveError(f"the tables of this member's store contradict each other. {WRONG_STORE}")
         has_others = len(self._about.peer_urls) > 1
         alone = self._member if has_others and not store.is_compared and store.point.revision > 1 else 0
@@ -887,14 +889,14 @@ class BackupActor:
             and is_wanted
             and self._is_whole
             and history.knows_skip(store.skipped)
-            and (yield from self._equals_log(store, can_wait))
+            and (yield from self._equals_log(store, (yield check_store), can_wait))
         ):
             return alone if last.only_witness == self._member else 0
         if self._differs_from_log and (self._is_whole or not self._config.restore_at_start):  # or writes wait for ever
             raise ArchiveError(f"this member's store differs from what the last copy and the log give. {WRONG_STORE}")
         return alone
 
-    def _equals_log(self, store: Checkpoint, can_wait: bool) -> Task[bool]:
+    def _equals_log(self, store: Checkpoint, checked: int, can_wait: bool) -> Task[bool]:
         """Return False also if that is unknown, which leaves `_differs_from_log` as it is."""
         self._needed, damaged = store.point.index, set(self._archive.damaged)
         while self._end.index < self._needed:
@@ -902,7 +904,7 @@ class BackupActor:
             if "log" in self._tasks.failures:
                 raise ArchiveError("the log is not uploaded yet; the copy is tried again")
         try:
-            is_equal = yield partial(self._replay, Replay.confirms, store.point.index, store.hash, store.auth)
+            is_equal = yield partial(self._replay, Replay.confirms, store.point.index, store.hash, checked, store.auth)
         except (ArchiveError, Corruption, DiskFailed) as error:
             if isinstance(error, DiskFailed) and can_wait and self._config.verify_every_ms and not store.is_compared:
                 raise

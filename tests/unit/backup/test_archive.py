@@ -112,6 +112,9 @@ def test_copy_that_a_verification_has_refuted_is_no_base_and_no_witness() -> Non
         with pytest.raises(ArchiveError, match="the copy before it and the log"):
             world.replay().verify(GENERATION)
         assert hash_of(world.restore()) == right
+    world.seconds(5)
+    world.tidy(keep_ms=1000)
+    assert b"balance=100" in world.restore().engine.get(KV + b"account"), "also when it is older than `keep`"
 
 
 @pytest.mark.parametrize(("late_ms", "expected"), [(1000, 0), (20_000, -20_000), (-20_000, 20_000), (None, 0)])

@@ -331,6 +331,16 @@ def test_only_a_leader_of_its_own_lets_a_member_start_beside_another_generation(
     assert (drill.generation.folder in reason) == (is_only_voter or event != "its leader beats")
 
 
+def test_an_unrelated_cluster_stops_a_start_only_if_it_was_not_seen_or_beats() -> None:
+    production, staging = production_and_child(Origin.FOUNDING)
+    find = partial(succession.successor_of, production.archive, directory_of(production))
+    assert find() == staging.generation
+    production.describe(5 * HOUR_MS, branches=(staging.generation.began_ms,))
+    assert find() is None
+    staging.describe(HOUR_MS, beats=True)
+    assert find() == staging.generation
+
+
 def test_a_restore_after_a_recovery_succeeds_the_timeline_before_both() -> None:
     production, child = production_and_child(Origin.RECOVERY)
     assert succession.successor_of(production.archive, directory_of(production)) == child.generation
