@@ -211,6 +211,7 @@ def control_plane(
 
     `api_server` are additional flags of the API servers.
     """
+    programs()  # it can skip the test, and a half-made machine would leave its process behind
     with contextlib.ExitStack() as stack:
         switch = stack.enter_context(contextlib.closing(Namespace(SWITCH, network=True)))
         machines = [

@@ -725,12 +725,13 @@ def test_writes_below_the_mount_points_are_a_finding_until_a_person_chooses(runn
         member.data.rename(tmp_path / f"{member.name}.volume")
     start(*members)
     etcdctl(members[0].endpoint, "put", "hidden", "write")
+    identity = members[0].data / "identity.json"
     for member in members:
         member.stop()
         member.data.rename(tmp_path / f"{member.name}.bare")
         (tmp_path / f"{member.name}.volume").rename(member.data)
         member.start()
-        wait_until(lambda: json.loads((members[0].data / "identity.json").read_text())["sightings"], 120)
+        wait_until(lambda: members[2].peer_url in str(json.loads(identity.read_text())["sightings"]), 120)
     members[0].stop()
     start(members[0])
     members[2].stop()
