@@ -189,6 +189,8 @@ def _take(path: str, found: FileSettings, key: str, name: str, value: object, ta
         found.unknown.append(key)
     elif value is not None:
         found.values[name] = _command_line_value(path, key, flag, value)
+    elif name == "backup-recipients":  # `_check_recipients` refuses it
+        found.values[name] = ""
 
 
 def _command_line_value(path: str, key: str, flag: Flag, value: object) -> str:
@@ -230,11 +232,21 @@ def read_settings(
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
     settings = _from_file(path, read_text) if path else _from_command_line(command_line, environment)
     variables = {key: value for key, value in environment.items() if value and key.startswith(("ETCD_", "ACTD_"))}
+    _check_recipients(settings, environment)
     _check_backup_flags(settings, path, variables | {f"--{name}": value for name, value in command_line.items()})
     others = command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}
     if path and others - {"config-file"}:
         settings.warn("the configuration file is used instead of all other flags and variables", path=path)
     return settings
+
+
+def _check_recipients(settings: Settings, environment: Mapping[str, str]) -> None:
+    """An empty value comes from a variable or a secret that is missing, and would upload everything in clear."""
+    flag = FLAGS["backup-recipients"]
+    is_given = flag.name in settings.given or flag.environment in environment
+    if is_given and settings.given.get("backup-url") and not settings.parts(flag.name):
+        where = settings.where.get(flag.name, flag.environment)
+        raise ConfigError(f"{where}: is empty; give a public key, or leave it out for a backup that is not encrypted")
 
 
 def _check_backup_flags(settings: Settings, path: str, values: Mapping[str, str]) -> None:

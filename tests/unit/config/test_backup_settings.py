@@ -39,6 +39,20 @@ def test_a_wrong_flag_is_named(flags: list[str], text: str) -> None:
     assert "SECRET" not in str(refused.value)
 
 
+@pytest.mark.parametrize(
+    ("flags", "variables"),
+    [
+        ([URL, "--backup-recipients="], {}),
+        ([URL, "--backup-recipients=,"], {}),
+        ([URL], {"ACTD_BACKUP_RECIPIENTS": ""}),
+        (["--config-file=file"], {}),
+    ],
+)
+def test_a_missing_public_key_does_not_end_the_encryption(flags: list[str], variables: dict[str, str]) -> None:
+    with pytest.raises(ConfigError, match=r"(?i)backup.recipients: is empty"):
+        read_settings(flags, variables, lambda _path: "backup-url: s3://bucket\nbackup-recipients:")
+
+
 def test_init_refuses_a_wrong_url_before_it_writes_it() -> None:
     with pytest.raises(ConfigError, match=r"^--backup-url: a backup URL has no credentials"):
         backup_flags("s3://id:SECRET@bucket", "")
