@@ -26,6 +26,7 @@ from commands.backup import END, Source
 from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind
 from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.records import PASSWORD_SINCE
 
 pytestmark = pytest.mark.processes
 
@@ -249,6 +250,20 @@ def test_a_failed_verification_leads_to_no_copy_of_the_wrong_store_that_has_caus
     backed.await_metric("actd_backup_failing", task="copy")
     assert "differs from what the last copy and the log give" in backed.node.log
     assert len(archive.catalog().histories[generation].copies) == 2
+
+
+def test_a_wrong_row_that_etcds_hash_lacks_is_not_copied_either(backed: Backed) -> None:
+    archive = Archive(open_bucket(backed.bucket.as_uri()))
+    backed.start("--backup-verify-every=1d")
+    backed.put_and_await()
+    backed.node.stop()
+    with contextlib.closing(RocksEngine(backed.bucket.with_name("s1"), "store", StorageConfig())) as engine:
+        engine.write([(PASSWORD_SINCE + b"nobody", bytes(8))])
+    (generation,) = archive.catalog().histories
+    archive.write_note(generation, "wanted", 1)
+    backed.start()
+    backed.await_metric("actd_backup_failing", task="copy")
+    assert "differs from what the last copy and the log give" in backed.node.log
 
 
 def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Backed) -> None:
