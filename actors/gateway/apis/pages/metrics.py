@@ -160,6 +160,9 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
     "actd_store_scrub_timestamp_seconds": Description(
         _G, "Unix time at which the whole store was last read without damage; 0: not yet."
     ),
+    "actd_store_undecided": Description(
+        _G, "1 if this member's store has differed from another one, and nobody could tell any more which was right."
+    ),
     "actd_log_damaged_info": Description(_G, "1 while a damaged file of the log cannot be replaced. Alert."),
     "actd_log_deleted_info": Description(
         _G, "1 if the log's files are gone from the data directory of this running member. Alert.", from_start=False
