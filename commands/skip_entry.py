@@ -23,7 +23,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.skipped_entries import skip_row
-from storage.snapshot_dirs import STORE_DIR, finish_staged_install
+from storage.snapshot_dirs import STORE_DIR, is_installing
 
 KNOWN_COMMANDS: Final = {kind.value: kind.name.lower() for kind in CommandKind}
 
@@ -47,7 +47,8 @@ def skip_entry(directory: Path, index: int) -> str:
         if reader.problems:
             raise Corruption(reader.problems[0])
         entries = {int(entry.index): entry for entry in reader.replay.behind_mark()}
-        finish_staged_install(PosixDisk(directory), reader.replay.mark.stage)
+        if is_installing(PosixDisk(directory), reader.replay.mark.stage):
+            raise StartRefused(f"{directory}: was stopped while it installed a snapshot; start it once")
         engine = RocksEngine(directory, STORE_DIR, StorageConfig())
         try:
             applied = unpack_state(engine.get(STATE_KEY)).applied

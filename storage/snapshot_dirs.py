@@ -20,6 +20,8 @@ EXPORT_PREFIX: Final = "export-"
 """Begins the name of a checkpoint that a client saves."""
 SCRUB_PREFIX: Final = "scrub-"
 PARTIAL_SUFFIX: Final = ".partial"
+REPLACED_DIR: Final = f"{STAGE_DIR}/.replaced"
+"""A store while it is deleted, so that a start finds none in part."""
 NAME_CHARACTERS_MAX: Final = 200
 
 
@@ -50,6 +52,11 @@ def partial_path(name: str) -> str:
     return f"{STAGE_DIR}/{safe_name(name)}{PARTIAL_SUFFIX}"
 
 
+def is_installing(disk: Disk, announced: str) -> bool:
+    """Return whether the snapshot that a durable mark announces has not become the store yet."""
+    return announced in disk.list(STAGE_DIR)
+
+
 def finish_staged_install(disk: Disk, announced: str) -> None:
     """Complete the installation that a durable mark announces; delete all other staged snapshots."""
     names = disk.list(STAGE_DIR)
@@ -64,7 +71,10 @@ def finish_staged_install(disk: Disk, announced: str) -> None:
 
 def replace_store(disk: Disk, stage: str) -> None:
     """Replace the store by the staged snapshot. After a crash at any point, repeating it has the same result."""
-    disk.remove_tree(STORE_DIR)
+    if disk.exists(STORE_DIR):
+        disk.rename(STORE_DIR, REPLACED_DIR)
+        disk.sync_dir(".")
+        disk.remove_tree(REPLACED_DIR)
     disk.rename(stage_path(stage), STORE_DIR)
     disk.sync_dir(STAGE_DIR)
     disk.sync_dir(".")

@@ -97,6 +97,7 @@ from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import stage_path
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
+from storage.volumes import UNLIMITED_BYTES
 
 SLICES_PER_FLUSH: Final = 5000
 """A start after a crash repeats this much work: a few seconds. Compactions and costly entries may fill no memtable."""
@@ -179,6 +180,8 @@ class ApplierActor:
         self.name = "applier"
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
+        self.spare_bytes: Callable[[int], int] = lambda _headroom_bytes: UNLIMITED_BYTES
+        """As `Volumes.spare_bytes`; set by the process."""
         self._scheduler = scheduler = Scheduler()
         self._opener = StoreOpener(identity, disk, open_engine, on_progress)
         self._config, self._member = config, identity.member
@@ -399,6 +402,7 @@ class ApplierActor:
         if self.store is not None:
             raise InvariantViolation(f"OpenStore from {self._source!r} while the store is open")
         self._spools.clear()
+        self._damage.keep_unjudged(message.mark.stage, lambda: self._opener.peek(self._open_checkpoint) == 0)
         self._opener.clean_up(message.mark.stage)
         difference = self._damage.earlier(DIFFERS_FILE)
         if difference is not None:
@@ -452,7 +456,7 @@ class ApplierActor:
         self._walk_began = None
         self._event_publisher.store_opened(store)
         self._scrub.store_opened(self._scheduler.now)
-        self._predecessor.store_opened(store)
+        self._predecessor.store_opened(store, self.spare_bytes(store.keys.headroom_bytes))
         self._reports.raft_knows = self._reports.opened_at = store.applied
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> list[Effect]:
@@ -478,7 +482,7 @@ class ApplierActor:
             gc.collect()  # an iterator in the traceback of an error keeps RocksDB's lock on the directory's name
         is_worth_keeping = is_damaged and (is_disputed or not self._is_store_empty)
         repair = self._damage.set_aside(
-            is_worth_keeping=is_worth_keeping, is_unshared=is_unshared, is_witness=is_witness
+            message.stage, is_worth_keeping=is_worth_keeping, is_unshared=is_unshared, is_witness=is_witness
         )
         try:
             store = self._opener.replace(message.stage, message.index)

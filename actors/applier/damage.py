@@ -16,7 +16,7 @@ from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import UNREADABLE
 from storage.kept_data import BEHIND_FILE, Unshared, move_aside, note_story, read_stories
-from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, stage_path
+from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, is_installing, stage_path
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
@@ -89,17 +89,35 @@ class OwnDamage:
             return None
         return f"{reason.decode(errors='replace')} (if the store is whole again, remove the file {file})"
 
-    def set_aside(self, *, is_worth_keeping: bool, is_unshared: bool, is_witness: bool) -> RepairStory | None:
-        """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""
+    def keep_unjudged(self, stage: str, is_empty: Callable[[], bool]) -> None:
+        """At a start: keep the store if a crash has come before `set_aside`. `Predecessor` then compares it."""
+        disk = self._disk
+        if is_installing(disk, stage) and not is_empty():
+            self._hand_on_finding(stage)
+            is_doubted = self.is_doubted(stage) or disk.exists(DIFFERS_FILE)
+            move_aside(disk, (STORE_DIR,), self._mark() if is_doubted else None, supersedes=False)
+
+    def _hand_on_finding(self, stage: str) -> None:
+        """The snapshot can have the value that was in doubt, so only a person ends that."""
+        if self.is_undecided:
+            self.remember(stage_path(stage) + UNDECIDED_FILE.removeprefix(STORE_DIR), "")
+
+    def _mark(self) -> Unshared:
         reason = "the leader's snapshot has other data" if self.known is None else self.known.reason
-        mark = Unshared(0, 0, self._unix_ms() // 1000, reason)
+        return Unshared(0, 0, self._unix_ms() // 1000, reason)
+
+    def set_aside(
+        self, stage: str, *, is_worth_keeping: bool, is_unshared: bool, is_witness: bool
+    ) -> RepairStory | None:
+        """Move the closed store away if it is worth it. Return the story of its repair, if it was damaged."""
+        self._hand_on_finding(stage)
         # Those who have outvoted it can have one wrong entry from the same log.
         is_unshared |= self.known is not None and self.known.cause is Damage.DIFFERS
         kept = ""
         if is_witness:
             self.remember(BEHIND_FILE, "")
         if is_worth_keeping or is_unshared:
-            kept = move_aside(self._disk, (STORE_DIR,), mark if is_unshared else None)
+            kept = move_aside(self._disk, (STORE_DIR,), self._mark() if is_unshared else None)
         elif is_witness and self._disk.exists(BEHIND_FILE):
             with suppress(DiskFailed):  # a full disk needs its deletion more
                 move_aside(self._disk, (STORE_DIR,), supersedes=False)

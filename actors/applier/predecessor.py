@@ -78,8 +78,11 @@ class Predecessor:
             self._slices.close()
         self._slices, self._is_only_witness, self._verify = None, False, None
 
-    def store_opened(self, store: MvccStore) -> None:
-        """Plan the comparison with `store`, unless it was made before."""
+    def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
+        """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
+        if spare_bytes <= store.state().size // 20:
+            with suppress(DiskFailed):
+                delete_behind(self._disk)
         folder = self._folder()
         store.is_unconfirmed = (bool(folder) and not self._was_behind(folder)) or self._is_held()
         if folder:

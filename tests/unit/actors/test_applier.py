@@ -14,7 +14,7 @@ from zlib import crc32
 import pytest
 
 from actors.applier.actor import ApplierActor
-from actors.applier.damage import UNAGREED_FILE
+from actors.applier.damage import UNAGREED_FILE, UNDECIDED_FILE
 from actors.applier.maintenance import BACKGROUND_ATTEMPTS
 from actors.applier.reports import REPORT_DELAY_MS, REPORT_ENTRIES
 from actors.runtime.actor import Source
@@ -974,15 +974,47 @@ def test_store_whose_manifest_was_cut_keeps_the_tables_with_the_last_copy(tmp_pa
 
 @pytest.mark.parametrize(("of_source", "own"), [("", ""), ("doubted", ""), ("", "doubted")])
 def test_store_is_kept_if_it_or_the_source_of_its_snapshot_is_doubted(node: Node, of_source: str, own: str) -> None:
-    node.apply(node.puts(b"right"))
     (node.root / UNAGREED_FILE).write_text(of_source)
+    install = stage_own_store(node)
+    (node.root / UNAGREED_FILE).write_text(own)
+    node.turn(install)
+    assert (node.root / "damaged.1" / "unshared.json").exists() == bool(of_source or own)
+
+
+def stage_own_store(node: Node) -> InstallSnapshot:
+    node.apply(node.puts(b"right"))
     node.actor.store.version = V0_4
     node.turn(BuildSnapshot(name="s"))
     node.run_background()
     shutil.copytree(node.root / snapshot_path("s"), node.root / "stage/s")
-    (node.root / UNAGREED_FILE).write_text(own)
-    node.turn(InstallSnapshot(stage="s", index=Index(node.index), term=Term(2)))
-    assert (node.root / "damaged.1" / "unshared.json").exists() == bool(of_source or own)
+    return InstallSnapshot(stage="s", index=Index(node.index), term=Term(2))
+
+
+@pytest.mark.parametrize("doubt", ["", "doubted"])
+def test_start_that_finishes_an_installation_keeps_the_old_store(node: Node, doubt: str) -> None:
+    install = stage_own_store(node)
+    (node.root / UNAGREED_FILE).write_text(doubt)
+    node.restart(NO_MARK._replace(index=install.index, stage="s"))
+    assert (node.root / "damaged.1" / STORE_DIR / "CURRENT").exists()
+    assert (node.root / "damaged.1" / "unshared.json").exists() == bool(doubt)
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_undecided_difference_outlives_its_store(node: Node, crashes: bool) -> None:
+    install = stage_own_store(node)
+    (node.root / UNDECIDED_FILE).touch()
+    if crashes:
+        node.restart(NO_MARK._replace(index=install.index, stage="s"))
+    else:
+        node.turn(install)
+    assert (node.root / UNDECIDED_FILE).exists()
+
+
+@pytest.mark.parametrize("spare_bytes", [-1, 1 << 30])
+def test_lagging_store_is_kept_only_if_that_raises_no_alarm(node: Node, spare_bytes: int) -> None:
+    node.actor.spare_bytes = lambda _headroom_bytes: spare_bytes
+    node.turn(stage_own_store(node))
+    assert (node.root / "damaged.1").exists() == (spare_bytes > 0)
 
 
 def test_store_without_its_file_current_is_damaged(node: Node) -> None:

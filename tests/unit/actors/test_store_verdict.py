@@ -38,7 +38,11 @@ CASES = [
     ("it is one of those two", differs(2, 1, 3), "keep"),
     ("two of five agree on another hash, and two are silent", differs(1, 2, 5, has_all_hashes=False), "keep"),
     ("a store and its unverified copy agree on another hash", differs(1, 1, 2), "dispute"),
-    ("the same, and a learner has not answered", differs(1, 1, 2)._replace(awaits_learner=True), "keep"),
+    (
+        "the same, and a learner has not answered; for five seconds",
+        differs(1, 1, 2)._replace(awaits_learner=True),
+        "keep",
+    ),
     ("the same, and only a learner objects", differs(1, 1, 2)._replace(have_voters_agreed=True), "keep"),
     ("all three witnesses differ", differs(1, 1, 3), "dispute"),
     ("two stores agree, and their two copies agree on another hash", differs(2, 2, 2), "dispute"),

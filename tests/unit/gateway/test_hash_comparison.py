@@ -14,12 +14,13 @@ from actors.gateway.actor import Gateway
 from actors.gateway.core.streams import StreamHead
 from actors.gateway.services.maintenance.corruption import (
     FIRST_REVISIONS,
+    LEARNER_WAIT_MS,
     HashCheckSize,
     HashComparison,
 )
 from actors.gateway.services.watch.service import WATCH
 from actors.runtime.actor import Source
-from actors.runtime.effects import Send
+from actors.runtime.effects import Log, Send
 from actors.store_verdict import judge_store
 from backup.replay import finish
 from protocol.commands import CommandKind, Origin, decode_batch, encode_batch
@@ -221,6 +222,21 @@ def test_copy_and_its_source_stay_one_witness_until_a_learner_has_answered() -> 
         sent = [each.message for each in effects if isinstance(each, Send)]
         verified.append(any(isinstance(each, StoreCompared) and each.result == "verified" for each in sent))
     assert verified == [False, False, True]
+
+
+@pytest.mark.parametrize("has_learner_decided", [False, True])
+def test_dispute_waits_only_seconds_for_a_learner(has_learner_decided: bool) -> None:
+    gateway, learner = make_core(), MemberId(77)
+    progress(gateway, 1)
+    lead(gateway, 1, OTHER)
+    gateway.members = (view(ME, "me"), view(OTHER, "other"), view(learner, "learner")._replace(is_learner=True))
+    log(gateway, 4, ME, 7)
+    log(gateway, 4, OTHER, 8)
+    if has_learner_decided:
+        log(gateway, 4, learner, 7)
+    for now, is_raised in ((LEARNER_WAIT_MS - 1, False), (LEARNER_WAIT_MS, not has_learner_decided)):
+        effects = gateway.wake(Millis(now)) + gateway.end_turn(Millis(now))
+        assert any(isinstance(each, Log) and each.event == "store_corrupt" for each in effects) == is_raised
 
 
 def test_compaction_during_a_check_does_not_change_its_hash() -> None:

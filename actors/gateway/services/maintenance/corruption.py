@@ -48,6 +48,8 @@ REPEAT_FACTOR_MAX: Final = 20
 MISSED_CHECKS_MAX: Final = 3
 """Then a follower starts one itself: a store that wrongly skips the leader's batches skips its checks too."""
 COMPUTING_MS_MAX: Final = 3_600_000
+LEARNER_WAIT_MS: Final = 5_000
+"""So long after the voters' hashes a learner can still decide between them. Meanwhile they acknowledge writes."""
 COMPARISONS_MAX: Final = 64
 """Of each kind. The hash of a slow member comes when the others have ended later checks."""
 CONFIRM: Final = internal("Confirm", None, RequiredAccess.NOTHING, AtLearner.ALWAYS)
@@ -181,6 +183,8 @@ class HashChecks:
         self._copy_pause_ms = 0
         self._complete_hash = b""
         self._disputing: set[MemberId] = set()
+        self._awaiting_learner = HashComparison(Index(0))
+        self._learner_timer = Timer(core.scheduler, self._dispute_without_learner)
         self._hash_timer = Timer(core.scheduler, self._propose_complete_hash)
         core.handlers.add(HashComputed, self._on_computed)
         core.handlers.add(HashFailed, lambda _message: self._repeat_for_copy(is_complete=False))
@@ -340,6 +344,20 @@ class HashChecks:
                 self._tell_applier(comparison, "verified")
             if not is_undecided:
                 self._tell_applier(comparison, "agreed")
+        if core.watermark.is_caught_up and self._learner_timer.due is None and self._is_open_dispute(comparison):
+            self._awaiting_learner = comparison
+            self._learner_timer.set(Millis(core.scheduler.now + LEARNER_WAIT_MS))
+
+    def _is_open_dispute(self, comparison: HashComparison) -> bool:
+        """Whether only a silent learner keeps it from being one."""
+        evidence = comparison.evidence(self._core.identity.member, self._voters(), may_repair=False)
+        return evidence is not None and not comparison.is_settled and judge_store(evidence) is StoreVerdict.DISPUTE
+
+    def _dispute_without_learner(self) -> None:
+        self._learner_timer.set(None)
+        if self._disputing and self._is_open_dispute(comparison := self._awaiting_learner):
+            comparison.is_settled = True
+            self._act(comparison, StoreVerdict.DISPUTE, is_outvoted=False)
 
     def _confirm(self, call: Call) -> None:
         """Begin a complete check; or given an index, say whether the first one after it confirms this store."""
