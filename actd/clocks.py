@@ -11,12 +11,21 @@ from actd.errors import ActdError, Compacted, DoubtfulTime
 from actd.units import duration_text
 
 
-async def check_clocks(client: AsyncClient, moment: datetime) -> None:
-    """Raise `DoubtfulTime` if `moment` means another revision by this machine's clock than by the cluster's."""
-    asked_time = time.time()
+async def check_clocks(client: AsyncClient, moment: datetime, *, is_for_writing: bool = False) -> None:
+    """Raise `DoubtfulTime` if `moment` means another revision by this machine's clock than by the cluster's.
+
+    If it `is_for_writing`, also if the cluster's clock is unknown.
+    """
+    asked_time, state, reason = time.time(), None, "release 0.3 does not tell it"
     try:
         state = await client.member_status()
-    except ActdError:
+    except ActdError as error:
+        reason = str(error)
+    if state is None or state.time is None:
+        if is_for_writing:
+            revision = await client.revision_at(moment)
+            text = f"the cluster's clock is unknown ({reason}); if it is right, give revision {revision}"
+            raise DoubtfulTime(0, 0, text)
         return
     own_s = clock_ahead_s(state, asked_time)
     members = await client.members(linearizable=False) if state.links else ()

@@ -113,10 +113,10 @@ class Undo:
         value after several changes, or is new and has a lease, as a lock that somebody holds.
 
         Raises:
-            DoubtfulTime: also if the cluster's clock and this machine's give the time different revisions.
+            DoubtfulTime: also if the cluster's clock is unknown, or gives the time another revision than this one.
         """
         if isinstance(moment, datetime):
-            await check_clocks(self.client, moment)
+            await check_clocks(self.client, moment, is_for_writing=True)
         compared = 0
         async for key, old, now in _joined(self._pairs_at(moment), self._present()):
             if self.only_backup:

@@ -15,7 +15,7 @@ import pytest
 from clusters import Cluster, running, wait_until
 from command_line import ctl
 
-from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, clocks, undo
+from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, Unavailable, clocks, undo
 from actd.calls import Call
 from actd.ctl import history
 from actd.ctl.failure import Exit
@@ -188,6 +188,14 @@ def test_undo_compares_with_both_of_two_voters_and_with_no_learner(
     client.revision_at.side_effect = lambda at: int(at.timestamp())
     with pytest.raises(RequestRefused, match="give revision") if is_refused else nullcontext():
         asyncio.run(clocks.check_clocks(client, datetime.now(UTC)))
+
+
+@pytest.mark.parametrize("status", [MemberStatus(), Unavailable("no route")])
+def test_undo_takes_no_time_if_the_clock_of_the_cluster_is_unknown(status: object) -> None:
+    client = AsyncMock()
+    client.member_status.side_effect, client.revision_at.return_value = [status], 7
+    with undo.Undo(client, b"") as plan, pytest.raises(RequestRefused, match="give revision 7"):
+        asyncio.run(plan.plan_return(datetime.now(UTC)))
 
 
 def test_undo_to_a_time_asks_and_spares_later_work(client: Client) -> None:
