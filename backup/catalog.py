@@ -326,8 +326,8 @@ class History:
         return index <= max([self.manifests[copy].skipped for copy in self.copies[-1:]], default=0)
 
     def last_copies(self) -> list[Copy]:
-        """Return the newest copy, and before it the last one that is not refuted, unless that needs another key."""
-        earlier = self._unrefuted(self.copies[:-1]) or self.copies[:-1]
+        """Return the newest copy, and before it the last one that is not disputed, unless that needs another key."""
+        earlier = [copy for copy in self.copies[:-1] if not self.dispute_of(copy)] or self.copies[:-1]
         return [
             copy for copy in (*earlier[-1:], *self.copies[-1:]) if self.manifests[copy].recipients == self.recipients
         ]
@@ -419,9 +419,8 @@ class History:
     def base(self, target: Target) -> Copy:
         """Return the latest copy from which `target` can be restored, or raise `ArchiveError`."""
         earlier = [copy for copy in self.copies if target.distance_from(self._corrected(start_of(copy))) >= 0]
-        for copy in (*self._unrefuted(earlier)[-1:], *earlier[-1:]):
-            if self.leads_to(copy.point, target):
-                return copy
+        if earlier and self.leads_to(earlier[-1].point, target):
+            return earlier[-1]
         if earlier:
             raise self.refusal_of(target, self.reach(earlier[-1].point))
         problem = self._first_damage() or f"generation {self.generation.began_ms} has no copy of the store that old"
@@ -434,10 +433,23 @@ class History:
             f"{problem}. The earliest moment that can be restored is {point_text(start_of(self.copies[0]))}"
         )
 
-    def _unrefuted(self, copies: list[Copy]) -> list[Copy]:
-        """Leave out a refuted copy, and the later ones that no second member has confirmed: they have its values."""
-        first = min([note.number for note in self.notes("refuted")], default=self.end.index + 1)
-        return [copy for copy in copies if copy.point.index < first or self.manifests[copy].is_compared]
+    def dispute_of(self, copy: Copy) -> Note | None:
+        """Return the note of a refuted copy whose values this one has: none since is confirmed by a second member."""
+        index = copy.point.index
+        confirmed = [
+            at.point.index for at, each in self.manifests.items() if each.is_compared and at.point <= copy.point
+        ]
+        return next((note for note in self.notes("refuted") if max(confirmed, default=0) < note.number <= index), None)
+
+    def check_undisputed(self, copy: Copy) -> None:
+        """Raise `ArchiveError` for a disputed copy. An earlier one is no way around it: the log has run on this one."""
+        if note := self.dispute_of(copy):
+            raise ArchiveError(
+                f"{note.name}: the copy at entry {note.number} differs from the one before it and the log, so one of "
+                f"them has a wrong value. Compare `actd restore --to {ENTRY_PREFIX}{note.number - 1}` with `actd "
+                "restore --skip-hash-check`, which gives what the cluster has served; if that is right, delete the "
+                "folder `refuted`"
+            )
 
     def has_lost_files(self) -> bool:
         """Return whether its own notes name moments that it lacks."""

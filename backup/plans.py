@@ -182,10 +182,9 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     thinned -= set(history.copies[-1:])
     if all(age_ms[copy] < DAY_MS + THINNING_MS for copy in thinned):
         thinned = set()
-    aged, refuted = {copy.point.index for copy in lasting if age_ms[copy] >= keep_ms}, history.notes("refuted")
-    if any(note.number == copy.point.index for note in refuted for copy in history.copies[-1:]):
-        aged = {index for index in aged if index < refuted[0].number}  # only those show that the store is wrong
-    base = max(aged, default=0)
+    # Only the copy before a disputed one can show what is right.
+    aged = [copy for copy in lasting if age_ms[copy] >= keep_ms and not history.dispute_of(copy)]
+    base = max([copy.point.index for copy in aged], default=0)
     kept = {copy for copy in history.manifests if copy.point.index >= base} - thinned
     shared = {name for copy in kept for name in history.pieces_of(copy)}
     freed = {name for copy in history.manifests.keys() - kept for name in history.pieces_of(copy)}

@@ -96,7 +96,7 @@ class Replay:
         self.on_progress: Callable[[int], None] = lambda _size: None
         """Gets the stored size of each file that has been used."""
         self.checks_revisions = True
-        """Whether a moment is refused at which the leader's store had another revision than the log gives."""
+        """Whether a moment is refused at which the leader's store had another revision or copy than the log gives."""
         self.before_partial: Point | None = None
         """If the restored store lacks a part of its last entry, which has further revisions: the point before that."""
 
@@ -109,6 +109,8 @@ class Replay:
         history = self._history(generation)
         while True:
             copy = history.base(to)
+            if self.checks_revisions:
+                history.check_undisputed(copy)
             try:
                 store = self._fetch(path, history, copy)
                 with ExitStack() as on_failure:
@@ -152,6 +154,7 @@ class Replay:
                 if left == copies or copies[-1] not in left:
                     raise
                 copies, done = left, max(0, sum(each.point <= copies[done].point for each in left) - 1)
+        history.check_undisputed(history.copies[-1])
         return history.end
 
     def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None = None) -> None:
@@ -165,7 +168,7 @@ class Replay:
                 try:
                     self._compare(store, history, following, "the copy before it and the log")
                 except _HashDiffers:
-                    with suppress(BucketFailed):  # so that no restore begins there, and no later copy hides it
+                    with suppress(BucketFailed):  # so that a restore asks, and no later copy hides it
                         self._archive.write_note(history.generation, "refuted", following.point.index, may_be_old=True)
                     raise
             else:  # the moments up to the gap are restorable too

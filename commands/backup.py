@@ -121,6 +121,8 @@ class Source:
         return sum(piece.size for piece in pieces) + sum(log.size for log in logs)
 
     def print_plan(self) -> None:
+        if self.checks_revisions:
+            self._history.check_undisputed(self._copy)
         if self._target.unix_ms is not None and (ahead_ms := self._history.clock_error_ms(self._target.unix_ms)):
             differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'} the bucket's"
             typer.echo(f"warning: the cluster's clock was {differs} then, and --to is by the cluster's", err=True)

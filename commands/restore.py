@@ -506,7 +506,7 @@ def main(
         bool, typer.Option(help="with a file: end old watches; without --bump-revision, revisions follow the clock")
     ] = False,
     skip_hash_check: Annotated[
-        bool, typer.Option(help="accept a file without a SHA-256 digest, or a backup whose leader had other revisions")
+        bool, typer.Option(help="accept a file without a SHA-256 digest, or a backup of a store that has differed")
     ] = False,
 ) -> None:
     """Restore a node from a continuous backup, or nodes from a snapshot file."""

@@ -99,22 +99,27 @@ def test_each_index_and_time_restores_keys_leases_and_users() -> None:
     assert world.replay().verify(GENERATION, every_copy=True) == world.point
 
 
-def test_copy_that_a_verification_has_refuted_is_no_base_and_no_witness() -> None:
+def test_copy_that_a_verification_has_refuted_is_neither_used_nor_passed_over() -> None:
     world = World()
     world.put(b"account", b"balance=100")
     world.log()
-    right, engine = world.hash, world.store.engine
+    right, before, engine = world.hash, Target(index=world.store.applied), world.store.engine
     engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(KV, b"s")])
-    for _ in range(2):
+    for number in range(3):
         world.apply(EntryKind.NOOP, b"")
         world.log()
         world.copy()
-        with pytest.raises(ArchiveError, match="the copy before it and the log"):
-            world.replay().verify(GENERATION)
-        assert hash_of(world.restore()) == right
+        if number < 2:  # nobody verifies the last one
+            with pytest.raises(ArchiveError, match="the copy before it and the log"):
+                world.replay().verify(GENERATION)
     world.seconds(5)
     world.tidy(keep_ms=1000)
-    assert b"balance=100" in world.restore().engine.get(KV + b"account"), "also when it is older than `keep`"
+    with pytest.raises(ArchiveError, match="--skip-hash-check"):
+        world.restore()
+    replay = world.replay()
+    assert hash_of(replay.restore("before", GENERATION, before)) == right, "also when it is older than `keep`"
+    replay.checks_revisions = False
+    assert hash_of(replay.restore("served", GENERATION, Target())) == world.hash
 
 
 @pytest.mark.parametrize(("late_ms", "expected"), [(1000, 0), (20_000, -20_000), (-20_000, 20_000), (None, 0)])
