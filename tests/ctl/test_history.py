@@ -155,7 +155,9 @@ def test_commands_refuse_a_time_that_is_another_revision_by_the_members_clock(
     then = moment()
     last = client.put("p/a", "wrong").revision
     behind = earlier - then
-    skewed = MemberStatus(links=(Link(member="2", clock_ahead_s=3), Link(member="3", clock_ahead_s=0)))
+    skewed = MemberStatus(
+        time=time.time(), links=(Link(member="2", clock_ahead_s=3), Link(member="3", clock_ahead_s=0))
+    )
     monkeypatch.setattr(AsyncClient, "member_status", AsyncMock(return_value=skewed))
     monkeypatch.setattr(clocks, "CLOCK_SKEW_S", 0)
     monkeypatch.setattr(clocks, "clock_ahead_s", lambda *_: behind.total_seconds())

@@ -24,6 +24,7 @@ from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, Unshared, read_mark, write_mark
 from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
 from storage.mvcc.store import MvccStore
+from storage.volumes import UNLIMITED_BYTES
 
 KEPT = "damaged.1"
 
@@ -61,7 +62,7 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
     """Run as after a start, and return the reason in the mark."""
     disk, opener = PosixDisk(root), partial(RocksEngine, root, config=StorageConfig(), read_only=True)
     predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
-    predecessor.store_opened(copy)
+    predecessor.store_opened(copy, UNLIMITED_BYTES)
     for _ in range(slices):
         if predecessor.has_work(copy):
             predecessor.advance(copy)
@@ -209,7 +210,7 @@ def test_bad_sector_of_the_old_store_is_read_once_at_most(tmp_path: Path, *, is_
     with closing(old), closing(copy.engine):
         for _ in range(2):  # also after a restart
             predecessor = Predecessor(PosixDisk(tmp_path), lambda _: bad, lambda: 0, InternalErrors(ActorMetrics()))
-            predecessor.store_opened(copy)
+            predecessor.store_opened(copy, UNLIMITED_BYTES)
             while predecessor.has_work(copy):
                 predecessor.advance(copy)
     assert failed.call_count == (not is_known)
@@ -236,7 +237,7 @@ def test_only_witness_confirms_a_copy_after_the_comparison_or_a_dismissal(tmp_pa
     with closing(copy.engine):
         for starts in (1, 2):
             predecessor = Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics()))
-            predecessor.store_opened(copy)
+            predecessor.store_opened(copy, UNLIMITED_BYTES)
             assert copy.is_unconfirmed == (starts == 1 or value != "100")
             if starts == 1:
                 predecessor.note_only_witness()
