@@ -92,8 +92,10 @@ class OwnDamage:
     def keep_unjudged(self, stage: str, is_empty: Callable[[], bool]) -> None:
         """At a start: keep the store if a crash has come before `set_aside`. `Predecessor` then compares it."""
         disk = self._disk
-        if is_installing(disk, stage) and not is_empty():
+        if is_installing(disk, stage) and disk.exists(STORE_DIR) and not is_empty():
             self._hand_on_finding(stage)
+            if not disk.exists(UNREADABLE_FILE):
+                self.remember(BEHIND_FILE, "unjudged")
             is_doubted = self.is_doubted(stage) or disk.exists(DIFFERS_FILE)
             move_aside(disk, (STORE_DIR,), self._mark() if is_doubted else None, supersedes=False)
 

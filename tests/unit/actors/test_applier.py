@@ -991,12 +991,26 @@ def stage_own_store(node: Node) -> InstallSnapshot:
 
 
 @pytest.mark.parametrize("doubt", ["", "doubted"])
-def test_start_that_finishes_an_installation_keeps_the_old_store(node: Node, doubt: str) -> None:
+def test_start_that_finishes_an_installation_keeps_the_old_store_until_it_agrees(node: Node, doubt: str) -> None:
     install = stage_own_store(node)
     (node.root / UNAGREED_FILE).write_text(doubt)
     node.restart(NO_MARK._replace(index=install.index, stage="s"))
     assert (node.root / "damaged.1" / STORE_DIR / "CURRENT").exists()
     assert (node.root / "damaged.1" / "unshared.json").exists() == bool(doubt)
+    node.work()
+    assert (node.root / "damaged.1").exists() == bool(doubt)
+
+
+def test_start_keeps_nothing_if_the_old_store_is_gone(tmp_path: Path) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    install = stage_own_store(node)
+    node.stop()
+    shutil.rmtree(node.root / STORE_DIR)
+    node.actor = node._make()
+    node.open(NO_MARK._replace(index=install.index, stage="s"))
+    assert not (node.root / "damaged.1").exists()
+    node.stop()
 
 
 @pytest.mark.parametrize("crashes", [False, True])
