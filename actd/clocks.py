@@ -23,9 +23,9 @@ async def check_clocks(client: AsyncClient, moment: datetime, *, is_for_writing:
         reason = str(error)
     if state is None or state.time is None:
         if is_for_writing:
-            revision = await client.revision_at(moment)
-            text = f"the cluster's clock is unknown ({reason}); if it is right, give revision {revision}"
-            raise DoubtfulTime(0, 0, text)
+            with contextlib.suppress(Compacted, DoubtfulTime):
+                await client.revision_at(moment)  # raises the better error at etcd, which has no times at all
+            raise DoubtfulTime(0, 0, f"the cluster's clock is unknown ({reason}); give a revision")
         return
     own_s = clock_ahead_s(state, asked_time)
     members = await client.members(linearizable=False) if state.links else ()

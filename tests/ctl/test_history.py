@@ -195,8 +195,8 @@ def test_undo_compares_with_both_of_two_voters_and_with_no_learner(
 @pytest.mark.parametrize("status", [MemberStatus(), Unavailable("no route")])
 def test_undo_takes_no_time_if_the_clock_of_the_cluster_is_unknown(status: object) -> None:
     client = AsyncMock()
-    client.member_status.side_effect, client.revision_at.return_value = [status], 7
-    with undo.Undo(client, b"") as plan, pytest.raises(RequestRefused, match="give revision 7"):
+    client.member_status.side_effect = [status]
+    with undo.Undo(client, b"") as plan, pytest.raises(RequestRefused, match="clock is unknown"):
         asyncio.run(plan.plan_return(datetime.now(UTC)))
 
 
