@@ -52,7 +52,7 @@ kubernetesVersion: v{version}
 apiServer: {{extraArgs: {api_server}}}
 etcd:
   local:
-    extraArgs: [{{name: initial-cluster, value: "{members}"}}]
+    extraArgs: {etcd}
     {image}
 """
 
@@ -205,7 +205,7 @@ class Machine:
 
 @contextlib.contextmanager
 def control_plane(
-    directory: Path, size: int, actd_image: str, *, on_actd: bool, **api_server: str
+    directory: Path, size: int, actd_image: str, *, on_actd: bool, has_disposable_disks: bool = False, **api_server: str
 ) -> Iterator[list[Machine]]:
     """Start a member of etcd or actd and an API server on each machine; return a context with the machines.
 
@@ -221,9 +221,11 @@ def control_plane(
         members = ",".join(f"{machine.name}=https://{machine.address}:2380" for machine in machines)
         repository, _, tag = actd_image.rpartition("/etcd:")
         flags = [{"name": name.replace("_", "-"), "value": value} for name, value in api_server.items()]
+        etcd = [{"name": "initial-cluster", "value": members}]
+        etcd += [{"name": "disposable-disks", "value": "true"}] * has_disposable_disks
         for machine in machines:
             configuration = KUBEADM.format(
-                address=machine.address, name=machine.name, version=KUBERNETES, api_server=flags, members=members,
+                address=machine.address, name=machine.name, version=KUBERNETES, api_server=flags, etcd=etcd,
                 image=f"imageRepository: {repository}\n    imageTag: {tag}" if on_actd else "",
             )  # fmt: skip
             (machine.kubernetes / "kubeadm.yaml").write_text(configuration)

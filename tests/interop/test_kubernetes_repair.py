@@ -99,7 +99,10 @@ def test_first_machine_rejoins_after_it_has_lost_its_disk(tmp_path: Path) -> Non
 
 def test_clients_see_only_elections_while_members_repair_themselves(tmp_path: Path) -> None:
     """The leader is killed and damaged, in five ways. Then both other machines are lost, and return."""
-    with control_plane(tmp_path, 3, IMAGE, on_actd=True) as machines, contextlib.ExitStack() as stack:
+    with (
+        control_plane(tmp_path, 3, IMAGE, on_actd=True, has_disposable_disks=True) as machines,
+        contextlib.ExitStack() as stack,
+    ):
         first, *others = machines
         for machine in others:
             (machine.kubernetes / "manifests" / "kube-apiserver.yaml").unlink()
