@@ -433,22 +433,21 @@ class History:
             f"{problem}. The earliest moment that can be restored is {point_text(start_of(self.copies[0]))}"
         )
 
-    def dispute_of(self, copy: Copy) -> Note | None:
-        """Return the note of a refuted copy whose values this one has: none since is confirmed by a second member."""
-        index = copy.point.index
+    def dispute_of(self, copy: Copy, replayed_to: int = 0) -> Note | None:
+        """Return the note of a refuted copy that a replay passes, or after which none up to `copy` is confirmed."""
+        index = max(copy.point.index, replayed_to)
         confirmed = [
             at.point.index for at, each in self.manifests.items() if each.is_compared and at.point <= copy.point
         ]
         return next((note for note in self.notes("refuted") if max(confirmed, default=0) < note.number <= index), None)
 
-    def check_undisputed(self, copy: Copy) -> None:
+    def check_undisputed(self, copy: Copy, replayed_to: int = 0) -> None:
         """Raise `ArchiveError` for a disputed copy. An earlier one is no way around it: the log has run on this one."""
-        if note := self.dispute_of(copy):
+        if note := self.dispute_of(copy, replayed_to):
             raise ArchiveError(
                 f"{note.name}: the copy at entry {note.number} differs from the one before it and the log, so one of "
                 f"them has a wrong value. Compare `actd restore --to {ENTRY_PREFIX}{note.number - 1}` with `actd "
-                "restore --skip-hash-check`, which gives what the cluster has served; if that is right, delete the "
-                "folder `refuted`"
+                "restore --skip-hash-check`, which uses the later one; to keep that, give the backup a new URL"
             )
 
     def has_lost_files(self) -> bool:

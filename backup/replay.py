@@ -109,13 +109,13 @@ class Replay:
         history = self._history(generation)
         while True:
             copy = history.base(to)
-            if self.checks_revisions:
-                history.check_undisputed(copy)
             try:
                 store = self._fetch(path, history, copy)
                 with ExitStack() as on_failure:
                     on_failure.callback(store.engine.close)
                     self._advance(store, history, to, can_begin_again=True)
+                    if self.checks_revisions:
+                        history.check_undisputed(copy, store.applied)
                     if to.unix_ms is not None and not store.unix_ms and store.revision != copy.point.revision:
                         raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
                     if to.unix_ms is not None and store.follows:

@@ -120,6 +120,10 @@ def test_copy_that_a_verification_has_refuted_is_neither_used_nor_passed_over() 
     assert hash_of(replay.restore("before", GENERATION, before)) == right, "also when it is older than `keep`"
     replay.checks_revisions = False
     assert hash_of(replay.restore("served", GENERATION, Target())) == world.hash
+    for copy in world.history().copies[1:]:
+        world.bucket.delete(copy.name)
+    with pytest.raises(ArchiveError, match="--skip-hash-check"):
+        world.restore()
 
 
 @pytest.mark.parametrize(("late_ms", "expected"), [(1000, 0), (20_000, -20_000), (-20_000, 20_000), (None, 0)])
