@@ -105,7 +105,10 @@ def tls_context(protocol: int, cas: bytes, certificate: Path | None = None) -> s
     else:
         context.verify_mode = ssl.CERT_NONE
     if certificate is not None:
-        context.load_cert_chain(certificate)
+        try:
+            context.load_cert_chain(certificate)
+        except ssl.SSLError:  # OpenSSL opens the file twice, and a renewal can come in between
+            context.load_cert_chain(certificate)
     return context
 
 
