@@ -51,9 +51,20 @@ def wait_until(condition: Callable[[], object], timeout_s: float, what: str | Ca
         pause.wait(0.05)
 
 
+def walk(directory: Path) -> dict[Path, os.stat_result]:
+    """Return `directory` and all that is below it. Unlike `rglob`, it bears that a running node deletes meanwhile."""
+    found = {}
+    for folder, folders, files in os.walk(directory):
+        for path in (Path(folder, name) for name in ("", *folders, *files)):
+            with contextlib.suppress(FileNotFoundError):
+                found[path] = path.lstat()
+    return found
+
+
 def accessible_to_others(directory: Path) -> list[str]:
     """Return the files and folders, including `directory`, that other users can read, write or enter."""
-    return [str(path) for path in (directory, *directory.rglob("*")) if path.lstat().st_mode & 0o077]
+    found = walk(directory) or {directory: directory.lstat()}
+    return [str(path) for path, status in found.items() if status.st_mode & 0o077]
 
 
 def put_until_acknowledged(client: Client, key: str, value: str | bytes) -> int:

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pyrage
 import pytest
-from clusters import Cluster, put_until_acknowledged, running, wait_until
+from clusters import Cluster, put_until_acknowledged, running, wait_until, walk
 from command_line import ctl
 from flag_nodes import ACTD, FlagCluster, FlagNode, single_node
 
@@ -58,7 +58,15 @@ class Backed:
         return revision
 
     def files(self) -> set[Path]:
-        return {path for path in self.bucket.rglob("*") if path.is_file()}
+        """Without those that are being written."""
+        return {path for path in walk(self.bucket) if path.is_file() and path.suffix != ".partial"}
+
+    def damage(self, folder: str = "bucket") -> None:
+        """Fill the files below the folders of this name with zeros."""
+        for path in self.files():
+            if folder in path.parts:
+                with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
+                    file.write(bytes(len(path.read_bytes())))
 
     def last_revisions(self) -> list[int]:
         """Of each generation."""
@@ -103,8 +111,7 @@ def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(ba
         """The outage can lead to a further copy, and only the newest is verified. So each one is damaged."""
         if ": does not match" in backed.node.log:
             return True
-        for piece in (path for path in backed.files() if "pieces" in path.parts):
-            piece.write_bytes(bytes(piece.stat().st_size))
+        backed.damage("pieces")
         return False
 
     wait_until(is_damage_found, 60, lambda: backed.node.log)
@@ -221,8 +228,7 @@ def test_damage_that_the_command_has_found_is_an_alarm_and_no_part_of_the_next_c
     backed.start()
     revision, cluster = backed.put_and_await(), backed.client.cluster_id
     assert backed.node.stop() == 0
-    for piece in (path for path in backed.files() if "pieces" in path.parts):
-        piece.write_bytes(bytes(piece.stat().st_size))
+    backed.damage("pieces")
     done = subprocess.run([ACTD, "backup", "verify", url], capture_output=True, text=True, check=False)
     assert (done.returncode, "asked for a new copy" in done.stderr) == (2, True)
     backed.start()
@@ -563,8 +569,7 @@ def test_actdctl_finds_the_backup_and_its_damage(backed: Backed) -> None:
     assert (status["url"], status["to_revision"]) == (backed.bucket.as_uri(), revision)
     assert f"to revision {revision} " in ctl("backup", "list", *at).out.decode()
     assert ctl("backup", "verify", *at).out.startswith(b"verified")
-    for path in backed.files():
-        path.write_bytes(bytes(path.stat().st_size))
+    backed.damage()
     ctl("backup", "verify", *at, code=Exit.REFUSED)
     backed.node.stop()
     assert "`actd backup`" in ctl("backup", "list", *at, "--command-timeout=200ms", code=Exit.UNAVAILABLE).err

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import grpc
 import pytest
-from clusters import START_S, free_ports, wait_until
+from clusters import START_S, free_ports, wait_until, walk
 from flag_nodes import FlagNode
 from typer.testing import CliRunner
 
@@ -91,7 +91,7 @@ def use_join_token(node: NodeDirectory, used: Secrets) -> None:
 def files_in(directory: Path) -> bytes:
     """Return the content of all files, unpacked."""
     parts = []
-    for file in directory.rglob("*"):
+    for file in walk(directory):
         with suppress(FileNotFoundError, IsADirectoryError):  # the node is running
             parts.append(zstd.decompress(file.read_bytes()) if file.suffix == ".zst" else file.read_bytes())
     return b"".join(parts)

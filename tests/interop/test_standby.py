@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
-from clusters import START_S, wait_until
+from clusters import START_S, wait_until, walk
 from command_line import ctl
 from flag_nodes import ACTD, http_get
 from migration_site import await_output, run_actd, takes_writes
@@ -55,7 +55,7 @@ class Sites:
         return run_actd("standby", "promote", self.data, *options, status=status)
 
     def files(self) -> dict[Path, int]:
-        return {each: each.stat().st_mtime_ns for each in self.bucket.rglob("*")}
+        return {path: status.st_mtime_ns for path, status in walk(self.bucket).items()}
 
 
 @pytest.fixture
