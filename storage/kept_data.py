@@ -25,7 +25,7 @@ STORIES_MAX: Final = 100
 KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
-"""In a store that was only behind, and is a witness for the snapshot in its place. Not empty if that is unsure."""
+"""In a store that was only behind, and is a witness for the snapshot in its place."""
 
 
 class Unshared(NamedTuple):

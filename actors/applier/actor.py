@@ -12,7 +12,7 @@ background job uses it.
 import gc
 from collections import deque
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from traceback import format_exception
 from typing import Final
@@ -91,10 +91,11 @@ from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
 from storage.engine.engine import APPLY, SLICE_ROWS, SLICE_S, Engine, ProgressCallback, no_report
+from storage.engine.errors import decoding
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
-from storage.snapshot_dirs import stage_path
+from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
 from storage.volumes import UNLIMITED_BYTES
@@ -402,8 +403,10 @@ class ApplierActor:
         if self.store is not None:
             raise InvariantViolation(f"OpenStore from {self._source!r} while the store is open")
         self._spools.clear()
-        self._damage.keep_unjudged(message.mark.stage, lambda: self._opener.peek(self._open_checkpoint) == 0)
-        self._opener.clean_up(message.mark.stage)
+        stage = message.mark.stage
+        if self._opener.is_replacing(stage) and self._opener.peek(self._open_checkpoint) != 0:
+            self._damage.keep_after_crash(stage, is_unshared=self._is_unshared(stage))
+        self._opener.clean_up(stage)
         difference = self._damage.earlier(DIFFERS_FILE)
         if difference is not None:
             return self._start_without_store(Damage.DIFFERS, difference)
@@ -468,9 +471,7 @@ class ApplierActor:
         is_disputed = self.store is not None and self.store.alarms.has(CORRUPT)
         is_disputed |= self.store is not None and self.store.revision > 1 and self._damage.is_doubted(message.stage)
         is_damaged = self._damage.known is not None
-        is_unshared = (
-            self.store is not None and not is_damaged and (is_disputed or self._is_unshared(self.store, message.stage))
-        )
+        is_unshared = self.store is not None and not is_damaged and (is_disputed or self._is_unshared(message.stage))
         is_witness = self._is_witness() and not is_damaged and (is_disputed or not is_unshared)
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
@@ -513,10 +514,13 @@ class ApplierActor:
         store = self.store
         return store is not None and store.version >= V0_4 and store.revision > 1 and not store.is_copy
 
-    def _is_unshared(self, store: MvccStore, stage: str) -> bool:
-        """Whether a store has writes that the snapshot lacks, because it is an older copy that has had a quorum."""
-        with suppress(Corruption, DiskFailed), closing(self._open_checkpoint(stage_path(stage))) as staged:
-            return is_of_other_history(store.engine, staged)
+    def _is_unshared(self, stage: str) -> bool:
+        """Whether the store has writes that the snapshot lacks, because that is of older copies with a quorum."""
+        with suppress(Corruption, DiskFailed), ExitStack() as stack:
+            staged = stack.enter_context(closing(self._open_checkpoint(stage_path(stage))))
+            own = self.store.engine if self.store else stack.enter_context(closing(self._open_checkpoint(STORE_DIR)))
+            with decoding(own):
+                return is_of_other_history(own, staged)
         return False
 
     # --- a damaged store -------------------------------------------------------------------------

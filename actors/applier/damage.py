@@ -16,7 +16,7 @@ from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import UNREADABLE
 from storage.kept_data import BEHIND_FILE, Unshared, move_aside, note_story, read_stories
-from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, is_installing, stage_path
+from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, stage_path
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
@@ -89,15 +89,14 @@ class OwnDamage:
             return None
         return f"{reason.decode(errors='replace')} (if the store is whole again, remove the file {file})"
 
-    def keep_unjudged(self, stage: str, is_empty: Callable[[], bool]) -> None:
-        """At a start: keep the store if a crash has come before `set_aside`. `Predecessor` then compares it."""
+    def keep_after_crash(self, stage: str, *, is_unshared: bool) -> None:
+        """Do at a start what `set_aside` has not done before a crash."""
         disk = self._disk
-        if is_installing(disk, stage) and disk.exists(STORE_DIR) and not is_empty():
-            self._hand_on_finding(stage)
-            if not disk.exists(UNREADABLE_FILE):
-                self.remember(BEHIND_FILE, "unjudged")
-            is_doubted = self.is_doubted(stage) or disk.exists(DIFFERS_FILE)
-            move_aside(disk, (STORE_DIR,), self._mark() if is_doubted else None, supersedes=False)
+        self._hand_on_finding(stage)
+        if not disk.exists(UNREADABLE_FILE):
+            self.remember(BEHIND_FILE, "")
+        is_unshared = is_unshared or self.is_doubted(stage) or disk.exists(DIFFERS_FILE)
+        move_aside(disk, (STORE_DIR,), self._mark() if is_unshared else None, supersedes=False)
 
     def _hand_on_finding(self, stage: str) -> None:
         """The snapshot can have the value that was in doubt, so only a person ends that."""

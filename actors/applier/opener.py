@@ -12,7 +12,15 @@ from storage.engine.disk import Disk
 from storage.engine.engine import Engine, ProgressCallback
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.store import MvccStore, open_store
-from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR, finish_staged_install, replace_store, stage_path
+from storage.snapshot_dirs import (
+    SNAPSHOT_DIR,
+    STAGE_DIR,
+    STORE_DIR,
+    finish_staged_install,
+    is_installing,
+    replace_store,
+    stage_path,
+)
 
 
 class StoreOpener:
@@ -31,6 +39,10 @@ class StoreOpener:
         self._disk = disk
         self._open_engine = open_engine
         self._on_progress = on_progress
+
+    def is_replacing(self, stage: str) -> bool:
+        """Whether a crash has left the old store in the place of the snapshot `stage`."""
+        return is_installing(self._disk, stage) and self._disk.exists(STORE_DIR)
 
     def clean_up(self, stage: str) -> None:
         """Finish the installation of the snapshot `stage`, if any, and delete checkpoints."""

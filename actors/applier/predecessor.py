@@ -145,8 +145,7 @@ class Predecessor:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
         what, failure, was_behind = "", "", self._was_behind(folder)
         is_finding = is_marked and not (mark and mark.after)  # with all its data
-        is_needed = self._has_no_other(folder) or read_file(self._disk, f"{folder}/{BEHIND_FILE}")
-        if is_needed if was_behind else not is_finding:
+        if self._has_no_other(folder) if was_behind else not is_finding:
             try:
                 self._check_disk(folder)
                 with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:

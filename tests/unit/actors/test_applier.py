@@ -1014,6 +1014,21 @@ def test_start_keeps_nothing_if_the_old_store_is_gone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("crashes", [False, True])
+def test_store_with_writes_that_its_snapshot_lacks_is_kept_also_on_a_tight_disk(tmp_path: Path, crashes: bool) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    install = stage_own_store(node)
+    node.apply(node.puts(b"only here"))
+    if crashes:
+        node.stop()
+        node.actor = node._make()
+    node.actor.spare_bytes = lambda _headroom_bytes: -1
+    node.turn(OpenStore(mark=NO_MARK._replace(index=install.index, stage="s")) if crashes else install)
+    node.stop()
+    assert (node.root / "damaged.1" / "unshared.json").exists()
+
+
+@pytest.mark.parametrize("crashes", [False, True])
 def test_undecided_difference_outlives_its_store(node: Node, crashes: bool) -> None:
     install = stage_own_store(node)
     (node.root / UNDECIDED_FILE).touch()
