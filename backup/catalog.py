@@ -441,13 +441,18 @@ class History:
         ]
         return next((note for note in self.notes("refuted") if max(confirmed, default=0) < note.number <= index), None)
 
+    def dispute(self) -> Note | None:
+        """Return the note that keeps its end from being restored."""
+        return self.dispute_of(self.copies[-1], self.end.index) if self.copies else None
+
     def check_undisputed(self, copy: Copy, replayed_to: int = 0) -> None:
         """Raise `ArchiveError` for a disputed copy. An earlier one is no way around it: the log has run on this one."""
         if note := self.dispute_of(copy, replayed_to):
             raise ArchiveError(
                 f"{note.name}: the copy at entry {note.number} differs from the one before it and the log, so one of "
                 f"them has a wrong value. Compare `actd restore --to {ENTRY_PREFIX}{note.number - 1}` with `actd "
-                "restore --skip-hash-check`, which uses the later one; to keep that, give the backup a new URL"
+                "restore --skip-hash-check`, which uses the later one if it is whole; to keep that, give the backup a "
+                "new URL"
             )
 
     def has_lost_files(self) -> bool:

@@ -122,7 +122,8 @@ class Source:
 
     def print_plan(self) -> None:
         if self.checks_revisions:
-            self._history.check_undisputed(self._copy)
+            passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
+            self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
         if self._target.unix_ms is not None and (ahead_ms := self._history.clock_error_ms(self._target.unix_ms)):
             differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'} the bucket's"
             typer.echo(f"warning: the cluster's clock was {differs} then, and --to is by the cluster's", err=True)
@@ -270,6 +271,7 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
         "end": history.end._asdict(),
         "recipients": history.recipients,
         "damaged": history.damaged,
+        "disputed_index": (dispute := history.dispute()) and dispute.number,
     }
 
 
@@ -286,6 +288,8 @@ def _lines(history: History) -> Iterator[str]:
         yield f"NOT restorable up to its end, {point_text(history.end)}: a copy or a log file is missing"
     for name, reason in history.damaged.items():
         yield f"{name}: {reason}"
+    if dispute := history.dispute():
+        yield f"DISPUTED from entry {dispute.number} on: two copies differ; `actd restore --dry-run` shows the choice"
 
 
 @app.command("list")

@@ -241,6 +241,18 @@ def test_init_founds_a_secured_cluster_with_the_data_of_a_backup(saved: Backup, 
         process.kill_tree()
 
 
+def test_plan_and_list_show_a_dispute_also_if_the_refuted_copy_is_gone(saved: Backup, tmp_path: Path) -> None:
+    disputed = saved._replace(path=Path(shutil.copytree(saved.path, tmp_path / "bucket")))
+    archive = Archive(open_bucket(disputed.url))
+    (history,) = archive.catalog().with_data()
+    archive.write_note(history.generation, "refuted", index := history.end.index - 1)
+    plan = (*disputed.arguments, "--name=default", f"--data-dir={tmp_path / 'data'}", "--dry-run")
+    assert "--skip-hash-check" in run(restore.app, *plan, status=2)
+    assert "Nothing was written" in run(restore.app, *plan, f"--to=entry:{index - 1}")
+    assert f"DISPUTED from entry {index} on" in run(backup.app, "list", disputed.url)
+    assert json.loads(run(backup.app, "list", disputed.url, "--json"))[0]["disputed_index"] == index
+
+
 def test_an_altered_file_is_named_and_leaves_no_directory(saved: Backup, tmp_path: Path) -> None:
     assert f"leads to revision {LAST_REVISION} of" in run(backup.app, "verify", *saved.arguments)
     damaged = saved._replace(path=Path(shutil.copytree(saved.path, tmp_path / "bucket")))
