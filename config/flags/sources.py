@@ -55,6 +55,11 @@ SECTIONS: Final[dict[str, dict[str, str]]] = {
 """The keys of each section, and their flags."""
 NEEDED_BACKUP_FLAGS: Final = ("recipients", "keep", "restore-at-start")
 """After `backup-`. Without one of them, data is silently readable or lost."""
+NEVER_EMPTY: Final = {
+    "backup-recipients": "give a public key, or leave it out for a backup that is not encrypted",
+    "backup-keep": "give a time, such as 30d",
+}
+"""With their remedies."""
 BRACKETS_MAX: Final = 200
 """Limits the time for nested brackets: PyYAML needs a second for 500 levels. Real configurations have far fewer."""
 
@@ -189,7 +194,7 @@ def _take(path: str, found: FileSettings, key: str, name: str, value: object, ta
         found.unknown.append(key)
     elif value is not None:
         found.values[name] = _command_line_value(path, key, flag, value)
-    elif name == "backup-recipients":  # `_check_recipients` refuses it
+    elif name in NEVER_EMPTY:  # `_refuse_empty` refuses it
         found.values[name] = ""
 
 
@@ -232,7 +237,7 @@ def read_settings(
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
     settings = _from_file(path, read_text) if path else _from_command_line(command_line, environment)
     variables = {key: value for key, value in environment.items() if value and key.startswith(("ETCD_", "ACTD_"))}
-    _check_recipients(settings, environment)
+    _refuse_empty(settings, environment)
     _check_backup_flags(settings, path, variables | {f"--{name}": value for name, value in command_line.items()})
     others = command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}
     if path and others - {"config-file"}:
@@ -240,13 +245,12 @@ def read_settings(
     return settings
 
 
-def _check_recipients(settings: Settings, environment: Mapping[str, str]) -> None:
-    """An empty value comes from a variable or a secret that is missing, and would upload everything in clear."""
-    flag = FLAGS["backup-recipients"]
-    is_given = flag.name in settings.given or flag.environment in environment
-    if is_given and settings.given.get("backup-url") and not settings.parts(flag.name):
-        where = settings.where.get(flag.name, flag.environment)
-        raise ConfigError(f"{where}: is empty; give a public key, or leave it out for a backup that is not encrypted")
+def _refuse_empty(settings: Settings, environment: Mapping[str, str]) -> None:
+    """An empty value comes from a variable or a secret that is missing. The default would expose or delete data."""
+    for name, remedy in NEVER_EMPTY.items() if settings.given.get("backup-url") else ():
+        variable = FLAGS[name].environment
+        if (name in settings.given or variable in environment) and not settings.given.get(name, "").strip(", "):
+            raise ConfigError(f"{settings.where.get(name, variable)}: is empty; {remedy}")
 
 
 def _check_backup_flags(settings: Settings, path: str, values: Mapping[str, str]) -> None:

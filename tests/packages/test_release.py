@@ -258,6 +258,7 @@ def test_chart_runs_three_members_that_keep_a_key_through_a_rollout(
     assert "keep members=3" in kubernetes(f"{upgrade} --set members=5", 1)
     assert "is unknown" in kubernetes(f"{upgrade} --set backup.recipient=age1", 1)
     assert "share no file system" in kubernetes(f"{upgrade} --set backup.url=file:///tmp", 1)
+    assert "--backup-recipients=" in kubernetes(f"{upgrade} --dry-run --set backup.url=s3://b,backup.recipients=")
     kubernetes(f"{upgrade} --set backup.url=s3://absent --set-json flags.quota-backend-bytes=8000000000; {ready}")
     assert kubernetes(f"{actdctl.format(2)} get a") == "1"
     wait_until(lambda: "Backup to s3://absent" in kubernetes(f"{actdctl.format(1)} status", None), READY_S)

@@ -104,8 +104,9 @@ spec:
             {{- if .Values.backup.url }}
             - --backup-url={{ .Values.backup.url }}
             - --backup-keep={{ .Values.backup.keep }}
-            {{- with .Values.backup.recipients }}
-            - --backup-recipients={{ join "," . }}
+            {{- /* Only an empty list means no encryption. An empty text is an unset variable, which actd refuses. */}}
+            {{- if ne (toJson .Values.backup.recipients) "[]" }}
+            - --backup-recipients={{ join "," .Values.backup.recipients }}
             {{- end }}
             {{- end }}
             {{- /* Without toJson, Helm prints a large number as 8e+09. */}}

@@ -43,13 +43,14 @@ def test_a_wrong_flag_is_named(flags: list[str], text: str) -> None:
     ("flags", "variables"),
     [
         ([URL, "--backup-recipients="], {}),
+        ([URL, "--backup-keep="], {}),
         ([URL, "--backup-recipients=,"], {}),
         ([URL], {"ACTD_BACKUP_RECIPIENTS": ""}),
         (["--config-file=file"], {}),
     ],
 )
-def test_a_missing_public_key_does_not_end_the_encryption(flags: list[str], variables: dict[str, str]) -> None:
-    with pytest.raises(ConfigError, match=r"(?i)backup.recipients: is empty"):
+def test_a_missing_value_does_not_mean_the_default(flags: list[str], variables: dict[str, str]) -> None:
+    with pytest.raises(ConfigError, match=r"(?i)backup.(recipients|keep): is empty"):
         read_settings(flags, variables, lambda _path: "backup-url: s3://bucket\nbackup-recipients:")
 
 
