@@ -3,7 +3,7 @@
 import contextlib
 import statistics
 import time
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from actd.aio import AsyncClient
 from actd.doctor.reading import CLOCK_SKEW_S, clock_ahead_s
@@ -11,10 +11,10 @@ from actd.errors import ActdError, Compacted, DoubtfulTime
 from actd.units import duration_text
 
 
-async def check_clocks(client: AsyncClient, moment: datetime, *, is_for_writing: bool = False) -> None:
+async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> None:
     """Raise `DoubtfulTime` if `moment` means another revision by this machine's clock than by the cluster's.
 
-    If it `is_for_writing`, also if the cluster's clock is unknown.
+    None is a moment of another history, for which the clocks must agree. If it `is_for_writing`, they must be known.
     """
     asked_time, state, reason = time.time(), None, "release 0.3 does not tell it"
     try:
@@ -24,7 +24,9 @@ async def check_clocks(client: AsyncClient, moment: datetime, *, is_for_writing:
     if state is None or state.time is None:
         if is_for_writing:
             with contextlib.suppress(Compacted, DoubtfulTime):
-                await client.revision_at(moment)  # raises the better error at etcd, which has no times at all
+                await client.revision_at(
+                    moment or datetime.now(UTC)
+                )  # raises the better error at etcd, which has no times
             raise DoubtfulTime(0, 0, f"the cluster's clock is unknown ({reason}); give a revision")
         return
     own_s = clock_ahead_s(state, asked_time)
@@ -40,13 +42,14 @@ async def check_clocks(client: AsyncClient, moment: datetime, *, is_for_writing:
             await _check_clock(client, moment, ahead_s)
 
 
-async def _check_clock(client: AsyncClient, moment: datetime, ahead_s: float) -> None:
+async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: float) -> None:
     revisions, own, theirs = "a revision", 0, 0
-    with contextlib.suppress(Compacted):
-        own, theirs = [await client.revision_at(moment + timedelta(seconds=each)) for each in (ahead_s, 0)]
-        if own == theirs:
-            return
-        revisions = f"revision {own} if the time is of this machine, or {theirs} if it is of the cluster"
+    if moment is not None:
+        with contextlib.suppress(Compacted):
+            own, theirs = [await client.revision_at(moment + timedelta(seconds=each)) for each in (ahead_s, 0)]
+            if own == theirs:
+                return
+            revisions = f"revision {own} if the time is of this machine, or {theirs} if it is of the cluster"
     differs = f"{duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
     text = f"the cluster's clock is {differs} this machine's; give {revisions}"
     raise DoubtfulTime(min(own, theirs), max(own, theirs), text)

@@ -116,7 +116,7 @@ class Undo:
             DoubtfulTime: also if the cluster's clock is unknown, or gives the time another revision than this one.
         """
         if isinstance(moment, datetime):
-            await check_clocks(self.client, moment, is_for_writing=True)
+            await check_clocks(self.client, None if self.only_backup else moment, is_for_writing=True)
         compared = 0
         async for key, old, now in _joined(self._pairs_at(moment), self._present()):
             if self.only_backup:

@@ -192,6 +192,15 @@ def test_undo_compares_with_both_of_two_voters_and_with_no_learner(
         asyncio.run(clocks.check_clocks(client, datetime.now(UTC)))
 
 
+@pytest.mark.parametrize("is_quiet", [False, True])
+def test_revisions_of_the_cluster_say_nothing_of_a_time_in_a_named_backup(*, is_quiet: bool) -> None:
+    client = AsyncMock()
+    client.member_status.return_value = MemberStatus(time=time.time() + 60)
+    client.revision_at.side_effect = lambda at: 7 if is_quiet else int(at.timestamp())
+    with undo.Undo(client, b"", only_backup=True) as plan, pytest.raises(RequestRefused, match="give a revision"):
+        asyncio.run(plan.plan_return(datetime.now(UTC)))
+
+
 @pytest.mark.parametrize("status", [MemberStatus(), Unavailable("no route")])
 def test_undo_takes_no_time_if_the_clock_of_the_cluster_is_unknown(status: object) -> None:
     client = AsyncMock()
