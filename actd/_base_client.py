@@ -17,7 +17,7 @@ from actd import calls
 from actd._driver import Asyncio, Blocking, Driver, Resource, outcome, shared
 from actd._failover import endpoint_filter
 from actd._session import Login, Session
-from actd._tls import File, TlsFiles
+from actd._tls import TlsFiles
 from actd._transport import Connector
 from actd.cache import AsyncCache, Cache
 from actd.calls import Call, Key, prefix_range
@@ -32,6 +32,7 @@ from actd.results import Member, SavedSnapshot
 from actd.snapshot import SNAPSHOT_TIMEOUT_S, save_snapshot
 from actd.txn import Txn
 from actd.watch import AsyncWatch, Filter, Watch, WatchQueue
+from protocol.certificate import File
 from protocol.documents.status import MemberStatus
 
 P = ParamSpec("P")

@@ -1,6 +1,5 @@
 """A client's certificate files, and plain connections with them for what is not an RPC."""
 
-import os
 import socket
 import ssl
 import time
@@ -10,7 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-File = str | os.PathLike[str]
+from protocol.certificate import File, load_certificate
+
 last_addresses: deque[tuple[str, int]] = deque(maxlen=32)
 """This end of the last connections of `exchange`. They are so short that the system has forgotten them when asked."""
 
@@ -47,10 +47,9 @@ class TlsFiles:
             raise ValueError(f"ca: {self.ca} contains no certificate") from None
         if not self.cert:
             return context
-        for _ in range(2):  # OpenSSL opens even a common file twice, and a renewal can come in between
-            with suppress(OSError):
-                context.load_cert_chain(self.cert, self.key, password="")  # without it, OpenSSL asks at the terminal
-                return context
+        with suppress(OSError):
+            load_certificate(context, self.cert, self.key)
+            return context
         raise ValueError(f"key: {self.key} is not the unencrypted key of a certificate in {self.cert}")
 
     def exchange(self, url: str, request: bytes, timeout_s: float, bytes_max: int) -> bytes:

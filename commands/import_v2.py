@@ -23,6 +23,7 @@ from rich.console import Console
 from rich.progress import track
 
 from commands.command import Command
+from protocol.certificate import load_certificate
 from protocol.errors import NodeError
 
 EXIT_DIFFERENT: Final = 1
@@ -193,7 +194,7 @@ def main(
     def context() -> ssl.SSLContext:
         made = ssl.create_default_context(cafile=cacert)
         if cert is not None:
-            made.load_cert_chain(cert, key)
+            load_certificate(made, cert, key)
         return made
 
     paths = ["/", *(hidden or ())]

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from actors.feeder.position import EtcdMember, SourceProblem
 from actors.feeder.settings import FeederSettings, TlsFiles
+from protocol.certificate import load_certificate
 from protocol.urls import parse_url
 
 SILENCE_S: Final = 5.0
@@ -27,7 +28,7 @@ def tls_context(files: TlsFiles, side: "ssl._SSLMethod") -> ssl.SSLContext:
     if files.ca:
         context.load_verify_locations(files.ca)
     if files.cert:
-        context.load_cert_chain(files.cert, files.key, password="")
+        load_certificate(context, files.cert, files.key)
     return context
 
 

@@ -31,6 +31,7 @@ import structlog
 from actors.runtime.actor import ActorMetrics
 from actors.tls.trust import ends_in, trusted_part
 from config.tls import OPENSSL_SUITES, PeerTlsConfig, TlsConfig
+from protocol.certificate import load_certificate
 from protocol.errors import ConfigError
 
 RELOAD_RETRY_S: Final = 1.0
@@ -64,10 +65,9 @@ _REMEDIES: Final = {
 """By OpenSSL's code: what to do about certificates of which Go accepts some, so that they have worked with etcd."""
 
 
-def load_certificate(context: ssl.SSLContext, cert_file: Path, key_file: Path) -> None:
+def _load_own(context: ssl.SSLContext, cert_file: Path, key_file: Path) -> None:
     try:
-        # Without a callback, OpenSSL asks for the password at the terminal.
-        context.load_cert_chain(cert_file, key_file, password=lambda: b"")
+        load_certificate(context, cert_file, key_file)
     except (OSError, ValueError) as error:
         raise ConfigError(f"certificate {cert_file} with key {key_file}: {_describe_error(error)}") from error
 
@@ -322,7 +322,7 @@ def make_context(config: TlsConfig, cert_file: Path, key_file: Path, unix_s: flo
     """
     context = _new_context(ssl.PROTOCOL_TLS_SERVER, config)
     context.set_alpn_protocols(list(APPLICATION_PROTOCOLS))
-    load_certificate(context, cert_file, key_file)
+    _load_own(context, cert_file, key_file)
     if config.requires_client_certificates:
         context.verify_mode = ssl.CERT_REQUIRED
         load_cas(context, config, ssl.Purpose.CLIENT_AUTH, unix_s)
@@ -343,7 +343,7 @@ def make_client_context(
     context = _new_context(ssl.PROTOCOL_TLS_CLIENT, config)
     context.check_hostname = False
     if certificate_files is not None:
-        load_certificate(context, *certificate_files)
+        _load_own(context, *certificate_files)
     if config.cert_file or not config.auto_tls:
         load_cas(context, config, ssl.Purpose.SERVER_AUTH, unix_s)
     else:

@@ -17,6 +17,7 @@ from pydantic import BaseModel, Field, TypeAdapter
 from actd import Member
 from actors.tls.contexts import reason_of
 from commands.pki.authorities import Authorities, Side
+from protocol.certificate import load_certificate
 from protocol.errors import ConfigError
 from protocol.urls import Address, parse_url
 
@@ -105,10 +106,7 @@ def tls_context(protocol: int, cas: bytes, certificate: Path | None = None) -> s
     else:
         context.verify_mode = ssl.CERT_NONE
     if certificate is not None:
-        try:
-            context.load_cert_chain(certificate)
-        except ssl.SSLError:  # OpenSSL opens the file twice, and a renewal can come in between
-            context.load_cert_chain(certificate)
+        load_certificate(context, certificate)
     return context
 
 
