@@ -272,6 +272,25 @@ def test_a_wrong_row_that_etcds_hash_lacks_is_not_copied_either(backed: Backed) 
     assert "differs from what the last copy and the log give" in backed.node.log
 
 
+@pytest.mark.long
+def test_a_wrong_store_holds_no_writes_for_ever_when_its_backup_has_vanished(backed: Backed) -> None:
+    """With `restore_at_start` writes wait for a whole backup, and only a copy of this store can make one."""
+    archive = Archive(open_bucket(backed.bucket.as_uri()))
+    backed.bucket.mkdir()
+    backed.start("--backup-verify-every=1s", "--backup-restore-at-start")
+    backed.put_and_await()
+    backed.node.stop()
+    with contextlib.closing(RocksEngine(backed.bucket.with_name("s1"), "store", StorageConfig())) as engine:
+        engine.write([(PASSWORD_SINCE + b"nobody", bytes(8))])
+    (generation,) = archive.catalog().histories
+    archive.write_note(generation, "wanted", 1)
+    backed.start()
+    wait_until(lambda: "differs from what the last copy" in backed.node.log, 60, lambda: backed.node.log)
+    (backed.bucket / archive.catalog().histories[generation].copies[0].name).unlink()
+    wait_until(lambda: archive.catalog().histories[generation].copies, 120, lambda: backed.node.log)
+    backed.put_and_await()
+
+
 def test_verify_fails_for_a_log_file_that_is_gone_between_two_copies(backed: Backed) -> None:
     backed.start()
     revision = [backed.put_and_await() for _ in range(3)][1]

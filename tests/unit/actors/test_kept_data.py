@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 from test_data_dir import config
 
+from actors.applier.damage import UNDECIDED_FILE, OwnDamage
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import DataDirectory, _is_mount, check_movable, new_store_id
 from actors.supervisor.repair import Repair
@@ -24,8 +25,9 @@ from protocol.timeline import NO_TIMELINE, Origin, TimelineId
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration
-from storage.engine.disk import Disk, PosixDisk, read_file
-from storage.kept_data import MARK_FILE, read_mark, read_stories, unshared_folders
+from storage.engine.disk import Disk, PosixDisk, read_file, write_file
+from storage.kept_data import MARK_FILE, kept_folders, read_mark, read_stories, unshared_folders
+from storage.snapshot_dirs import STORE_DIR, finish_staged_install, is_installing, replace_store, stage_path
 from storage.volumes import RESERVE_FILE
 from storage.wal.writer import Wal, WalOwner
 from testing.simulator.runs.failures import PowerCut
@@ -63,6 +65,34 @@ def test_power_cut_at_each_step_leaves_log_and_store_in_one_marked_folder(seed: 
         assert unshared_folders(disk) == [story.kept]
         assert {"wal", "store"} <= set(disk.list(story.kept))
         assert read_mark(disk, story.kept) == (7, 5, 0, "why")
+        if is_finished:
+            break
+
+
+@pytest.mark.parametrize("is_unshared", [False, True])
+@pytest.mark.parametrize("seed", range(10))
+def test_power_cut_at_each_step_of_an_installation_loses_no_store_and_no_finding(seed: int, is_unshared: bool) -> None:
+    for operations in count():
+        disk = SimDisk(random.Random(seed))
+        disk.make_dir(STORE_DIR)
+        disk.make_dir(stage_path("s"))
+        for file in (f"{STORE_DIR}/old", f"{stage_path('s')}/new", UNDECIDED_FILE):
+            write_file(disk, file, b"")
+        faulty, is_finished = FaultyDisk(disk, lambda: 0), False
+        faulty.cut_power_after(operations)
+        with suppress(PowerCut):
+            damage = OwnDamage(faulty, 1, lambda: 0)
+            damage.set_aside("s", is_worth_keeping=False, is_unshared=is_unshared, is_witness=not is_unshared)
+            replace_store(faulty, "s")
+            is_finished = True
+        disk.crash()
+        if is_installing(disk, "s") and disk.exists(STORE_DIR):
+            OwnDamage(disk, 1, lambda: 0).keep_after_crash("s", is_unshared=is_unshared)
+        finish_staged_install(disk, "s")
+        assert {"new", "UNDECIDED"} <= set(disk.list(STORE_DIR))
+        kept = max(kept_folders(disk).items())[1]
+        assert disk.exists(f"{kept}/{STORE_DIR}/old"), "the comparison looks only at the last folder"
+        assert unshared_folders(disk) == [kept] * is_unshared
         if is_finished:
             break
 
