@@ -28,6 +28,11 @@ def full_reserve_bytes(config: StorageConfig) -> int:
     return config.wal_segment_bytes + 2 * config.memtable_bytes
 
 
+def margin_bytes(store_bytes: int) -> int:
+    """Return the spare room without which the alarm NOSPACE would come, or return, at once."""
+    return store_bytes // 20
+
+
 def volume_bytes(path: Path) -> int:
     """Return the size of the file system on which `path` is or will be."""
     for place in (path, *path.parents):

@@ -51,6 +51,7 @@ from storage.mvcc.stamps import doubt_of, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
+from storage.volumes import margin_bytes
 
 COMPARED_FILE: Final = "COMPARED"
 ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
@@ -80,7 +81,7 @@ class Predecessor:
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
-        if spare_bytes <= store.state().size // 20:
+        if spare_bytes <= margin_bytes(store.state().size):
             with suppress(DiskFailed):
                 delete_behind(self._disk)
         folder = self._folder()

@@ -16,7 +16,7 @@ from protocol.messages.gateway_applier import StoreProgressed
 from protocol.messages.gateway_raft import VolumeFilled, VolumeNeeded
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, MemberId
-from storage.volumes import UNLIMITED_BYTES
+from storage.volumes import UNLIMITED_BYTES, margin_bytes
 
 PUT_OVERHEAD_BYTES: Final = 256
 """Added to key and value when a put is counted against the quota (etcd-semantics, rule 52)."""
@@ -75,17 +75,17 @@ class Quota:
         return self._limit_bytes <= needed
 
     def look_for_room(self) -> bool:
-        """Return whether the store can grow by a twentieth, so that an alarm would not return at once.
+        """Return whether the store can grow by its margin, so that an alarm would not return at once.
 
         Each member calls this each second of an alarm, so all know the full ones. A volume no longer counts when the
         others have been a quorum without it for `SPARED_LOOKS`.
         """
-        margin_bytes = self.used_bytes // 20
-        is_full = self._measure_volume() <= margin_bytes
+        margin = margin_bytes(self.used_bytes)
+        is_full = self._measure_volume() <= margin
         self._spared_looks = self._spared_looks + 1 if is_full and not self._is_always_needed else 0
         if is_full:
             self._calls.scheduler.send("raft", VolumeFilled())
-        return self._quota_bytes - self.used_bytes > margin_bytes and (not is_full or self._spared_looks > SPARED_LOOKS)
+        return self._quota_bytes - self.used_bytes > margin and (not is_full or self._spared_looks > SPARED_LOOKS)
 
     def _measure_volume(self) -> int:
         spare_bytes = self.spare_bytes(self.headroom_bytes)
