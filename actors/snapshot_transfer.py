@@ -113,6 +113,7 @@ class SnapshotSender:
         self._snapshot = str(arguments["name"])
         self._index = cast("Index", arguments["index"])
         self._term = cast("Term", arguments["term"])
+        self._terms = cast("bytes", arguments.get("terms", b""))
         self._configuration = cast("bytes", arguments["configuration"])
         self._transfer = (identity.incarnation << 20) | (self._index & 0xFFFFF)
         self._to_hash: list[str] = []
@@ -241,6 +242,8 @@ class SnapshotSender:
             configuration=self._configuration,
             files=tuple(self._files),
         )
+        if self._terms:  # only from cluster version 0.4 on
+            offer = peer.ChainedOffer(**dict(offer), terms=self._terms)
         return SendPeer(self._to, codec.encode(offer), bulk=True)
 
     def _search_damage(self, failure: str, now: Millis) -> list[Effect]:

@@ -56,7 +56,7 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         "message": (
             "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement "
             "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull DurablePingReply LedPing "
-            "ForwardSlowProposal"
+            "ForwardSlowProposal ChainedOffer"
         ),
         "change": "ALLOW_REPAIR",
         "format": "hash-check/2 store-origin/1 entry-time/2",

@@ -41,9 +41,10 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import DEFRAGMENT, Engine
+from storage.engine.errors import decoding
 from storage.hash import CheckWalk, HashCheck
 from storage.mvcc.records import TABLES
-from storage.mvcc.store import MvccStore
+from storage.mvcc.store import MvccStore, terms_of
 from storage.snapshot_dirs import DOUBTED_FILE, EXPORT_PREFIX, SCRUB_PREFIX, snapshot_path
 
 BACKGROUND_ATTEMPTS: Final = 4
@@ -178,6 +179,8 @@ class Checkpoints:
         try:
             store = self._store()
             store.save_counts()
+            with decoding(store.engine):
+                terms = terms_of(store.engine, store.term)
             complete = store.engine.checkpoint(path)
         except StoreDamaged as error:  # the next entry meets it too
             self.flushing += 1
@@ -203,7 +206,7 @@ class Checkpoints:
             if is_exact and (found := self._peek(path)) not in (None, applied):
                 failure = f"the files of the store end at entry {found} instead of {applied}"
                 return attempted(index=None, failure=failure, is_damaged=True)
-            return attempted(index=applied if is_exact else None)
+            return attempted(index=applied if is_exact else None, terms=terms)
 
         self.flushing += 1
         return [RunInBackground(job, "build_snapshot")] if attempt <= BACKGROUND_ATTEMPTS else self.on_attempted(job())
@@ -226,7 +229,7 @@ class Checkpoints:
         if name.startswith(EXPORT_PREFIX):
             return [*self.exports.checkpointed(name, has_failed=index is None, is_damaged=message.is_damaged), log]
         answer = BackupCheckpointBuilt if name.startswith(BACKUP) else SnapshotBuilt
-        return [Send("raft", answer(name=name, index=index, term=message.term)), log]
+        return [Send("raft", answer(name=name, index=index, term=message.term, terms=message.terms)), log]
 
 
 def _after_recount(

@@ -15,8 +15,9 @@ from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
-from protocol.entries import LOG_START
+from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption, DiskFailed
+from protocol.terms import contradict
 from protocol.timeline import History, compare, may_be_same, unpack_lineage
 from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
@@ -48,7 +49,7 @@ from storage.mvcc.records import (
     unpack_state,
 )
 from storage.mvcc.stamps import doubt_of, stamp_of
-from storage.mvcc.store import MvccStore
+from storage.mvcc.store import MvccStore, terms_of
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
 from storage.volumes import margin_bytes
@@ -207,6 +208,9 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         state, (has_parted, shared_ms) = unpack_state(old.get(STATE_KEY)), _parting(old, copy)
     has_parted |= is_marked
     revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
+    last = LogPosition(state.term, state.applied)
+    if not has_parted and last.index <= copied.applied and contradict(terms_of(copy, copied.term), last):
+        return f"another history, without the entry {last.index} of term {last.term}"
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:
         return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"

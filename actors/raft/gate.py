@@ -99,7 +99,7 @@ class PeerGate:
         self._add(Trust.ADMITTED, self._on_refusal, peer.PeerRefused, screen=self._screen_refusal)
         self._add(Trust.ADMITTED, self._on_snapshot_probe, peer.ProbeSnapshot)
         self._add(Trust.LEADER, self._step, peer.AppendEntries, peer.ChainedAppend, peer.Heartbeat, peer.SoleHeartbeat)
-        self._add(Trust.LEADER, self._on_snapshot_offer, peer.OfferSnapshot)
+        self._add(Trust.LEADER, self._on_snapshot_offer, peer.OfferSnapshot, peer.ChainedOffer)
         self._add(Trust.FOR_USERS, self._on_request, peer.ForwardProposal, peer.ForwardLeaseRequests)
         self._add(Trust.FOR_USERS, self._on_request, peer.ForwardSlowProposal, peer.ForwardMemberChange)
         self._add(Trust.FOR_USERS, self._step, peer.ProbeProposal)

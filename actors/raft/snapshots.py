@@ -211,6 +211,7 @@ class SnapshotScheduler:
             "name": outgoing.name,
             "index": message.index,
             "term": message.term,
+            "terms": message.terms,
             "configuration": configuration,
         }
         self._actor.emit(SpawnHelper("snapshot_sender", arguments | self._addresses.address_of(core, outgoing.to)))
@@ -278,6 +279,9 @@ class SnapshotScheduler:
         configuration.require_supported(core.member)
         if not is_in_log:
             snapshot.check_later(core, configuration)
+        if isinstance(offer, peer.ChainedOffer):
+            snapshot.check_committed(core, offer.terms, offer.index)
+            offer = peer.OfferSnapshot(**offer.model_dump(exclude={"terms"}))
         if self._receiving == (sender, offer.transfer):
             # The reply was lost: the receiver repeats it.
             self._actor.emit(Send("snapshot_receiver", offer))

@@ -510,6 +510,12 @@ class OfferSnapshot(Message):
     files: tuple[tuple[str, Count, Count], ...]
 
 
+class ChainedOffer(OfferSnapshot):
+    """An `OfferSnapshot` with the `protocol.terms` of its store, which show if it lacks a committed entry."""
+
+    terms: bytes
+
+
 class SnapshotChunk(Message):
     """A part of one file; `chunk_number` counts the chunks of the transfer from 0."""
 
@@ -561,6 +567,7 @@ PEER_KINDS: Final = frozenset(
         "DurablePingReply",
         "LedPing",
         "ForwardSlowProposal",
+        "ChainedOffer",
     }
     | {"Announcement", "ApplierBehind", "ChainedAppend", "DamagedPing", "SoleHeartbeat", "UnverifiedHeartbeatReply"}
 )

@@ -194,6 +194,7 @@ class CheckpointAttempted(LocalMessage):
     attempt: int
     index: Index | None
     term: Term
+    terms: bytes = b""
     failure: str = ""
     is_damaged: bool = False
 
@@ -208,6 +209,8 @@ class SnapshotBuilt(LocalMessage):
     name: str
     index: Index | None
     term: Term
+    terms: bytes = b""
+    """As `protocol.terms` has them."""
 
 
 class DropSnapshot(LocalMessage):

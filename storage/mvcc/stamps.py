@@ -222,7 +222,8 @@ class StampWriter:
         return doubt
 
     def _steps(self, key: bytes) -> list[Leap]:
-        return _steps_of(self._unwritten.engine, key)
+        packed = self._unwritten.engine.get(key) or b""
+        return [Leap(first, from_ms, to_ms) for first, from_ms, to_ms in _DOUBT.iter_unpack(packed)]
 
     def _write_steps(self, key: bytes, steps: list[Leap]) -> None:
         if len(steps) > STEPS_MAX:  # as one, two explain more
@@ -292,10 +293,6 @@ class StampWriter:
 def highest_ms(engine: Engine, state: StoreState) -> int:
     """Return the highest time that a store has ever had. Whatever clocks have done, a later one is not of its past."""
     return max(state.unix_ms, int.from_bytes(engine.get(HIGHEST_KEY) or b"", "big"))
-
-
-def _steps_of(engine: Engine, key: bytes) -> list[Leap]:
-    return [Leap(first, from_ms, to_ms) for first, from_ms, to_ms in _DOUBT.iter_unpack(engine.get(key) or b"")]
 
 
 def taken_back(engine: Engine) -> list[tuple[int, int]]:
@@ -437,11 +434,7 @@ def revisions_before(engine: Engine, state: StoreState, step_ms: int, count: int
 def is_of_other_history(earlier: Engine, later: Engine) -> bool:
     """Return whether the times of two stores show that the later one lacks the last revision of the earlier one."""
     state, later_state = unpack_state(earlier.get(STATE_KEY)), unpack_state(later.get(STATE_KEY))
-    revision, starts = state.revision, _steps_of(later, JUMP_KEY)
-    # A rollback begins a term, and no compaction drops the time of that. In a full row the first one can be merged.
-    unknown = set(starts[len(starts) == STEPS_MAX :]) - set(_steps_of(earlier, JUMP_KEY))
-    if state.doubts == later_state.doubts and any(start.first <= revision for start in unknown):
-        return True
+    revision = state.revision
     ours, theirs = stamp_of(earlier, revision), _stamp_from(later, revision)
     if ours is None or theirs is None:
         return later_state.revision < revision

@@ -13,6 +13,7 @@ from protocol.commands import Origin, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import Corruption, StoreDamaged
 from protocol.protobuf.rpc_pb2 import CORRUPT
+from protocol.terms import ends_with, with_term
 from protocol.timeline import NO_TIMELINE, Timeline, packed_lineage_in, unpack_lineage
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, MemberId, Revision, Term
@@ -36,6 +37,7 @@ from storage.mvcc.records import (
     REVISION_MARGIN,
     REVISIONS_PER_S,
     STATE_KEY,
+    TERMS_KEY,
     VERSION_KEY,
     StoreState,
     pack_cluster_version,
@@ -65,6 +67,12 @@ def _last_timeline(packed_lineage: bytes | None) -> tuple[int, bool]:
     for last in unpack_lineage(packed_lineage)[-1:]:
         return last.id, last.origin != TimelineOrigin.FOUNDING
     return NO_TIMELINE, False
+
+
+def terms_of(engine: Engine, last: Term) -> bytes:
+    """Return the `protocol.terms` of a store whose last entry is of the term `last`; none if they are unknown."""
+    terms = engine.get(TERMS_KEY) or b""
+    return terms if ends_with(terms, last) else b""
 
 
 class MvccStore(CommandHandlers):
@@ -205,11 +213,11 @@ class MvccStore(CommandHandlers):
         began = self.clock()
         if entry.index != self.applied + 1:
             raise Corruption(f"entry {entry.index} follows entry {self.applied}: the log has a gap")
-        if entry.term != self.term:
-            self._set_term(entry.term)
         applied = None
         try:
             self._stamps.begin_entry(entry, self.version, self.compacted)
+            if entry.term != self.term:
+                self._begin_term(entry)
             if self._to_skip and skip_row(entry)[0] in self._to_skip:
                 self._skip_entry(entry)
             elif entry.kind == EntryKind.COMMANDS:
@@ -226,6 +234,11 @@ class MvccStore(CommandHandlers):
         self._stamps.end_entry(self.revision)
         self._commit(began)
         return applied
+
+    def _begin_term(self, entry: Entry) -> None:
+        if self.version >= V0_4:
+            self._writer.unwritten.changes[TERMS_KEY] = with_term(terms_of(self.engine, self.term), entry.position)
+        self._set_term(entry.term)
 
     def _skip_entry(self, entry: Entry) -> None:
         changes = self._writer.unwritten.changes

@@ -509,8 +509,10 @@ def test_only_voter_on_an_older_copy_returns_to_the_cluster_that_it_has_grown(ru
 
 
 @pytest.mark.long
-def test_member_does_not_follow_a_majority_that_was_rolled_back(running: Running, tmp_path: Path) -> None:
-    witness, *majority = members = running(3, *QUICK)
+@pytest.mark.parametrize("is_cut", [False, True], ids=["by entries", "by a snapshot"])
+def test_member_does_not_follow_a_majority_that_was_rolled_back(running: Running, tmp_path: Path, is_cut: bool) -> None:
+    short_log = ("--snapshot-count=20", "--snapshot-catchup-entries=1") * is_cut
+    witness, *majority = members = running(3, *QUICK, *short_log)
     for member in members:
         member.kill()
         shutil.copytree(member.data, tmp_path / f"saved {member.data.name}")
@@ -522,10 +524,13 @@ def test_member_does_not_follow_a_majority_that_was_rolled_back(running: Running
     for member in majority:
         roll_back(member, tmp_path / f"saved {member.data.name}")
     start(*majority)
+    for _ in range(60 * is_cut):
+        etcdctl(majority[0].endpoint, "put", "precious", "before the cut")
     witness.start()
     for _ in range(10):
         etcdctl(majority[0].endpoint, "put", "precious", "second history")
     witness.await_line("logs_diverged")
+    assert ("the snapshot lacks" in witness.log) == is_cut
     wait_until(lambda: "It ignores member" in finding(majority[0], "diverged"), 120)
     witness.stop()
     assert actd("snapshot", witness.data, tmp_path / "lost.db")[0] == 0

@@ -14,7 +14,7 @@ from protocol.messages import peer
 from protocol.types import NO_STORE, Index, MemberId, StoreId, Term
 from raft.configuration import Configuration, MemberRecord
 
-OF_LEADERS = {"AppendEntries", "ChainedAppend", "Heartbeat", "SoleHeartbeat", "OfferSnapshot"}
+OF_LEADERS = {"AppendEntries", "ChainedAppend", "Heartbeat", "SoleHeartbeat", "OfferSnapshot", "ChainedOffer"}
 OF_USERS = {"ForwardProposal", "ForwardSlowProposal", "ProbeProposal", "ForwardLeaseRequests", "ForwardMemberChange"}
 OF_OPERATOR = {"RequestLogState", "LogState", "DamagedLogState", "ContinueAlone", "TimelineChosen"}
 

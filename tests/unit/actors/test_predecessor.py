@@ -128,6 +128,17 @@ def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp
     assert mark.after == 301
 
 
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_terms_show_another_history_although_its_keys_do_not(tmp_path: Path, *, is_rolled_back: bool) -> None:
+    old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [])
+    for store, terms in ((old, [2]), (copy, [7 if is_rolled_back else 2, 8])):
+        for term in terms:
+            store.apply(Entry(Term(term), Index(store.applied + 1), EntryKind.NOOP, b""))
+    old.engine.close()
+    with closing(copy.engine):
+        assert ("another history" in compare(tmp_path, copy)) == is_rolled_back
+
+
 def test_times_that_stand_still_show_no_common_past(tmp_path: Path) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("side", "old")], last_ms=-100).engine.close()
     write_mark(PosixDisk(tmp_path), KEPT, Unshared(300, 5, 0, "parted"))

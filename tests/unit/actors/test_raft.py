@@ -22,6 +22,7 @@ from protocol.messages import gateway_raft, lifecycle, peer, raft_applier, raft_
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.messages.raft_backup import BackupReported, LogRead, PointApplied, ReadLog
 from protocol.node import InitialMember, NodeIdentity
+from protocol.terms import with_term
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
 from raft.configuration import founding_configuration
 from raft.log import Log as RaftLog
@@ -729,6 +730,20 @@ def test_offer_of_a_snapshot_that_is_not_needed_is_refused(driver: RaftDriver) -
     ]
     assert [codec.decode(refusal.body).state for refusal in refusals] == ["refused"]  # type: ignore[attr-defined]
     assert not [effect for effect in driver.effects if isinstance(effect, SpawnHelper)]
+
+
+@pytest.mark.parametrize(("second_begins", "commit", "is_refused"), [(3, 2, False), (2, 2, True), (2, 1, False)])
+def test_snapshot_that_lacks_a_committed_entry_is_refused(
+    driver: RaftDriver, second_begins: int, commit: int, is_refused: bool
+) -> None:
+    entries = tuple(Entry(Term(1), Index(index), EntryKind.NOOP, b"") for index in (1, 2))
+    append = peer.AppendEntries(term=Term(1), previous=LOG_START, entries=entries, commit=commit, commit_only=False)
+    driver.turn(append, sender=N2)
+    driver.turn(peer.Heartbeat(term=Term(2), commit=Index(0), round=0), sender=N2)
+    terms = with_term(with_term(b"", entries[0].position), LogPosition(Term(2), Index(second_begins)))
+    driver.turn(peer.ChainedOffer(**dict(offer(50)) | {"term": Term(2)}, terms=terms), sender=N2)
+    assert (N2 in driver.actor.divergence.reasons) == is_refused
+    assert any(isinstance(effect, SpawnHelper) for effect in driver.effects) != is_refused
 
 
 def test_offer_of_a_later_term_is_no_fault_and_waits_for_that_term(driver: RaftDriver) -> None:

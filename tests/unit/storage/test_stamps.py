@@ -13,10 +13,8 @@ from protocol.errors import ClientError
 from protocol.protobuf.rpc_pb2 import PutRequest
 from protocol.types import LeaseId
 from protocol.v2 import V2Action, V2Command, encode_v2_command
-from protocol.versions import V0_4
 from storage.mvcc.records import STAMP, STAMP_END, STATE_KEY, unpack_state
 from storage.mvcc.stamps import (
-    STEPS_MAX,
     USER_CHARACTERS_MAX,
     Stamp,
     is_of_other_history,
@@ -120,25 +118,6 @@ def test_times_show_a_store_whose_last_write_a_later_one_lacks(last_ms: int, com
         while later.store.compacting:
             later.store.compact_step(100)
     assert is_of_other_history(earlier.store.engine, later.store.engine) == is_other
-
-
-@pytest.mark.parametrize("terms", [1, STEPS_MAX - 1, STEPS_MAX, STEPS_MAX + 9])
-@pytest.mark.parametrize("is_rolled_back", [False, True])
-def test_start_of_a_term_shows_a_rollback_also_after_a_compaction(terms: int, *, is_rolled_back: bool) -> None:
-    """After more terms than the row keeps, it is unseen. A store that was only behind is never accused."""
-    earlier, later = new_driver(), new_driver()
-    later_ms = [5000 if is_rolled_back else 2000, *range(6000, 6000 + terms)]
-    for driver, starts_ms in ((earlier, [1000, 2000]), (later, [1000, *later_ms])):
-        driver.store.version = V0_4
-        for start_ms in starts_ms:
-            driver.unix_ms = None
-            driver.apply(EntryKind.NOOP, b"")
-            driver.unix_ms = start_ms
-            driver.put(b"key")
-    later.compact(later.store.revision)
-    later.finish_compaction()
-    is_other = is_of_other_history(earlier.store.engine, later.store.engine)
-    assert is_other == (is_rolled_back and terms < STEPS_MAX - 2)
 
 
 @pytest.mark.parametrize(
