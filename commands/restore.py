@@ -8,6 +8,7 @@ file, restore every node with the same options. Existing data is not changed, an
 
 import fcntl
 import hashlib
+import json
 import mmap
 import os
 import secrets
@@ -17,13 +18,14 @@ from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgpack
 import structlog
 import typer
 
 from actors.supervisor.data_dir import (
+    IDENTITY_FILE,
     LOCK_FILE,
     MEMBER_PATH,
     NODE_FILE_NAMES,
@@ -32,6 +34,7 @@ from actors.supervisor.data_dir import (
     TIMELINE_FILE,
     DataDirectory,
 )
+from actors.supervisor.presence import has_presence
 from backup.archive import THREADS, Archive
 from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import About, History
@@ -84,7 +87,7 @@ from storage.snapshot_file import (
     last_time_in,
 )
 from storage.volumes import RESERVE_FILE
-from storage.wal.reader import WAL_DIR
+from storage.wal.reader import WAL_DIR, LogReader
 from storage.wal.writer import Wal, WalOwner
 
 SAME_BUMP_S: Final = 3600
@@ -185,12 +188,40 @@ def check_empty(target: Path, *, is_own: bool = False) -> None:
         names = {name for name in names if name in NODE_DATA or KEPT_DIR.fullmatch(name)}
     if names and not (target / RESTORING_DIR).exists():
         raise StartRefused(f"{target}: is not empty, it has {min(names)}; restore into a new directory")
+    if names and _identity(target).get("incarnation", bool(names & {IDENTITY_FILE, STORE_DIR})):
+        raise StartRefused(
+            f"{target}: has data that no unfinished restore has written. Delete its folder `{RESTORING_DIR}` to start "
+            "that data, or restore into a new directory"
+        )
+
+
+def _identity(target: Path) -> dict[str, Any]:
+    """Return nothing if it is missing or damaged. A restore writes it before the store, and counts no incarnation."""
+    with suppress(OSError, ValueError, TypeError):
+        return dict(json.loads((target / IDENTITY_FILE).read_text()))
+    return {}
+
+
+def _owns_log(target: Path) -> bool:
+    """Return whether the log to which a directory links is still its own. Another one can have taken that place."""
+
+    def owner(segment: Path) -> int | None:
+        reader = LogReader()
+        reader.take(segment.name, segment.read_bytes(), last=True)
+        return head.store if reader.segments and (head := reader.segments[0].head) else None
+
+    with suppress(OSError, Corruption, ValueError, LookupError):
+        store = int(_identity(target)["store"], 16)
+        segments = list((target / WAL_DIR).glob("*.wal"))
+        return bool(segments) and all(owner(segment) == store for segment in segments)
+    return False
 
 
 def _remove_node_files(target: Path) -> None:
-    if (target / WAL_DIR).is_symlink():  # to --wal-dir
+    if (target / WAL_DIR).is_symlink() and _owns_log(target):  # in --wal-dir
         shutil.rmtree((target / WAL_DIR).resolve(), ignore_errors=True)
-    names = NODE_FILE_NAMES - {"lost+found", RESTORING_DIR}
+    # The identity goes last, because it shows whose files these are.
+    names = sorted(NODE_FILE_NAMES - {"lost+found", RESTORING_DIR}, key=lambda name: name == IDENTITY_FILE)
     for path in [*(target / name for name in names), *(target / RESTORING_DIR).iterdir()]:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
@@ -215,6 +246,8 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
     with ExitStack() as stack:
         stack.callback(os.close, descriptor := os.open(target, os.O_RDONLY))
         check_empty(target, is_own=is_own)
+        if has_presence(descriptor) and not (target / RESTORING_DIR).exists():  # otherwise it is that restore's
+            raise StartRefused(f"{target}: a node still runs there, and would overwrite the restored store; stop it")
         held = Path(f"/proc/self/fd/{descriptor}")
         work = held / RESTORING_DIR
         work.mkdir(exist_ok=True, mode=0o700)

@@ -35,6 +35,7 @@ from pydantic import TypeAdapter
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
+from actors.supervisor.presence import show_presence
 from actors.supervisor.repair import DATA, Repair
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
@@ -539,6 +540,8 @@ class DataDirectory:
         """A copy can link to the log of its original, which is out of sight in a container."""
         self._log_lock.close()
         try:
+            self._log_lock.callback(os.close, descriptor := os.open(self.path, os.O_RDONLY))
+            show_presence(descriptor)
             descriptor = os.open(self.path / WAL_DIR, os.O_RDONLY)
             self._log_lock.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
