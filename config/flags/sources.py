@@ -237,8 +237,8 @@ def read_settings(
     path = command_line.get("config-file") or environment.get(CONFIG_FILE_VARIABLE, "")
     settings = _from_file(path, read_text) if path else _from_command_line(command_line, environment)
     variables = {key: value for key, value in environment.items() if value and key.startswith(("ETCD_", "ACTD_"))}
-    _refuse_empty(settings, environment)
     _check_backup_flags(settings, path, variables | {f"--{name}": value for name, value in command_line.items()})
+    _refuse_empty(settings, environment)
     others = command_line.keys() | {name for name, flag in FLAGS.items() if flag.environment in environment}
     if path and others - {"config-file"}:
         settings.warn("the configuration file is used instead of all other flags and variables", path=path)
@@ -287,7 +287,7 @@ def _from_file(path: str, read_text: Callable[[str], str]) -> Settings:
     content = read_config_file(path, text, FLAGS)
     settings = Settings()
     for key in content.unknown:
-        if key.startswith(("backup-", "backup_")):  # etcd has none, and the backup would be missing or in clear
+        if "backup" in key.lower() or "recipient" in key.lower():  # etcd has none; it would be missing or in clear
             raise ConfigError(f"{path}: {key}: is no setting of the backup; correct it")
         settings.warn("unrecognized key of the configuration file", path=path, key=key)
     for name, value in content.values.items():

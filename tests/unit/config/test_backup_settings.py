@@ -54,6 +54,15 @@ def test_a_missing_value_does_not_mean_the_default(flags: list[str], variables: 
         read_settings(flags, variables, lambda _path: "backup-url: s3://bucket\nbackup-recipients:")
 
 
+@pytest.mark.parametrize(
+    "text",
+    ["--backup-recipients: k", "backup: {keep: 1d}", "recipients: k", "peer-transport-security: {backup-keep: 1d}"],
+)
+def test_a_misplaced_key_of_the_backup_is_not_passed_over(text: str) -> None:
+    with pytest.raises(ConfigError, match="is no setting of the backup"):
+        read_settings(["--config-file=file"], {}, lambda _path: f"backup-url: s3://bucket\n{text}")
+
+
 def test_init_refuses_a_wrong_url_before_it_writes_it() -> None:
     with pytest.raises(ConfigError, match=r"^--backup-url: a backup URL has no credentials"):
         backup_flags("s3://id:SECRET@bucket", "")
