@@ -238,7 +238,8 @@ class LogReader:
         elif before is not None and not self._follows(before, segment_number):
             assert before.head is not None, "only segments with a head are kept"
             missing = segment_name(before.head.segment_number + 1, self.replay.last_index + 1)
-            self.problems.append(f"{WAL_DIR}: segment {missing} is missing before {scan.path}")
+            remedy = "if the files before it are left from an older copy of this directory, move them away"
+            self.problems.append(f"{WAL_DIR}: segment {missing} is missing before {scan.path}; {remedy}")
         elif before is not None and head.chain != before.chain:
             # The bytes after the last valid frame were more than an unfinished seal.
             if before.stray_bytes:
