@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
-from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
+from protocol.entries import LOG_START, STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import NodeError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers, has_fork
 from protocol.types import Count, Index, Term
@@ -398,6 +398,13 @@ class History:
         ahead_ms, log = max((log.last.unix_ms - self.stored_ms[log.name], log) for log in near)
         return ahead_ms if not -(MERGE_MS if log.level else JUMP_MS) <= ahead_ms <= JUMP_MS else 0
 
+    def clock_error_text(self, target: Target) -> str:
+        """Return the `clock_error_ms` of a time in words; "" if there is none."""
+        if target.unix_ms is None or not (ahead_ms := self.clock_error_ms(target.unix_ms)):
+            return ""
+        differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'}"
+        return f"the cluster's clock was {differs} the bucket's then"
+
     def has_begun(self, target: Target) -> bool:
         """Return whether its first copy is not after `target`."""
         return any(target.distance_from(self._corrected(start_of(copy))) >= 0 for copy in self.copies[:1])
@@ -745,14 +752,22 @@ class Catalog:
             text += f", {origin}: {how} {parent.generation.began_ms} at entry {child.last_inherited}"
         return f"{text}; it ends with entry {history.end.index}, {point_text(history.end)}"
 
-    def choose_for(self, timeline: int, target: Target, written_ms: int = 0) -> History:
+    def choose_for(self, timeline: int, target: Target, written_ms: int = 0, end: LogPosition = LOG_START) -> History:
         """Return the generation in which the past of a running cluster has `target`. Raises as `choose`.
 
         `written_ms` is the generation that its leader writes here, if any. A rollback keeps the timeline, but not that.
+        `end` is an entry that it has written there. A clone keeps the generation too, but not the term.
         """
         own = self.of_timeline(timeline)
         if written_ms and own and all(each.generation.began_ms != written_ms for each in own):
             raise ArchiveError(f"this cluster's generation {written_ms} has no readable data; give a --generation")
+        for each in own if end != LOG_START else ():
+            has_end = any(point.term == end.term and point.index >= end.index for point in each.points)
+            if each.generation.began_ms == written_ms and not has_end:
+                raise ArchiveError(
+                    f"the files here lack entry {end.index} of term {end.term}, which the cluster has written, so they "
+                    "are a copy or a clone's; run this where the URL leads to the cluster's own files"
+                )
         if not own and all(each.about and each.about.lineage for each in self.with_data()):
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"

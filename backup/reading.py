@@ -9,9 +9,10 @@ from typing import Final
 
 from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
-from backup.catalog import OutOfReach, Target
+from backup.catalog import ArchiveError, OutOfReach, Target
 from backup.replay import Replay
 from config.cluster import StorageConfig
+from protocol.entries import LOG_START, LogPosition
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -50,6 +51,7 @@ def read_range(
     generation: int | None = None,
     timeline: int = 0,
     written_ms: int = 0,
+    written_end: LogPosition = LOG_START,
     *,
     may_be_rolled_back: bool = False,
 ) -> tuple[int, list[KeyValue]]:
@@ -59,12 +61,14 @@ def read_range(
     With `may_be_rolled_back`, one before a gap is refused.
 
     Raises:
-        NodeError: the backup cannot be read, or does not have this moment.
+        NodeError: the backup cannot be read, does not have this moment, or shows that the clock was wrong then.
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
     catalog = archive.catalog(None if generation else cluster)
-    is_own = timeline and not generation
-    history = catalog.choose_for(timeline, target, written_ms) if is_own else catalog.choose(target, generation)
+    if timeline and not generation:
+        history = catalog.choose_for(timeline, target, written_ms, written_end)
+    else:
+        history = catalog.choose(target, generation)
     with scratch_directory("actd-backup-") as work, replaying(archive, Path(work)) as replay:
         try:
             if may_be_rolled_back:
@@ -73,5 +77,7 @@ def read_range(
         except OutOfReach as error:
             raise error.for_keys from None
         with closing(store.engine):
+            if problem := history.clock_error_text(target):
+                raise ArchiveError(f"{problem}; give a revision. By the cluster's clock it is {store.revision}")
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [KeyValue.FromString(key_value_bytes(record)) for record in records]

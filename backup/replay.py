@@ -154,7 +154,7 @@ class Replay:
                 if left == copies or copies[-1] not in left:
                     raise
                 copies, done = left, max(0, sum(each.point <= copies[done].point for each in left) - 1)
-        history.check_undisputed(history.copies[-1])
+        history.check_undisputed(history.copies[-1], history.end.index)
         return history.end
 
     def _verify_from(self, path: str, history: History, copy: Copy, following: Copy | None = None) -> None:

@@ -124,9 +124,8 @@ class Source:
         if self.checks_revisions:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
-        if self._target.unix_ms is not None and (ahead_ms := self._history.clock_error_ms(self._target.unix_ms)):
-            differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'} the bucket's"
-            typer.echo(f"warning: the cluster's clock was {differs} then, and --to is by the cluster's", err=True)
+        if problem := self._history.clock_error_text(self._target):
+            typer.echo(f"warning: {problem}, and --to is by the cluster's", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "

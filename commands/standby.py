@@ -260,6 +260,9 @@ class Promotion:
             kept = f"It gets all up to {point_text(reach) if reach and self._to == READABLE else self._to}"
             kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, kept)
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
+            to = Target() if self._until_ms == math.inf else Target(unix_ms=int(self._until_ms))
+            if problem := self._feeds.history.clock_error_text(to):
+                lines.append(f"WARNING: {problem}, and --to is by the cluster's.")
         return lines + [
             f"Generation {other.generation.began_ms} has writes up to {point_text(other.end)}. They are LOST."
             for other in (self._feeds.histories if self._feeds else ())

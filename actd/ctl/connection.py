@@ -206,13 +206,16 @@ async def _check_times(connection: Connection, times: list[datetime]) -> None:
             await check_clocks(client, each)
 
 
-def with_connection(command: Callable[..., None]) -> Callable[..., None]:
-    """Return a function for typer that has the connection flags in place of the parameter `connection` of `command`."""
+def with_connection(command: Callable[..., None], *, checks_clocks: bool = True) -> Callable[..., None]:
+    """Return a function for typer that has the connection flags in place of the parameter `connection` of `command`.
+
+    If it `checks_clocks`, it first calls `check_clocks` for each time among the arguments.
+    """
 
     @functools.wraps(command)
     def connected(**arguments: Any) -> None:
         connection = _connection(**{name: arguments.pop(name) for name in _PARAMETERS})
-        if times := [each for each in arguments.values() if isinstance(each, datetime)]:
+        if times := [each for each in arguments.values() if checks_clocks and isinstance(each, datetime)]:
             asyncio.run(_check_times(connection, times))
         command(connection=connection, **arguments)
 

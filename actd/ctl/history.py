@@ -5,6 +5,7 @@ import contextlib
 import os
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -24,6 +25,8 @@ from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
 from actd.units import duration_text
 from protocol.documents.history import CHANGES_MAX
+from protocol.entries import LOG_START, LogPosition
+from protocol.types import Index, Term
 
 PLAN_LINES: Final = 10
 _COUNTS: Final[dict[Action, str]] = {"restore": "to restore", "revert": "to revert", "delete": "to delete"}
@@ -80,7 +83,7 @@ def _print_change(change: Change, as_json: bool) -> None:
         print_line(change.revision, time or "unknown", user, change.kind, change.key, *value)
 
 
-@with_connection
+@partial(with_connection, checks_clocks=False)  # `Undo` does that, and knows whose history the time is of
 def undo(
     connection: Connection,
     prefix: Annotated[str | None, typer.Argument(help='"" for all keys, which is the default of --revision')] = None,
@@ -160,7 +163,7 @@ async def _read_backup(
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
     is_doubted = not (generation or is_trusted)
     is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
-    written_ms = await _written_generation(client) if is_doubted and is_own else 0
+    written = await _last_written(client) if is_doubted and is_own else (0, LOG_START)
     note(f"reading the backup at {url}")
     bounds = start, None if end == FROM_KEY else end
     with server_module("backup.reading") as reading:
@@ -172,21 +175,21 @@ async def _read_backup(
             *bounds,
             generation,
             timeline,
-            written_ms,
+            *written,
             may_be_rolled_back=is_doubted,
         )
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 
 
-async def _written_generation(client: AsyncClient) -> int:
-    """Return the generation whose files the leader has found to fit its log. After a rollback they may not."""
+async def _last_written(client: AsyncClient) -> tuple[int, LogPosition]:
+    """Return the generation whose files the leader has found to fit its log, and their end."""
     async with Doctor(client) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
     if leader is None or not (began_ms := leader.state.backup.generation):
         problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
         remedy = "unless the disks were rolled back, use --no-rollback"
         raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
-    return began_ms
+    return began_ms, LogPosition(Term(leader.state.backup.to_term or 0), Index(leader.state.backup.to_index or 0))
 
 
 def _print_plan(plan: Undo, lines: int | None) -> None:

@@ -963,6 +963,8 @@ class BackupActor:
             from_time=first.unix_ms / 1000 if first else None,
             to_revision=last.revision if first else None,
             to_time=max(last.unix_ms, first.unix_ms) / 1000 if first else None,
+            to_term=last.term if first else None,
+            to_index=last.index if first else None,
             gap_time=self._spans[-2].last.unix_ms / 1000 if len(self._spans) > 1 else None,
             failing=tuple(sorted(self._tasks.failures)),
             verified_time=self._verified_s or None,

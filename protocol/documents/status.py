@@ -179,6 +179,9 @@ class BackupProgress(Document):
     from_time: Annotated[float | None, Gauge("actd_backup_restorable_timestamp_seconds", end="from")] = None
     to_revision: Annotated[int | None, Gauge("actd_backup_restorable_revision", end="to")] = None
     to_time: Annotated[float | None, Gauge("actd_backup_restorable_timestamp_seconds", end="to")] = None
+    to_term: Annotated[int | None, Gauge("actd_backup_restorable_term")] = None
+    to_index: Annotated[int | None, Gauge("actd_backup_restorable_index")] = None
+    """The entry at that end. It tells these files from those that a clone has written under the same names."""
     lag_s: Annotated[float | None, Gauge("actd_backup_lag_seconds")] = None
     gap_time: Annotated[float | None, Gauge("actd_backup_gap_timestamp_seconds")] = None
     """The last moment that is restorable before the latest gap, which ends at `from_time`."""

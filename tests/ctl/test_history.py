@@ -164,6 +164,8 @@ def test_commands_refuse_a_time_that_is_another_revision_by_the_members_clock(
     for command in (("undo", "p/", "--yes", "--to"), ("get", "p/a", "--at"), ("export", "p/", "--at")):
         refused = ctl(*command, then, code=Exit.REFUSED)
         assert f"revision {first} if the time is of this machine, or {last - 1} if" in refused.err
+    of_other_history = ctl("undo", "p/", "--generation=1", "--to", then, code=Exit.REFUSED)
+    assert "give a revision" in of_other_history.err
 
 
 @pytest.mark.parametrize(

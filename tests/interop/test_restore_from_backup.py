@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -25,6 +26,7 @@ from programs import need, program
 from typer.testing import CliRunner
 
 from actd import Client, errors
+from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR
 from backup.archive import Archive, zstd
 from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError
@@ -248,6 +250,7 @@ def test_plan_and_list_show_a_dispute_also_if_the_refuted_copy_is_gone(saved: Ba
     archive.write_note(history.generation, "refuted", index := history.end.index - 1)
     plan = (*disputed.arguments, "--name=default", f"--data-dir={tmp_path / 'data'}", "--dry-run")
     assert "--skip-hash-check" in run(restore.app, *plan, status=2)
+    assert "--skip-hash-check" in run(backup.app, "verify", *disputed.arguments, status=2)
     assert "Nothing was written" in run(restore.app, *plan, f"--to=entry:{index - 1}")
     assert f"DISPUTED from entry {index} on" in run(backup.app, "list", disputed.url)
     assert json.loads(run(backup.app, "list", disputed.url, "--json"))[0]["disputed_index"] == index
@@ -330,6 +333,49 @@ def test_mistakes_get_one_line(saved: Backup, tmp_path: Path) -> None:
     ]:
         assert reason in run(restore.app, *arguments, status=2).splitlines()[-1]
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("found", ["data that was moved back", "the log of another directory"])
+def test_a_repeated_restore_deletes_only_what_it_has_written(saved: Backup, tmp_path: Path, found: str) -> None:
+    killed, other, log = tmp_path / "killed", tmp_path / "other", f"--wal-dir={tmp_path / 'log'}"
+    command = (restore.app, *saved.arguments, "--name=default")
+    run(*command, f"--data-dir={killed}", log)
+    (killed / RESTORING_DIR).mkdir()
+    if found == "data that was moved back":
+        identity = json.loads((killed / IDENTITY_FILE).read_text())
+        (killed / IDENTITY_FILE).write_text(json.dumps(identity | {"incarnation": 1}))
+        assert "no unfinished restore has written" in run(*command, f"--data-dir={killed}", status=2)
+    else:
+        shutil.rmtree(tmp_path / "log")
+        run(*command, f"--data-dir={other}", log)
+        run(*command, f"--data-dir={killed}")
+    assert list((tmp_path / "log").rglob("*.wal"))
+
+
+def test_no_restore_goes_below_a_running_node_whose_files_were_deleted(saved: Backup, tmp_path: Path) -> None:
+    with contextlib.closing(single_node(tmp_path)) as node:
+        node.start()
+        node.await_ready()
+        for path in (tmp_path / "s1").iterdir():
+            path.rename(tmp_path / f"old {path.name}")
+        place = ("--name=default", f"--data-dir={tmp_path / 's1'}")
+        assert "a node still runs there" in run(restore.app, *saved.arguments, *place, status=2)
+
+
+def test_no_range_is_read_by_a_clock_that_the_bucket_contradicts(tmp_path: Path) -> None:
+    url = (tmp_path / "bucket").as_uri()
+    archive = Archive(open_bucket(url))
+    store = Recorder(archive, PosixDisk(tmp_path), lambda path: RocksEngine(tmp_path, path, StorageConfig()))
+    with contextlib.closing(store.store.engine):
+        store.copy()
+        store.seconds(20)
+    (history,) = archive.catalog().with_data()
+    for log in history.logs:
+        os.utime(tmp_path / "bucket" / log.name, (0, log.last.unix_ms / 1000 - 60))
+    middle = history.logs[10].last
+    with pytest.raises(ArchiveError, match=f"s ahead of the bucket's then.* it is {middle.revision}"):
+        read_range(url, [], GENERATION.cluster, datetime.fromtimestamp(middle.unix_ms / 1000, UTC), b"", None)
+    assert read_range(url, [], GENERATION.cluster, middle.revision, b"", None)[0] == middle.revision
 
 
 def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -> None:

@@ -334,6 +334,8 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_backup_lag_seconds": "For how long an applied entry has been missing in the backup. Alert above 10.",
             "actd_backup_restorable_revision": "The revisions `from` and `to` which every one can be restored.",
             "actd_backup_restorable_timestamp_seconds": "The Unix times of these two revisions.",
+            "actd_backup_restorable_index": "The last entry that can be restored.",
+            "actd_backup_restorable_term": "The term of that entry.",
             "actd_backup_gap_timestamp_seconds": "Unix time at which the latest gap began; it ends at `from`.",
             "actd_backup_failing": "1 for each failing task: log, copy, end, tidy, room, verify, process, check, beat.",
             "actd_backup_vanished_timestamp_seconds": "Unix time at which a leader found restorable moments gone.",
