@@ -1,9 +1,12 @@
 """Counts the writes of clients in a part of the log, a slice at a time."""
 
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from protocol.commands import CommandKind, decode_kinds_and_bodies
 from protocol.entries import Entry, EntryKind, LogPosition, decode_upkeep, time_of
+from protocol.errors import Corruption
 from protocol.types import Index
 from raft.log import Log
 
@@ -51,13 +54,22 @@ class WriteCount:
 def open_revisions(log: Log, commit: Index) -> int:
     """Return the most revisions that the entries after `commit` can make: one for each command and expiry."""
     entries = log.between(Index(commit + 1), log.last.index) if commit < log.last.index else ()
-    expiries = [decode_upkeep(each.data).expired for each in entries if each.kind == EntryKind.LEASE_UPKEEP]
-    commands = [decode_kinds_and_bodies(each.data)[1] for each in entries if each.kind == EntryKind.COMMANDS]
-    return sum(map(len, expiries)) + sum(map(len, commands)) // 2
+    return sum(len(_kinds_in(entry)) + _expiries_in(entry) for entry in entries)
 
 
 def _writes_in(entry: Entry) -> int:
-    if entry.kind != EntryKind.COMMANDS:
-        return 0
-    kinds = decode_kinds_and_bodies(entry.data)[1][::2]
+    kinds = _kinds_in(entry)
     return len(kinds) - kinds.count(int(CommandKind.AS_NODE))
+
+
+def _kinds_in(entry: Entry) -> Sequence[object]:
+    """Raft takes an entry unread, and no store applies one that is undecodable. So that has none."""
+    with suppress(Corruption):
+        return decode_kinds_and_bodies(entry.data)[1][::2] if entry.kind == EntryKind.COMMANDS else ()
+    return ()
+
+
+def _expiries_in(entry: Entry) -> int:
+    with suppress(Corruption):
+        return len(decode_upkeep(entry.data).expired) if entry.kind == EntryKind.LEASE_UPKEEP else 0
+    return 0

@@ -441,7 +441,7 @@ def test_no_message_of_a_member_ends_another(role: str, seed: int) -> None:
             assert core.log.term_at(Index(index)) in (term, None), "committed entries are not replaced"
         for halt in driver.halts():
             is_told = halt.damage in (Damage.OUTDATED, Damage.REMOVED) or "was removed from the cluster" in halt.reason
-            assert is_told, "only the news of its removal, or of entries that it has lost, ends a member"
+            assert is_told, f"only the news of its removal, or of lost entries, ends a member: {message!r} {halt}"
             driver = ROLES[role]()
         driver.actor.divergence.reasons.clear()  # or the following messages would not be handled
         if isinstance(message, peer.ContinueAlone) and N2 in core.configuration.removed:
