@@ -48,7 +48,7 @@ from storage.mvcc.records import (
     record_key,
     unpack_state,
 )
-from storage.mvcc.stamps import doubt_of, stamp_of
+from storage.mvcc.stamps import doubt_of, has_open_gap, stamp_of
 from storage.mvcc.store import MvccStore, terms_of
 from storage.mvcc.values import with_value
 from storage.snapshot_dirs import STORE_DIR
@@ -74,11 +74,13 @@ class Predecessor:
         self._slices: Generator[list[Effect], None, None] | None = None
         self._is_only_witness = False
         self._verify: Callable[[], list[Effect]] | None = None
+        self._awaited: LogPosition | None = None
+        """The comparison rests until the copy has left this term, or has reached this index."""
 
     def cancel(self) -> None:
         if self._slices is not None:
             self._slices.close()
-        self._slices, self._is_only_witness, self._verify = None, False, None
+        self._slices, self._is_only_witness, self._verify, self._awaited = None, False, None, None
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
@@ -130,6 +132,8 @@ class Predecessor:
 
     def has_work(self, store: MvccStore) -> bool:
         """The check by the other members comes first, because the member's vote waits for it."""
+        if (awaited := self._awaited) and store.term == awaited.term and store.applied < awaited.index:
+            return self._verify is not None
         return self._slices is not None and store.applied > 0 and (self._is_only_witness or not store.is_copy)
 
     def advance(self, store: MvccStore) -> list[Effect]:
@@ -151,6 +155,8 @@ class Predecessor:
             try:
                 self._check_disk(folder)
                 with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
+                    if not is_marked:
+                        yield from self._await_copy(old, copy)
                     what = yield from _first_contradiction(old, copy, is_marked=is_marked)
             except Exception as error:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
@@ -170,6 +176,14 @@ class Predecessor:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:
             yield [Log("warning", "copy_not_compared", {"kept": folder, "reason": failure})]
+
+    def _await_copy(self, old: Engine, copy: Engine) -> Iterator[list[Effect]]:
+        with classifying(old):
+            while self._verify is None and _is_on_the_way(old, copy):
+                term = unpack_state(copy.get(STATE_KEY)).term
+                self._awaited = LogPosition(term, unpack_state(old.get(STATE_KEY)).applied)
+                yield []
+                self._awaited = None
 
     def _check_disk(self, folder: str) -> None:
         """Raise `DiskFailed` if the old store is known to have a bad sector."""
@@ -192,11 +206,33 @@ def _parting(old: Engine, copy: Engine) -> tuple[bool, int]:
     """Return whether `old` can have entries that the copy's history lacks, and a time up to which it has none, or 0."""
     state = unpack_state(old.get(STATE_KEY))
     own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
+    if has_open_gap(old):  # a restored store gets its own timeline only with its first entry
+        return True, 0
     for parent, child in pairwise(later) if own else ():
         if parent.id == own[-1].id:
             is_inherited = state.term == child.branch.term and state.applied <= child.branch.index  # thesis, 3.5
             return state.applied > child.commit and not is_inherited, child.commit_ms
     return bool(own and later) and not may_be_same(own[-1].id, later[-1].id), 0
+
+
+def _has_same_timeline(old: Engine, copy: Engine) -> bool:
+    own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
+    return bool(own and later) and own[-1].id == later[-1].id
+
+
+def _has_other_terms(old: Engine, copy: Engine) -> bool:
+    """Return whether the store that is further shows the last entry of the other one as not of its log."""
+    behind, ahead = sorted((old, copy), key=lambda each: unpack_state(each.get(STATE_KEY)).applied)
+    last, term = unpack_state(behind.get(STATE_KEY)), unpack_state(ahead.get(STATE_KEY)).term
+    return last.term > term or contradict(terms_of(ahead, term), LogPosition(last.term, last.applied))
+
+
+def _is_on_the_way(old: Engine, copy: Engine) -> bool:
+    """Return whether the copy is still within the past of `old`, as when it gets the log instead of a snapshot."""
+    own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
+    is_behind = unpack_state(copy.get(STATE_KEY)).applied < unpack_state(old.get(STATE_KEY)).applied
+    is_related = not later or any(may_be_same(each.id, later[-1].id) for each in own)
+    return is_behind and is_related and not _has_other_terms(old, copy)
 
 
 def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
@@ -208,9 +244,8 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         state, (has_parted, shared_ms) = unpack_state(old.get(STATE_KEY)), _parting(old, copy)
     has_parted |= is_marked
     revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
-    last = LogPosition(state.term, state.applied)
-    if not has_parted and last.index <= copied.applied and contradict(terms_of(copy, copied.term), last):
-        return f"another history, without the entry {last.index} of term {last.term}"
+    if not has_parted and _has_same_timeline(old, copy) and _has_other_terms(old, copy):
+        return f"another history, without the entry {state.applied} of term {state.term}"
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:
         return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"

@@ -336,6 +336,11 @@ def _floor_ms(engine: Engine) -> int:
     return int(_DOUBT.unpack(engine.get(_doubt_key(OPEN)) or bytes(_DOUBT.size))[2])
 
 
+def has_open_gap(engine: Engine) -> bool:
+    """Return whether a restore or a recovery has made the store's revision, and no entry with a sure time follows."""
+    return bool(_floor_ms(engine) & _GAP)
+
+
 def is_in_gap(engine: Engine, revision: int, unix_ms: int) -> bool:
     """Return whether a restore or a recovery can have lost writes that followed `revision` by this time."""
     gap = _doubt_from(engine, revision)

@@ -11,6 +11,7 @@ import pytest
 from actors.applier.predecessor import Predecessor
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
+from backup.replay import begin_new_cluster
 from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
@@ -128,15 +129,49 @@ def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp
     assert mark.after == 301
 
 
-@pytest.mark.parametrize("is_rolled_back", [False, True])
-def test_terms_show_another_history_although_its_keys_do_not(tmp_path: Path, *, is_rolled_back: bool) -> None:
-    old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [])
-    for store, terms in ((old, [2]), (copy, [7 if is_rolled_back else 2, 8])):
+@pytest.mark.parametrize("is_early", [False, True], ids=["by a snapshot", "by the log"])
+@pytest.mark.parametrize(
+    ("old_terms", "terms", "is_restored", "is_other"),
+    [
+        ([5, 5], [5, 5, 8], False, False),
+        ([5, 5], [7, 7, 8], False, True),
+        ([5, 5, 5], [3], False, True),
+        ([1, 1, 1], [3], False, True),
+        ([5, 5], [7, 7, 8], True, False),
+    ],
+    ids=["same", "rolled back", "and shorter", "within one term", "in the new log of a restore"],
+)
+def test_terms_show_another_history_although_its_keys_do_not(
+    tmp_path: Path, old_terms: list[int], terms: list[int], *, is_restored: bool, is_other: bool, is_early: bool
+) -> None:
+    def apply(store: MvccStore, terms: list[int]) -> None:
         for term in terms:
             store.apply(Entry(Term(term), Index(store.applied + 1), EntryKind.NOOP, b""))
+
+    old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [])
+    lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RESTORE, LogPosition(Term(5), Index(302)), Index(302), 1, 1)
+    old.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
+    copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[: 1 + is_restored]))])
+    apply(old, old_terms)
     old.engine.close()
+    disk, opener = PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
     with closing(copy.engine):
-        assert ("another history" in compare(tmp_path, copy)) == is_rolled_back
+        predecessor.store_opened(copy, UNLIMITED_BYTES)
+        for part in ([], terms) if is_early else (terms,):
+            apply(copy, part)
+            while predecessor.has_work(copy):
+                predecessor.advance(copy)
+    assert (tmp_path / KEPT / "store" / "COMPARED").exists()
+    assert (read_mark(disk, KEPT) is not None) == is_other
+
+
+def test_revision_that_a_restore_has_raised_contradicts_nothing(tmp_path: Path) -> None:
+    old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [put("later", "")])
+    with closing(old.engine):
+        begin_new_cluster(old, 2, 10**9, 0)
+    with closing(copy.engine):
+        assert not compare(tmp_path, copy)
 
 
 def test_times_that_stand_still_show_no_common_past(tmp_path: Path) -> None:
