@@ -191,7 +191,7 @@ def _with_text_keys(value: object) -> object:
 def _take(path: str, found: FileSettings, key: str, name: str, value: object, table: Mapping[str, Flag]) -> None:
     flag = table.get(name)
     if flag is None or flag.kind is Kind.SWITCH or name in ("config-file", "version"):
-        found.unknown.append(key)
+        found.unknown.extend([key, *(f"{key}.{inner}" for inner in (value if isinstance(value, dict) else ()))])
     elif value is not None:
         found.values[name] = _command_line_value(path, key, flag, value)
     elif name in NEVER_EMPTY:  # `_refuse_empty` refuses it

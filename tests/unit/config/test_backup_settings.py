@@ -56,7 +56,12 @@ def test_a_missing_value_does_not_mean_the_default(flags: list[str], variables: 
 
 @pytest.mark.parametrize(
     "text",
-    ["--backup-recipients: k", "backup: {keep: 1d}", "recipients: k", "peer-transport-security: {backup-keep: 1d}"],
+    [
+        "--backup-recipients: k",
+        "backup: {keep: 1}",
+        "a: {recipients: k}",
+        "peer-transport-security: {backup-keep: 1d}",
+    ],
 )
 def test_a_misplaced_key_of_the_backup_is_not_passed_over(text: str) -> None:
     with pytest.raises(ConfigError, match="is no setting of the backup"):
