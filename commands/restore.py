@@ -188,15 +188,25 @@ def check_empty(target: Path, *, is_own: bool = False) -> None:
         names = {name for name in names if name in NODE_DATA or KEPT_DIR.fullmatch(name)}
     if names and not (target / RESTORING_DIR).exists():
         raise StartRefused(f"{target}: is not empty, it has {min(names)}; restore into a new directory")
-    if names and _identity(target).get("incarnation", bool(names & {IDENTITY_FILE, STORE_DIR})):
+    if names and _has_foreign_data(target):
         raise StartRefused(
             f"{target}: has data that no unfinished restore has written. Delete its folder `{RESTORING_DIR}` to start "
             "that data, or restore into a new directory"
         )
 
 
+def _has_data(target: Path) -> bool:
+    has_log = (target / WAL_DIR).is_dir() and not (target / WAL_DIR).is_symlink()  # a link is made first
+    return has_log or (target / STORE_DIR).exists() or (target / IDENTITY_FILE).exists()
+
+
+def _has_foreign_data(target: Path) -> bool:
+    """A restore writes its identity before the log and the store, and counts no incarnation."""
+    return _has_data(target) and _identity(target).get("incarnation") != 0
+
+
 def _identity(target: Path) -> dict[str, Any]:
-    """Return nothing if it is missing or damaged. A restore writes it before the store, and counts no incarnation."""
+    """Return nothing if it is missing or damaged."""
     with suppress(OSError, ValueError, TypeError):
         return dict(json.loads((target / IDENTITY_FILE).read_text()))
     return {}
@@ -218,6 +228,8 @@ def _owns_log(target: Path) -> bool:
 
 
 def _remove_node_files(target: Path) -> None:
+    if _has_foreign_data(target):  # it was moved in meanwhile
+        return
     if (target / WAL_DIR).is_symlink() and _owns_log(target):  # in --wal-dir
         shutil.rmtree((target / WAL_DIR).resolve(), ignore_errors=True)
     # The identity goes last, because it shows whose files these are.
@@ -264,8 +276,9 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             PosixDisk(held).sync_dir(".")
             _check_held(held, target)
         except BaseException as error:
-            _remove_node_files(held)
-            shutil.rmtree(work)
+            if work.exists() and os.path.samestat(os.fstat(lock), work.stat()):  # or somebody else has begun anew
+                _remove_node_files(held)
+                shutil.rmtree(work)
             with suppress(OSError):
                 if is_new:
                     target.rmdir()
@@ -447,6 +460,8 @@ def write_directory(
 @contextmanager
 def with_log(directory: DataDirectory, config: StorageConfig, term: Term, mark: LogMark) -> Iterator[None]:
     """Return a context with a new directory that lacks only its store. The arguments are as for `write_directory`."""
+    if _has_data(directory.path):
+        raise StartRefused(f"{directory.path}: has got data meanwhile, which stays as it is; use a new directory")
     directory.open(is_restoring=True)
     with closing(directory):
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)

@@ -352,6 +352,24 @@ def test_a_repeated_restore_deletes_only_what_it_has_written(saved: Backup, tmp_
     assert list((tmp_path / "log").rglob("*.wal"))
 
 
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_data_that_is_moved_in_during_a_restore_stays(
+    saved: Backup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_interrupted: bool
+) -> None:
+    data, replay = tmp_path / "data", backup.Source.replay
+
+    def move_in_and_replay(source: backup.Source, directory: Path) -> object:
+        (data / "wal").mkdir()
+        (data / "wal" / "precious").touch()
+        if is_interrupted:
+            raise ArchiveError("interrupted")
+        return replay(source, directory)
+
+    monkeypatch.setattr(backup.Source, "replay", move_in_and_replay)
+    run(restore.app, *saved.arguments, "--name=default", f"--data-dir={data}", status=2)
+    assert sorted(path.name for path in data.rglob("*")) == ["precious", "wal"]
+
+
 def test_no_restore_goes_below_a_running_node_whose_files_were_deleted(saved: Backup, tmp_path: Path) -> None:
     with contextlib.closing(single_node(tmp_path)) as node:
         node.start()
@@ -368,12 +386,14 @@ def test_no_range_is_read_by_a_clock_that_the_bucket_contradicts(tmp_path: Path)
     store = Recorder(archive, PosixDisk(tmp_path), lambda path: RocksEngine(tmp_path, path, StorageConfig()))
     with contextlib.closing(store.store.engine):
         store.copy()
-        store.seconds(20)
+        store.seconds(40)
     (history,) = archive.catalog().with_data()
     for log in history.logs:
-        os.utime(tmp_path / "bucket" / log.name, (0, log.last.unix_ms / 1000 - 60))
+        os.utime(tmp_path / "bucket" / log.name, (0, log.last.unix_ms / 1000 - 15))
     middle = history.logs[10].last
-    with pytest.raises(ArchiveError, match=f"s ahead of the bucket's then.* it is {middle.revision}"):
+    with pytest.raises(
+        ArchiveError, match=f"ahead .* give revision {middle.revision + 15} if .* or {middle.revision} if"
+    ):
         read_range(url, [], GENERATION.cluster, datetime.fromtimestamp(middle.unix_ms / 1000, UTC), b"", None)
     assert read_range(url, [], GENERATION.cluster, middle.revision, b"", None)[0] == middle.revision
 
@@ -383,6 +403,8 @@ def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -
     revision, pairs = read_range(*source, BEFORE_THE_DELETION, b"/k/5", None)
     assert (revision, [pair.key for pair in pairs]) == (7, [b"/k/5", b"/k/6", b"/leased"])
     assert read_range(saved.url, [saved.key], 5, 7, b"/k/5", None, GENERATION.began_ms)[1] == pairs, "of another id"
+    with pytest.raises(ArchiveError, match="not uploaded that moment"):  # so the rest can be a clone's
+        read_range(*source, 7, b"", None, None, 0, GENERATION.began_ms, LogPosition(1, 4))
     with pytest.raises(ArchiveError, match="ends before that"):
         read_range(*source, BEFORE_THE_DELETION.replace(year=2100), b"", None)
 
