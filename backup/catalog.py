@@ -403,7 +403,7 @@ class History:
         if target.unix_ms is None or not (ahead_ms := self.clock_error_ms(target.unix_ms)):
             return ""
         differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'}"
-        return f"the cluster's clock was {differs} the bucket's then"
+        return f"the cluster's clock was {differs} the bucket's then{', or it uploaded so late' * (ahead_ms < 0)}"
 
     def has_begun(self, target: Target) -> bool:
         """Return whether its first copy is not after `target`."""

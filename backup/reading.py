@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Final
 
 from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
-from backup.catalog import ArchiveError, OutOfReach, Target
+from backup.catalog import ArchiveError, History, OutOfReach, Target
 from backup.replay import Replay
 from config.cluster import StorageConfig
 from protocol.entries import LOG_START, LogPosition
@@ -39,6 +39,20 @@ def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
             yield replay
         finally:
             executor.shutdown(cancel_futures=True)
+
+
+def _check_clock(replay: Replay, history: History, target: Target, revision: int) -> None:
+    """Raise `ArchiveError` if the bucket's clock may give a time another revision than the cluster's."""
+    if target.unix_ms is None or not (ahead_ms := history.clock_error_ms(target.unix_ms)):
+        return
+    choice = f"a revision; that is {revision} only if the time is by the cluster's clock"
+    with suppress(ArchiveError):
+        other = replay.restore("corrected", history.generation, Target(unix_ms=target.unix_ms + ahead_ms))
+        other.engine.close()
+        if other.revision == revision:
+            return
+        choice = f"revision {other.revision} if the time is by the bucket's clock, or {revision} if by the cluster's"
+    raise ArchiveError(f"{history.clock_error_text(target)}; give {choice}")
 
 
 def read_range(
@@ -77,7 +91,9 @@ def read_range(
         except OutOfReach as error:
             raise error.for_keys from None
         with closing(store.engine):
-            if problem := history.clock_error_text(target):
-                raise ArchiveError(f"{problem}; give a revision. By the cluster's clock it is {store.revision}")
+            last = written_end.index - (target.unix_ms is not None)  # a time needs a later entry
+            if history.generation.began_ms == written_ms and store.applied > last:
+                raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
+            _check_clock(replay, history, target, store.revision)
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [KeyValue.FromString(key_value_bytes(record)) for record in records]

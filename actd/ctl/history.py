@@ -164,6 +164,8 @@ async def _read_backup(
     is_doubted = not (generation or is_trusted)
     is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
     written = await _last_written(client) if is_doubted and is_own else (0, LOG_START)
+    if not client.cluster_id:
+        await client.members(linearizable=False)  # a response has it
     note(f"reading the backup at {url}")
     bounds = start, None if end == FROM_KEY else end
     with server_module("backup.reading") as reading:

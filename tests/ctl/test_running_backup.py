@@ -370,6 +370,7 @@ def test_undo_takes_only_a_backup_that_the_leader_has_compared_with_its_log(back
     backed.await_metric("actd_backup_restorable_revision", revision + 2, end="to")
     command = ("undo", "key", "--to", revision, "--endpoints", backed.url, "--dry-run")
     assert b"1 to restore" in ctl(*command).out
+    assert b"1 to restore" in ctl(*command, "--backup", backed.bucket.as_uri(), "--no-rollback").out
     backed.node.stop()
     away = backed.bucket.rename(backed.bucket.with_name("away"))
     backed.start()
