@@ -72,7 +72,8 @@ class Browser:
 
     def _receive(self, give_up_at: float, what: str) -> dict[str, Any]:
         while b"\0" not in self._received:
-            ready, _, _ = select.select([self._read], [], [], max(0.0, give_up_at - time.monotonic()))
+            (poll := select.poll()).register(self._read, select.POLLIN)  # `select` takes no descriptor above 1023
+            ready = poll.poll(max(0.0, give_up_at - time.monotonic()) * 1000)
             assert ready, f"Chromium does not answer: {what}"
             data = os.read(self._read, 1 << 20)
             assert data, "Chromium has ended"

@@ -2,11 +2,13 @@
 
 import contextlib
 import os
+import select
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -49,6 +51,14 @@ def wait_until(condition: Callable[[], object], timeout_s: float, what: str | Ca
             f"not within {timeout_s} s: {(what() if callable(what) else what) or condition}"
         )
         pause.wait(0.05)
+
+
+def readable(files: Sequence[Any], timeout_s: float = 0) -> int:
+    """Return how many of them can be read. Unlike `select`, it takes descriptors above 1023."""
+    poll = select.poll()
+    for file in files:
+        poll.register(file, select.POLLIN)
+    return len(poll.poll(timeout_s * 1000))
 
 
 def walk(directory: Path) -> dict[Path, os.stat_result]:

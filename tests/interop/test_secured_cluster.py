@@ -4,7 +4,6 @@ The tests share one cluster. The workshop's chapter 17 has three hosts in namesp
 """
 
 import random
-import select
 import shlex
 import shutil
 import socket
@@ -20,7 +19,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from clusters import free_ports, wait_until
+from clusters import free_ports, readable, wait_until
 from cryptography.x509 import load_pem_x509_certificate
 from typer.testing import CliRunner
 
@@ -149,7 +148,7 @@ def test_stranger_holds_few_connections_at_the_port_for_metrics(machines: Machin
     with ExitStack() as stack:
         address = machines.hosts[0], machines.port + 2
         held = [stack.enter_context(socket.create_connection(address)) for _ in range(300)]
-        wait_until(lambda: len(select.select(held, [], [], 0)[0]) >= 300 - METRICS_CONNECTIONS_MAX, 30)
+        wait_until(lambda: readable(held) >= 300 - METRICS_CONNECTIONS_MAX, 30)
         subprocess.run(["curl", "-sf", "--interface", machines.hosts[3], "{}:{}/livez".format(*address)], check=True)
 
 
@@ -477,7 +476,7 @@ def test_thief_of_a_token_is_logged_gets_no_new_key_and_loses_its_connections(tm
         with patch.object(rotate.Rotation, "check", move_and_check):
             said = command(rotate.app, "--grace=0s", machines.recipients(), directory, status=2)
         assert all(rotate.address_of(each) in said.partition("no longer")[2] for each in places), said
-        assert select.select(listeners, [], [], 0)[0] == []
+        assert not readable(listeners)
         assert {each.authorities().signer("clients").generation for each in machines.nodes} == {2}
         held.settimeout(30)  # an idle connection is closed after 75 s anyway
         with suppress(ConnectionResetError):

@@ -1,6 +1,5 @@
 """Links inside a node detect every loss; links between nodes drop, count and refuse packets."""
 
-import select
 import socket
 import struct
 import threading
@@ -13,7 +12,7 @@ from typing import Any
 
 import pytest
 import zmq
-from clusters import free_ports, wait_until
+from clusters import free_ports, readable, wait_until
 from zmq_sockets import WAIT_MS, Context, arrives
 
 from actors.links import local, peers, push, pyzmq
@@ -252,7 +251,7 @@ def test_unsent_messages_are_dropped_when_the_reader_ends(raft: LocalLinks, help
 
 def wait_for_wakeup(links: LocalLinks) -> None:
     """Wait as the gateway does: serve the sockets only after their descriptor is readable."""
-    assert select.select([links.sockets], [], [], WAIT_MS / 1000)[0], "no wake-up"
+    assert readable([links.sockets], WAIT_MS / 1000), "no wake-up"
     links.sockets.wait(0)
 
 
@@ -287,7 +286,7 @@ def test_every_arrival_wakes_the_reader_and_nothing_else_does(raft: LocalLinks, 
         both = [raft.sockets, helper.sockets]
         for sockets in both:
             sockets.wait(0)
-        return not select.select(both, [], [], 0.02)[0]
+        return not readable(both, 0.02)
 
     wait_until(quiet, 10, "the descriptors are not readable")
 

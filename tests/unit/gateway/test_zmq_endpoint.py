@@ -1,7 +1,6 @@
 """The ZeroMQ endpoint: hello, calls, limits, and invalid messages."""
 
 import os
-import select
 import socket
 import subprocess
 import sys
@@ -10,7 +9,7 @@ from contextlib import ExitStack, closing
 
 import msgpack
 import pytest
-from clusters import wait_until
+from clusters import readable, wait_until
 from zmq_node import CLUSTER, TIMEOUT_S, RawZmqClient, SingleNode
 
 from actors.gateway.core import dispatcher
@@ -326,7 +325,7 @@ def test_flood_is_not_read_while_its_call_waits() -> None:
         flood.sendall(more)
         (waiting,) = [each for each in node.client_port.connections if each.client]
         with socket.socket(fileno=os.dup(waiting._transport.get_extra_info("socket").fileno())) as accepted:
-            assert select.select([accepted], [], [], TIMEOUT_S)[0]
+            assert readable([accepted], TIMEOUT_S)
             other.greet()
             other.greet()
             assert accepted.recv(1000, socket.MSG_PEEK) == more
