@@ -65,7 +65,7 @@ def read_range(
     generation: int | None = None,
     timeline: int = 0,
     written_ms: int = 0,
-    written_end: LogPosition = LOG_START,
+    written_end: tuple[int, int] = LOG_START,
     *,
     may_be_rolled_back: bool = False,
 ) -> tuple[int, list[KeyValue]]:
@@ -78,9 +78,10 @@ def read_range(
         NodeError: the backup cannot be read, does not have this moment, or shows that the clock was wrong then.
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
+    written = LogPosition._make(written_end)
     catalog = archive.catalog(None if generation else cluster)
     if timeline and not generation:
-        history = catalog.choose_for(timeline, target, written_ms, written_end)
+        history = catalog.choose_for(timeline, target, written_ms, written)
     else:
         history = catalog.choose(target, generation)
     with scratch_directory("actd-backup-") as work, replaying(archive, Path(work)) as replay:
@@ -91,7 +92,7 @@ def read_range(
         except OutOfReach as error:
             raise error.for_keys from None
         with closing(store.engine):
-            last = written_end.index - (target.unix_ms is not None)  # a time needs a later entry
+            last = written.index - (target.unix_ms is not None)  # a time needs a later entry
             if history.generation.began_ms == written_ms and store.applied > last:
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
             _check_clock(replay, history, target, store.revision)

@@ -25,8 +25,6 @@ from actd.moments import Moment, moment_text
 from actd.undo import Action, Undo
 from actd.units import duration_text
 from protocol.documents.history import CHANGES_MAX
-from protocol.entries import LOG_START, LogPosition
-from protocol.types import Index, Term
 
 PLAN_LINES: Final = 10
 _COUNTS: Final[dict[Action, str]] = {"restore": "to restore", "revert": "to revert", "delete": "to delete"}
@@ -163,7 +161,7 @@ async def _read_backup(
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
     is_doubted = not (generation or is_trusted)
     is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
-    written = await _last_written(client) if is_doubted and is_own else (0, LOG_START)
+    written = await _last_written(client) if is_doubted and is_own else (0, (0, 0))
     if not client.cluster_id:
         await client.members(linearizable=False)  # a response has it
     note(f"reading the backup at {url}")
@@ -183,15 +181,15 @@ async def _read_backup(
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 
 
-async def _last_written(client: AsyncClient) -> tuple[int, LogPosition]:
-    """Return the generation whose files the leader has found to fit its log, and their end."""
+async def _last_written(client: AsyncClient) -> tuple[int, tuple[int, int]]:
+    """Return the generation whose files the leader has found to fit its log, and the term and index of their end."""
     async with Doctor(client) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
     if leader is None or not (began_ms := leader.state.backup.generation):
         problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
         remedy = "unless the disks were rolled back, use --no-rollback"
         raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
-    return began_ms, LogPosition(Term(leader.state.backup.to_term or 0), Index(leader.state.backup.to_index or 0))
+    return began_ms, (leader.state.backup.to_term or 0, leader.state.backup.to_index or 0)
 
 
 def _print_plan(plan: Undo, lines: int | None) -> None:
