@@ -246,6 +246,11 @@ def compare(ours: History, theirs: History) -> Comparison:
     return Comparison(relation, our_later, their_later)
 
 
+def is_one_log(later: Lineage) -> bool:
+    """Return whether these timelines go on with their parent's indexes. A restore from a file begins a new log."""
+    return all(each.first == each.branch.index for each in later)
+
+
 def covers(child: Timeline, last: LogPosition) -> bool:
     """Whether `child` has all that can be committed in a log of its parent that ends at `last` (thesis, figure 3.2)."""
     return last.index <= child.commit or (last.term == child.branch.term and last.index <= child.last_inherited)

@@ -18,7 +18,7 @@ from protocol.damage import Damage
 from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption, DiskFailed
 from protocol.terms import contradict
-from protocol.timeline import History, compare, may_be_same, unpack_lineage
+from protocol.timeline import History, Relation, compare, is_one_log, may_be_same, unpack_lineage
 from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
@@ -215,9 +215,9 @@ def _parting(old: Engine, copy: Engine) -> tuple[bool, int]:
     return bool(own and later) and not may_be_same(own[-1].id, later[-1].id), 0
 
 
-def _has_same_timeline(old: Engine, copy: Engine) -> bool:
-    own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
-    return bool(own and later) and own[-1].id == later[-1].id
+def _continues_log(old: Engine, copy: Engine) -> bool:
+    found = compare(*(History(unpack_lineage(each.get(LINEAGE_KEY)), LOG_START) for each in (old, copy)))
+    return found.relation is not Relation.UNRELATED and not found.ours and is_one_log(found.theirs)
 
 
 def _has_other_terms(old: Engine, copy: Engine) -> bool:
@@ -244,7 +244,7 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         state, (has_parted, shared_ms) = unpack_state(old.get(STATE_KEY)), _parting(old, copy)
     has_parted |= is_marked
     revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
-    if not has_parted and _has_same_timeline(old, copy) and _has_other_terms(old, copy):
+    if not has_parted and _continues_log(old, copy) and _has_other_terms(old, copy):
         return f"another history, without the entry {state.applied} of term {state.term}"
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:

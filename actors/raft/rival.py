@@ -12,6 +12,7 @@ from protocol.timeline import (
     Timeline,
     TimelineId,
     is_named,
+    is_one_log,
     timeline_text,
 )
 from protocol.types import Index, Millis
@@ -110,7 +111,7 @@ def _may_lack_entry(core: Raft, ours: Lineage, theirs: tuple[Index, int], report
     (index, their_ms), child = theirs, ours[0]
     if not their_ms or index > child.commit:
         return False
-    if unix_ms := child.commit_ms if index == child.commit else _is_one_log(ours) and core.log.time_at(index):
+    if unix_ms := child.commit_ms if index == child.commit else is_one_log(ours) and core.log.time_at(index):
         return unix_ms != their_ms
     # Nothing can tell. A voter that a recovery awaits is only behind, or none would end without a mark. But without a
     # learner, the old image of an only voter can have gone on.
@@ -125,11 +126,6 @@ def _lacks_branch(comparison: Comparison, report: peer.TimelineReport) -> bool:
     return bool(ours) and not theirs and report.last.index < ours[0].commit
 
 
-def _is_one_log(later: Lineage) -> bool:
-    """A restore from a file begins a new one."""
-    return all(each.first == each.branch.index for each in later)
-
-
 def _contradicts(child: Timeline, last: LogPosition, *, is_alone: bool) -> bool:
     """Terms never fall along a log, and an only voter has every committed entry."""
     return (last.index <= child.commit and last.term > child.branch.term) or (is_alone and last.index < child.commit)
@@ -140,7 +136,7 @@ def shared_until(core: Raft, comparison: Comparison) -> Index:
     _, ours, theirs = comparison
     if not membership.committed_configuration(core).lineage[-1].is_named:
         return Index(0)  # every cluster that these flags have founded begins so
-    if not _is_one_log(ours):
+    if not is_one_log(ours):
         return ours[0].first if len(ours) == 1 and not theirs else Index(0)
     ends = [each.commit for each in ours[:1]]  # a recovery commits the later entries, which the others may lack
     ends += [each.last_inherited if _has_branch(core, each) else each.commit for each in theirs[:1]]

@@ -131,27 +131,28 @@ def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp
 
 @pytest.mark.parametrize("is_early", [False, True], ids=["by a snapshot", "by the log"])
 @pytest.mark.parametrize(
-    ("old_terms", "terms", "is_restored", "is_other"),
+    ("old_terms", "terms", "first", "is_other"),
     [
-        ([5, 5], [5, 5, 8], False, False),
-        ([5, 5], [7, 7, 8], False, True),
-        ([5, 5, 5], [3], False, True),
-        ([1, 1, 1], [3], False, True),
-        ([5, 5], [7, 7, 8], True, False),
+        ([5, 5], [5, 5, 8], 0, False),
+        ([5, 5], [7, 7, 8], 0, True),
+        ([5, 5, 5], [3], 0, True),
+        ([1, 1, 1], [3], 0, True),
+        ([5, 5], [7, 7, 8], 302, True),
+        ([5, 5], [7, 7, 8], 1, False),
     ],
-    ids=["same", "rolled back", "and shorter", "within one term", "in the new log of a restore"],
+    ids=["same", "rolled back", "and shorter", "within one term", "and recovered", "in the new log of a restore"],
 )
 def test_terms_show_another_history_although_its_keys_do_not(
-    tmp_path: Path, old_terms: list[int], terms: list[int], *, is_restored: bool, is_other: bool, is_early: bool
+    tmp_path: Path, old_terms: list[int], terms: list[int], first: int, *, is_other: bool, is_early: bool
 ) -> None:
     def apply(store: MvccStore, terms: list[int]) -> None:
         for term in terms:
             store.apply(Entry(Term(term), Index(store.applied + 1), EntryKind.NOOP, b""))
 
     old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [])
-    lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RESTORE, LogPosition(Term(5), Index(302)), Index(302), 1, 1)
+    lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RECOVERY, LogPosition(Term(7), Index(302)), Index(302), 1, 1)
+    lineage = (lineage[0], lineage[1]._replace(first=Index(first)))
     old.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
-    copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[: 1 + is_restored]))])
     apply(old, old_terms)
     old.engine.close()
     disk, opener = PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
@@ -160,6 +161,7 @@ def test_terms_show_another_history_although_its_keys_do_not(
         predecessor.store_opened(copy, UNLIMITED_BYTES)
         for part in ([], terms) if is_early else (terms,):
             apply(copy, part)
+            copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[: 1 + bool(first and part)]))])
             while predecessor.has_work(copy):
                 predecessor.advance(copy)
     assert (tmp_path / KEPT / "store" / "COMPARED").exists()
