@@ -100,6 +100,8 @@ LOST_STORE: Final = StoreId(2)
 """Stands for the data directories that are gone. Real ones have odd ids."""
 NODE_DATA: Final = (NODE_FILE_NAMES | {MEMBER_PATH}) - {"fixtures", TIMELINE_FILE, LOCK_FILE, RESERVE_FILE}
 """What a node does not write before it has data."""
+BEGUN_FILE: Final = "begun"
+"""In `RESTORING_DIR`, once this restore writes an identity. Until then any data beside it is somebody else's."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
@@ -228,8 +230,6 @@ def _owns_log(target: Path) -> bool:
 
 
 def _remove_node_files(target: Path) -> None:
-    if _has_foreign_data(target):  # it was moved in meanwhile
-        return
     if (target / WAL_DIR).is_symlink() and _owns_log(target):  # in --wal-dir
         shutil.rmtree((target / WAL_DIR).resolve(), ignore_errors=True)
     # The identity goes last, because it shows whose files these are.
@@ -277,7 +277,9 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             _check_held(held, target)
         except BaseException as error:
             if work.exists() and os.path.samestat(os.fstat(lock), work.stat()):  # or somebody else has begun anew
-                _remove_node_files(held)
+                is_moved_in = _has_foreign_data(held) if (work / BEGUN_FILE).exists() else _has_data(held)
+                if not is_moved_in:
+                    _remove_node_files(held)
                 shutil.rmtree(work)
             with suppress(OSError):
                 if is_new:
@@ -285,7 +287,7 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             if isinstance(error, NodeError):
                 error.args = tuple(str(each).replace(str(held), str(target)) for each in error.args)
             raise
-        work.rmdir()
+        shutil.rmtree(work)
         for directory in (held, target.parent):
             PosixDisk(directory).sync_dir(".")
 
@@ -462,6 +464,8 @@ def with_log(directory: DataDirectory, config: StorageConfig, term: Term, mark: 
     """Return a context with a new directory that lacks only its store. The arguments are as for `write_directory`."""
     if _has_data(directory.path):
         raise StartRefused(f"{directory.path}: has got data meanwhile, which stays as it is; use a new directory")
+    with suppress(FileNotFoundError):  # a founding and a takeover have no such folder
+        (directory.path / RESTORING_DIR / BEGUN_FILE).touch()
     directory.open(is_restoring=True)
     with closing(directory):
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)

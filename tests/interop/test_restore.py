@@ -18,7 +18,8 @@ from grpc_endpoint import GrpcEndpoint
 from programs import need
 
 from actd import Client
-from commands.restore import check_empty, restoring
+from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR
+from commands.restore import BEGUN_FILE, check_empty, restoring
 from protocol.errors import StartRefused
 from protocol.protobuf import rpc_pb2 as rpc
 from storage.bbolt import BRANCH_CHILDREN, LEAF_PAGES, PAGE_BYTES
@@ -279,6 +280,8 @@ def test_restore_leaves_a_directory_alone_that_takes_the_place_of_its_own(tmp_pa
     with pytest.raises(StartRefused), restoring(target) as held:  # noqa: PT012 - its end raises
         target.rename(tmp_path / "hidden")
         (target / "store").mkdir(parents=True)
+        (held / RESTORING_DIR / BEGUN_FILE).touch()
+        (held / IDENTITY_FILE).write_text('{"incarnation": 0}')
         (held / "store").mkdir()
         if fails:
             raise StartRefused("the bucket is gone")

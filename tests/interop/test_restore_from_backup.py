@@ -361,13 +361,14 @@ def test_data_that_is_moved_in_during_a_restore_stays(
     def move_in_and_replay(source: backup.Source, directory: Path) -> object:
         (data / "wal").mkdir()
         (data / "wal" / "precious").touch()
+        (data / IDENTITY_FILE).write_text('{"incarnation": 0}')  # as one that was restored, and has not started
         if is_interrupted:
             raise ArchiveError("interrupted")
         return replay(source, directory)
 
     monkeypatch.setattr(backup.Source, "replay", move_in_and_replay)
     run(restore.app, *saved.arguments, "--name=default", f"--data-dir={data}", status=2)
-    assert sorted(path.name for path in data.rglob("*")) == ["precious", "wal"]
+    assert sorted(path.name for path in data.rglob("*")) == [IDENTITY_FILE, "precious", "wal"]
 
 
 def test_no_restore_goes_below_a_running_node_whose_files_were_deleted(saved: Backup, tmp_path: Path) -> None:
