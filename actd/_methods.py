@@ -7,7 +7,7 @@ from typing import Final
 from actd import protobuf
 from actd.results import printable
 from protocol import rpcs
-from protocol.documents.history import CHANGES, REVISION_AT, ChangesRequest
+from protocol.documents.history import CHANGES, EXPIRING, REVISION_AT, ChangesRequest
 from protocol.documents.rpc import decode
 
 KEYS_SHOWN: Final = 5
@@ -76,7 +76,7 @@ _SERVICES: Final = {
 }
 GRPC_PATHS: Final = {
     number: f"/etcdserverpb.{service}/{name}" for service, names in _SERVICES.items() for number, name in names.items()
-} | {rpc.number: f"/{rpc.service}/{rpc.name}" for rpc in (REVISION_AT, CHANGES)}
+} | {rpc.number: f"/{rpc.service}/{rpc.name}" for rpc in (REVISION_AT, CHANGES, EXPIRING)}
 """By number. `actd.documents` adds each stream of actd's own when it is called."""
 _LOCAL_METHODS: Final = frozenset({rpcs.STATUS, rpcs.HASH_KV, rpcs.MEMBER_LIST, rpcs.DEFRAGMENT, rpcs.HASH})
 _SERIALIZABLE: Final[protobuf.Spec] = {7: protobuf.Field("serializable", "bool")}

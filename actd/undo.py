@@ -13,17 +13,20 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import Final, Literal, NamedTuple, Self
 
 import msgpack
 
 from actd.aio import AsyncClient
-from actd.calls import Key, prefix_range
+from actd.calls import Call, Key, prefix_range
 from actd.clocks import check_clocks
 from actd.errors import Compacted, LeaseNotFound, TooLarge, Unsupported
 from actd.moments import Moment
 from actd.results import KeyValue
 from actd.txn import Delete, Put, mod_revision
+from protocol.documents.history import EXPIRING, V2_LEASE, Revisions
+from protocol.documents.rpc import decode, encode
 
 BATCH_KEYS: Final = 128
 BATCH_BYTES: Final = 1024 * 1024
@@ -35,10 +38,10 @@ SILENCE_S: Final = 10.0
 
 Action = Literal["restore", "revert", "delete", "changed", "expired"]
 """A key that is missing, has another value, or is new; or one that is left as it is, because it has changed meanwhile
-or because its old lease has ended."""
+or because its old lease has ended. No write of v3 can give a time to live of v2, so that counts as such a lease."""
 WRITES: Final[tuple[Action, ...]] = ("restore", "revert", "delete")
 Backup = Callable[[Moment, bytes, bytes], Awaitable[Iterable[KeyValue]]]
-"""Returns the pairs that a key range had at a moment, in order."""
+"""Returns the pairs that a key range had at a moment, in order. Those that expire by v2 have `V2_LEASE`."""
 _Pairs = AsyncIterator[KeyValue]
 _Versions = tuple[bytes, KeyValue | None, KeyValue | None]
 """A key, with its earlier and its later version."""
@@ -90,7 +93,8 @@ class Undo:
         self._spool = tempfile.TemporaryFile()
         self._range = prefix_range(self.prefix)
         self._deleted: set[bytes] = set()
-        self._lease_lives: dict[int, bool] = {0: True}
+        self._lease_lives: dict[int, bool] = {0: True, V2_LEASE: False}
+        self._has_read_backup = False
         return self
 
     def __exit__(self, *_exc: object) -> None:
@@ -117,8 +121,18 @@ class Undo:
         """
         if isinstance(moment, datetime):
             await check_clocks(self.client, None if self.only_backup else moment, is_for_writing=True)
-        compared = 0
+        compared, batch = 0, []
         async for key, old, now in _joined(self._pairs_at(moment), self._present()):
+            batch += [(key, old, now)] * (old != now)
+            if len(batch) == BATCH_KEYS:
+                await self._plan_returns(batch)
+                batch = []
+            compared += 1
+            self.on_progress(compared)
+        await self._plan_returns(batch)
+
+    async def _plan_returns(self, batch: list[_Versions]) -> None:
+        for key, old, now in await self._with_v2_leases(batch):
             if self.only_backup:
                 has_changed = now is not None
             elif now is None or old is None:
@@ -126,8 +140,6 @@ class Undo:
             else:
                 has_changed = now.create_revision != old.create_revision or now.version > old.version + 1
             await self._add(key, old, now, has_changed=has_changed)
-            compared += 1
-            self.on_progress(compared)
 
     async def plan_revert(self, revision: int) -> None:
         """Plan to revert the changes of one revision. A key has changed meanwhile if that is not its last change."""
@@ -138,8 +150,10 @@ class Undo:
         for at in range(0, len(changes), BATCH_KEYS):
             batch = changes[at : at + BATCH_KEYS]
             present = await asyncio.gather(*(self.client.get(key, revision=self.revision) for key, _, _ in batch))
-            for (key, old, made), now in zip(batch, present, strict=True):
-                await self._add(key, old, now, has_changed=now != made or key in changed)
+            both = [(key, old, now) for (key, old, _), now in zip(batch, present, strict=True)]
+            marked = await self._with_v2_leases(both)
+            for (key, old, now), (_, _, made), unmarked in zip(marked, batch, present, strict=True):
+                await self._add(key, old, now, has_changed=made not in (now, unmarked) or key in changed)
             self.on_progress(at + len(batch))
 
     async def apply(self) -> None:
@@ -183,6 +197,7 @@ class Undo:
             async for pair in self._stored_at(moment):
                 yield pair
         elif self.backup is not None:
+            self._has_read_backup = True
             for pair in await self.backup(moment, *self._range):
                 yield pair
 
@@ -232,6 +247,21 @@ class Undo:
             if not changes:
                 raise
         return changes
+
+    async def _with_v2_leases(self, batch: list[_Versions]) -> list[_Versions]:
+        """Return the versions with `V2_LEASE` in those that expire. The cluster is not asked about a backup's."""
+        asks_old, expiring = not self._has_read_backup, set[int]()
+        asked = {pair.mod_revision for _, old, now in batch for pair in (now, old if asks_old else None) if pair}
+        if asked:
+            request = encode(Revisions(revisions=tuple(asked)))
+            with contextlib.suppress(Unsupported):  # the v2 of etcd has other keys
+                answer = await self.client.submit(Call(EXPIRING.number, request, partial(decode, Revisions), True))
+                expiring = set(answer.revisions)
+
+        def marked(pair: KeyValue | None) -> KeyValue | None:
+            return pair.model_copy(update={"lease": V2_LEASE}) if pair and pair.mod_revision in expiring else pair
+
+        return [(key, marked(old) if asks_old else old, marked(now)) for key, old, now in batch]
 
     async def _add(self, key: bytes, old: KeyValue | None, now: KeyValue | None, *, has_changed: bool) -> None:
         if old == now:

@@ -12,14 +12,17 @@ from backup.bucket import open_bucket
 from backup.catalog import ArchiveError, History, OutOfReach, Target
 from backup.replay import Replay
 from config.cluster import StorageConfig
+from protocol.documents.history import V2_LEASE
 from protocol.entries import LOG_START, LogPosition
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.engine.disk import PosixDisk
+from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import key_value_bytes, kv_bounds
 from storage.mvcc.values import with_value
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
+from storage.v2.nodes import expires
 
 DOWNLOADS_MAX: Final = 8
 """Files that are fetched at once."""
@@ -72,7 +75,7 @@ def read_range(
     """Return the revision of a moment, and its pairs from `start` to before `end`. The store needs room in TMPDIR.
 
     Without a `generation`, the moment is one of the past of `timeline`, if that is known (`Catalog.choose_for`).
-    With `may_be_rolled_back`, one before a gap is refused.
+    With `may_be_rolled_back`, one before a gap is refused. Pairs that expire by v2 have `V2_LEASE`.
 
     Raises:
         NodeError: the backup cannot be read, does not have this moment, or shows that the clock was wrong then.
@@ -97,4 +100,10 @@ def read_range(
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
             _check_clock(replay, history, target, store.revision)
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
-            return store.revision, [KeyValue.FromString(key_value_bytes(record)) for record in records]
+            return store.revision, [_pair(store.engine, record) for record in records]
+
+
+def _pair(engine: Engine, record: bytes) -> KeyValue:
+    pair = KeyValue.FromString(key_value_bytes(record))
+    pair.lease = V2_LEASE if expires(engine, record) else pair.lease
+    return pair

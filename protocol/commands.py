@@ -111,12 +111,13 @@ class ReadKind(IntEnum):
     SIZES = 151
     """One page of the sizes of a prefix's children (`storage.mvcc.sizes`)."""
     REVISION_AT = 152
-    """This and `CHANGES` have the documents of `protocol.documents.history`."""
+    """This, `CHANGES` and `EXPIRING` have the documents of `protocol.documents.history`."""
     CHANGES = 153
     COPIED_BYTES = 154
     """The size of the pairs that a command would copy, in decimal; the body is a gateway's `Lookup` and its room."""
     EXTENT = 155
     """The work that the keys of an `Extent` would make, in decimal."""
+    EXPIRING = 156
     V2 = 160
     """A read of a v2 node (`protocol.v2`)."""
     PERMIT_V2_WAIT = 161

@@ -30,7 +30,7 @@ PLAN_LINES: Final = 10
 _COUNTS: Final[dict[Action, str]] = {"restore": "to restore", "revert": "to revert", "delete": "to delete"}
 _LEFT: Final[dict[Action, str]] = {
     "changed": "changed meanwhile, and left alone; --overwrite includes such keys",
-    "expired": "with a lease that has ended, and left alone; --leased brings such keys back without a lease",
+    "expired": "with an ended lease or a TTL of v2, and left alone; --leased brings such keys back for good",
 }
 
 

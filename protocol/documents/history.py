@@ -10,6 +10,8 @@ from protocol.documents.rpc import Document, Rpc
 CHANGES_MAX: Final = 1000
 """Limit of the changes in one page."""
 PREVIEW_BYTES: Final = 100
+V2_LEASE: Final = -(1 << 63)
+"""Stands for a time to live of v2 where a lease is expected. Neither etcd nor actd chooses this id."""
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _Number = Annotated[int, Field(ge=0, lt=1 << 63)]
 Position = tuple[_Number, _Number]
@@ -70,5 +72,12 @@ class Changes(Document):
     """The changes before this revision are gone; 0 if none are."""
 
 
+class Revisions(Document):
+    """As a request: which of these have written one key, which the user may read, and which v2 lets expire?"""
+
+    revisions: Annotated[tuple[_Number, ...], Field(max_length=CHANGES_MAX)]
+
+
 REVISION_AT: Final = Rpc(90, "actd.History", "RevisionAt", RevisionAt)
 CHANGES: Final = Rpc(91, "actd.History", "Changes", Changes)
+EXPIRING: Final = Rpc(92, "actd.History", "Expiring", Revisions)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprotocol/protobuf/actd.proto\x12\x04\x61\x63td\"\x18\n\x08\x44ocument\x12\x0c\n\x04json\x18\x01 \x01(\t21\n\x04Raft\x12)\n\x05Trace\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x34\n\x06Member\x12*\n\x06Status\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x33\n\x07\x43lients\x12(\n\x04List\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x91\x01\n\x05Usage\x12\'\n\x03Top\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12-\n\tDiskUsage\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12\x30\n\x0cSlowRequests\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x9a\x01\n\x07\x43luster\x12/\n\x0bHoldVersion\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12-\n\tMarkSpare\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12/\n\x0b\x41llowRepair\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x62\n\x07History\x12,\n\nRevisionAt\x12\x0e.actd.Document\x1a\x0e.actd.Document\x12)\n\x07\x43hanges\x12\x0e.actd.Document\x1a\x0e.actd.Documentb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprotocol/protobuf/actd.proto\x12\x04\x61\x63td\"\x18\n\x08\x44ocument\x12\x0c\n\x04json\x18\x01 \x01(\t21\n\x04Raft\x12)\n\x05Trace\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x34\n\x06Member\x12*\n\x06Status\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x33\n\x07\x43lients\x12(\n\x04List\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x91\x01\n\x05Usage\x12\'\n\x03Top\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12-\n\tDiskUsage\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12\x30\n\x0cSlowRequests\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x9a\x01\n\x07\x43luster\x12/\n\x0bHoldVersion\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12-\n\tMarkSpare\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x12/\n\x0b\x41llowRepair\x12\x0e.actd.Document\x1a\x0e.actd.Document0\x01\x32\x8e\x01\n\x07History\x12,\n\nRevisionAt\x12\x0e.actd.Document\x1a\x0e.actd.Document\x12)\n\x07\x43hanges\x12\x0e.actd.Document\x1a\x0e.actd.Document\x12*\n\x08\x45xpiring\x12\x0e.actd.Document\x1a\x0e.actd.Documentb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,6 +43,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USAGE']._serialized_end=368
   _globals['_CLUSTER']._serialized_start=371
   _globals['_CLUSTER']._serialized_end=525
-  _globals['_HISTORY']._serialized_start=527
-  _globals['_HISTORY']._serialized_end=625
+  _globals['_HISTORY']._serialized_start=528
+  _globals['_HISTORY']._serialized_end=670
 # @@protoc_insertion_point(module_scope)

@@ -126,6 +126,12 @@ class PermissionChecks:
         if self._has_limits(identity):
             self._require(self._auth_store.grants_of(identity.user).read.cover(*request_bounds(key, range_end)))
 
+    def may_read(self, identity: Identity, key: bytes) -> bool:
+        """Return whether the user can read a key, or authentication is off. Raises as `_has_limits`."""
+        if not (self._auth_store.enabled and self._has_limits(identity)):
+            return True
+        return self._auth_store.grants_of(identity.user).read.cover(*request_bounds(key, b""))
+
     def require_write(self, identity: Identity, key: bytes, range_end: bytes = b"") -> None:
         """Raise `ClientError` unless the user can write the whole range."""
         if self._has_limits(identity):
@@ -387,6 +393,7 @@ _READS: Final[dict[int, RequestCheck]] = {
     ReadKind.COPIED_BYTES: _copied_bytes,
     ReadKind.CHANGES: _changes,
     ReadKind.REVISION_AT: _any_user,
+    ReadKind.EXPIRING: _any_user,
     ReadKind.READABLE_RANGES: _any_user,
     ReadKind.TXN: _txn,
     ReadKind.STATUS: _any_user,

@@ -1,10 +1,11 @@
-"""Reads one page of the changes of a key or a range, newest first, with their times and authors."""
+"""Reads what etcd's API does not tell of changes: their times and authors, and whether they expire by v2."""
 
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-from protocol.documents.history import PREVIEW_BYTES, Change, Changes, ChangesRequest, Position
+from protocol.caller import Identity
+from protocol.documents.history import PREVIEW_BYTES, Change, Changes, ChangesRequest, Position, Revisions
 from protocol.documents.rpc import encode
 from storage.engine.engine import Engine, SliceBudget
 from storage.mvcc import records
@@ -12,6 +13,7 @@ from storage.mvcc.postponed import Slices
 from storage.mvcc.stamps import doubt_of, stamp_of
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
+from storage.v2.nodes import expires
 
 PAGE_SLICES: Final = 20
 PAGE_KEY_BYTES: Final = 256 * 1024
@@ -19,7 +21,7 @@ PAGE_KEY_BYTES: Final = 256 * 1024
 
 
 def changes_slices(store: MvccStore, request: ChangesRequest) -> Slices:
-    """Return the encoded `Changes`. No compaction may pass the store's compacted revision while this runs."""
+    """Return one page of `Changes`, encoded. No compaction may pass the store's compacted revision while this runs."""
     engine, compacted = store.engine, max(store.compacted, 0)
     first = (max(request.first_revision, compacted), 0)
     newest = (store.revision + 1, 0)
@@ -48,6 +50,19 @@ def changes_slices(store: MvccStore, request: ChangesRequest) -> Slices:
             slices += 1
             yield None
     return encode(Changes(changes=tuple(changes), following=following, compacted=compacted))
+
+
+def expiring_slices(store: MvccStore, request: Revisions, identity: Identity) -> Slices:
+    """Return the encoded answer of `EXPIRING`."""
+    engine, found, budget = store.engine, [], SliceBudget(store.engine.timings)
+    for main in request.revisions:
+        record, key = engine.get(records.log_key(main, 0)), b""
+        if record is not None and engine.get(records.log_key(main, 1)) is None:  # v2 writes one key at a time
+            key = records.record_key(record)
+            found += [main] * (store.permissions.may_read(identity, key) and expires(engine, record))
+        if budget.is_spent_by(record, lookups=4 + key.count(b"/")):
+            yield None
+    return encode(Revisions(revisions=tuple(found)))
 
 
 def _versions_of(engine: Engine, key: bytes, first: Position, before: Position) -> Iterator[bytes]:

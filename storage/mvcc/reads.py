@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from protocol.caller import NO_IDENTITY, Identity, decode_with_identity
 from protocol.commands import ReadKind
-from protocol.documents.history import ChangesRequest, RevisionAt, Time
+from protocol.documents.history import ChangesRequest, RevisionAt, Revisions, Time
 from protocol.documents.rpc import decode, encode
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import (
@@ -36,7 +36,7 @@ from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, sorted_in_sli
 from storage.hash import hash_kv_response_slices, hash_response_slices
 from storage.leases import lease_record
 from storage.mvcc.apply import Result
-from storage.mvcc.changes import changes_slices
+from storage.mvcc.changes import changes_slices, expiring_slices
 from storage.mvcc.extent import Extent, estimate_reads
 from storage.mvcc.key_count import headroom_for
 from storage.mvcc.postponed import Slices, joined
@@ -330,6 +330,8 @@ def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: I
         return copied_bytes_slices(store.engine, copied_keys, long_keys, deleted_ranges, room_bytes), _ANY_COMPACTION
     if kind == ReadKind.CHANGES:
         return changes_slices(store, decode(ChangesRequest, body)), store.compacted
+    if kind == ReadKind.EXPIRING:
+        return expiring_slices(store, decode(Revisions, body), identity), store.compacted
     if kind == ReadKind.LEASES:
         return lease_list_slices(store, header, identity), _ANY_COMPACTION
     if kind == ReadKind.LEASE_KEYS:

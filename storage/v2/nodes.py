@@ -8,9 +8,17 @@ Commands of format 1 could make a row below a file, and so without the rows abov
 the directories above it, as a key does.
 """
 
-from protocol.v2 import V2Error, V2ErrorCode, is_root, path_in_space
+from protocol.v2 import V2Error, V2ErrorCode, is_root, is_v2_path, parent_of, path_in_space
 from storage.mvcc.range import record_at
-from storage.mvcc.records import KV, create_revision_and_version, main_and_sub, value_of
+from storage.mvcc.records import (
+    KV,
+    create_revision_and_version,
+    main_and_sub,
+    old_bounds,
+    parse_old_key,
+    record_key,
+    value_of,
+)
 from storage.mvcc.values import with_value
 from storage.mvcc.write_batch import Reader
 from storage.v2.records import (
@@ -137,3 +145,21 @@ def file_node(reader: Reader, path: bytes, record: bytes) -> Node:
         return Node(path, value, False, index, index)
     event = unpack_event(data)
     return Node(path, value, False, index, event.created, event.expires_ns)
+
+
+def expires(reader: Reader, record: bytes) -> bool:
+    """Return whether a version has a time to live, or is in a directory that has one or has ended with one."""
+    path, (main, sub) = record_key(record), main_and_sub(record)
+    if not is_v2_path(path):
+        return False
+    if not sub and (data := reader.get(event_key(main))) is not None and unpack_event(data).expires_ns:
+        return True
+    newest_old = next(reader.scan_keys(*old_bounds(path, (1 << 63) - 1)), None)
+    last = parse_old_key(newest_old)[0] if newest_old else 0
+    data = reader.get(event_key(last)) if last > main else None
+    if data is not None and (removal := unpack_event(data)).directory and removal.previous_expires_ns:
+        return True
+    while not is_root(path := parent_of(path)):
+        if (data := reader.get(directory_key(path))) is not None and unpack_directory(data).expires_ns:
+            return True
+    return False

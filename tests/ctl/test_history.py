@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
@@ -350,6 +351,10 @@ def test_undo_keeps_what_changes_after_the_plan(client: Client, monkeypatch: pyt
     assert contents(client, "p/") == {"p/a": b"theirs", "p/b": b"old"}
 
 
+def await_backup(client: Client, revision: int) -> None:
+    wait_until(lambda: (client.metrics().value("actd_backup_restorable_revision", end="to") or 0) >= revision, 120)
+
+
 def test_undo_reads_the_backup_if_the_history_is_compacted(
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
@@ -358,23 +363,53 @@ def test_undo_reads_the_backup_if_the_history_is_compacted(
     cluster = make_cluster(1, backup={"url": f"file://{tmp_path}/bucket", "recipients": [str(identity.to_public())]})
     cluster.start()
     with cluster.client() as client:
-
-        def await_backup(revision: int) -> None:
-            name = "actd_backup_restorable_revision"
-            wait_until(lambda: (client.metrics().value(name, end="to") or 0) >= revision, 120, cluster.log)
-
-        await_backup(client.txn().then(Put("p/a", "1"), Put("p/b", "1"), Put("q", "1")).commit().revision)
+        await_backup(client, client.txn().then(Put("p/a", "1"), Put("p/b", "1"), Put("q", "1")).commit().revision)
         then = moment()
         client.delete_prefix("p/")
         wrong = client.put("q", "2").revision
         last = client.put("p/b", "later").revision
         client.compact(last)
-        await_backup(last)
+        await_backup(client, last)
         command = ("--endpoints", cluster.client_address("n1"), "undo", "--yes")
         assert "encrypted" in ctl(*command, "p/", "--to", then, code=Exit.REFUSED).err
         ctl(*command, "p/", "--to", then, "--identity", tmp_path / "key")
         ctl(*command, "--revision", wrong, "--identity", tmp_path / "key")
         assert contents(client, "") == {"p/a": b"1", "p/b": b"later", "q": b"1"}
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_undo_takes_a_time_to_live_of_v2_for_a_lease(
+    make_cluster: Callable[..., Cluster], tmp_path_factory: pytest.TempPathFactory, *, is_compacted: bool
+) -> None:
+    cluster = make_cluster(1, backup={"url": tmp_path_factory.mktemp("bucket").as_uri()})
+    cluster.start()
+
+    def v2(method: str, path: str) -> None:
+        url = f"http://{cluster.client_address('n1')}/v2/keys/p/{path}"
+        urllib.request.urlopen(urllib.request.Request(url, method=method)).close()
+
+    with cluster.client() as client:
+        for path in ("gone?ttl=900", "ended?ttl=900&dir=true", "ended/a", "plain", "refreshed?ttl=900"):
+            v2("PUT", path)
+        await_backup(client, then := client.put("other").revision)
+        for path in ("gone", "ended?recursive=true", "plain"):
+            v2("DELETE", path)
+        for path in ("held?ttl=900", "alive?ttl=900&dir=true", "alive/a", "new", "refreshed?ttl=900&value=2"):
+            v2("PUT", path)
+        last = client.put("other").revision
+        if is_compacted:
+            client.compact(last)
+            await_backup(client, last)
+        command = ("--endpoints", cluster.client_address("n1"), "undo", "/p/", "--yes")
+        plan = dict(reversed(line.split("\t")) for line in ctl(*command, "--to", then).lines if "\t" in line)
+        assert plan == {
+            "/p/plain": "restore",
+            "/p/new": "delete",
+            **dict.fromkeys(["/p/gone", "/p/ended/a", "/p/refreshed"], "expired"),
+            **dict.fromkeys(["/p/held", "/p/alive/a"], "changed"),
+        }
+        ctl(*command, "--revision", client.get("/p/held").mod_revision)
+        assert client.get("/p/held") is None, "unless its own revision is named"
 
 
 @pytest.mark.parametrize("arguments", [(), ("p/",), ("--to", 5), ("p/", "--to", 5, "--revision", 5)])

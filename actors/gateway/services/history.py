@@ -5,7 +5,7 @@ from typing import Final
 from actors.gateway.core.methods import STORE, Method, Route, linearizable
 from actors.gateway.services.server_stream import REQUEST_BYTES_MAX
 from protocol.commands import ReadKind
-from protocol.documents.history import CHANGES, REVISION_AT, ChangesRequest, Time
+from protocol.documents.history import CHANGES, EXPIRING, REVISION_AT, ChangesRequest, Revisions, Time
 from protocol.documents.rpc import D, Document, Rpc, decode
 from protocol.errors import ClientError, ErrorCode, MalformedMessage
 
@@ -23,4 +23,8 @@ def _method(rpc: Rpc[D], request: type[Document], kind: ReadKind) -> Method:
     return Method(rpc.number, rpc.service, rpc.name, check, STORE)
 
 
-METHODS: Final = (_method(REVISION_AT, Time, ReadKind.REVISION_AT), _method(CHANGES, ChangesRequest, ReadKind.CHANGES))
+METHODS: Final = (
+    _method(REVISION_AT, Time, ReadKind.REVISION_AT),
+    _method(CHANGES, ChangesRequest, ReadKind.CHANGES),
+    _method(EXPIRING, Revisions, ReadKind.EXPIRING),
+)

@@ -5,7 +5,7 @@ import { count } from "../parts/format.js";
 import { notice, reporting } from "../parts/notice.js";
 import { post } from "../parts/server.js";
 
-const ACTIONS = { restore: "comes back", revert: "gets its old value", delete: "is deleted", changed: "stays: changed meanwhile", expired: "stays: its lease has ended" };
+const ACTIONS = { restore: "comes back", revert: "gets its old value", delete: "is deleted", changed: "stays: changed meanwhile", expired: "stays: its lease has ended, or it expires by v2" };
 const keys = (number) => `${count(number)} ${number === 1 ? "key" : "keys"}`;
 
 /** Ask whether to undo a revision below `prefix`, and call `onDone` after that is done. */

@@ -15,7 +15,7 @@ from actors.runtime.effects import Effect, RunInBackground, Send
 from config.cluster import ClusterConfig
 from config.node import NodeConfig
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
-from protocol.documents.history import ChangesRequest
+from protocol.documents.history import ChangesRequest, Revisions
 from protocol.documents.rpc import encode
 from protocol.entries import Entry, EntryKind, LogMark, encode_hash_check
 from protocol.errors import ErrorCode
@@ -227,6 +227,7 @@ LONG_READS: dict[str, tuple[ReadKind, Any]] = {
     "copied bytes": (ReadKind.COPIED_BYTES, msgpack.packb(([b"/%04d" % number for number in range(4000)], [], [], 0))),
     "deleted ranges": (ReadKind.COPIED_BYTES, msgpack.packb(([], [], [(b"/", b"0")] * 3, 1 << 60))),
     "changes": (ReadKind.CHANGES, encode(ChangesRequest(key=b"a", range_end=b"b"))),
+    "expiring": (ReadKind.EXPIRING, encode(Revisions(revisions=tuple(range(1000))))),
     "v2 directory": (ReadKind.V2, encode_v2_read(V2Read(b"/", True, 0))),
 }
 SHORT_READS = (
