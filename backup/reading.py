@@ -44,17 +44,16 @@ def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
             executor.shutdown(cancel_futures=True)
 
 
-def _check_clock(replay: Replay, history: History, target: Target, revision: int) -> None:
+def check_clock(replay: Replay, history: History, target: Target, revision: int) -> None:
     """Raise `ArchiveError` if the bucket's clock may give a time another revision than the cluster's."""
     if target.unix_ms is None or not (ahead_ms := history.clock_error_ms(target.unix_ms)):
         return
     choice = f"a revision; that is {revision} only if the time is by the cluster's clock"
     with suppress(ArchiveError):
-        other = replay.restore("corrected", history.generation, Target(unix_ms=target.unix_ms + ahead_ms))
-        other.engine.close()
-        if other.revision == revision:
+        other = replay.revision_at(history.generation, Target(unix_ms=target.unix_ms + ahead_ms))
+        if other == revision:
             return
-        choice = f"revision {other.revision} if the time is by the bucket's clock, or {revision} if by the cluster's"
+        choice = f"revision {other} if the time is by the bucket's clock, or {revision} if by the cluster's"
     raise ArchiveError(f"{history.clock_error_text(target)}; give {choice}")
 
 
@@ -98,7 +97,7 @@ def read_range(
             last = written.index - (target.unix_ms is not None)  # a time needs a later entry
             if history.generation.began_ms == written_ms and store.applied > last:
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
-            _check_clock(replay, history, target, store.revision)
+            check_clock(replay, history, target, store.revision)
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [_pair(store.engine, record) for record in records]
 

@@ -132,6 +132,14 @@ class Replay:
             except FileDamaged:  # another copy may do
                 history = self._history(generation)
 
+    def revision_at(self, generation: Generation, to: Target) -> int:
+        """Return the revision of a moment, and leave no files. Raises as `restore`."""
+        try:
+            with closing((store := self.restore(WORK_DIR, generation, to)).engine):
+                return store.revision
+        finally:
+            self._disk.remove_tree(WORK_DIR)
+
     def verify(self, generation: Generation, *, every_copy: bool = False, path: str = WORK_DIR) -> Point:
         """Restore the last two copies, or all, and replay the log from each to the next; return the end of the log.
 

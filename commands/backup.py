@@ -8,7 +8,7 @@ import json
 import re
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Final
@@ -23,7 +23,7 @@ from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
-from backup.reading import open_archive, replaying
+from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
 from protocol.entries import LOG_START, LogPosition
@@ -125,7 +125,7 @@ class Source:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
         if problem := self._history.clock_error_text(self._target):
-            typer.echo(f"warning: {problem}, and --to is by the cluster's", err=True)
+            typer.echo(f"warning: {problem}, so --to is refused if that changes its revision", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
@@ -153,6 +153,10 @@ class Source:
         with self._replaying(directory, self._bytes_from(self._copy)) as replay:
             replay.checks_revisions = self.checks_revisions
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
+            with ExitStack() as on_failure:
+                on_failure.callback(store.engine.close)
+                check_clock(replay, self._history, self._target, store.revision)
+                on_failure.pop_all()
         for name, reason in self._archive.damaged.items():
             typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
         typer.echo(f"Restored {point_text(Point.of(store.state()))}.")

@@ -381,7 +381,7 @@ def test_no_restore_goes_below_a_running_node_whose_files_were_deleted(saved: Ba
         assert "a node still runs there" in run(restore.app, *saved.arguments, *place, status=2)
 
 
-def test_no_range_is_read_by_a_clock_that_the_bucket_contradicts(tmp_path: Path) -> None:
+def test_nothing_is_read_or_restored_by_a_clock_that_the_bucket_contradicts(tmp_path: Path) -> None:
     url = (tmp_path / "bucket").as_uri()
     archive = Archive(open_bucket(url))
     store = Recorder(archive, PosixDisk(tmp_path), lambda path: RocksEngine(tmp_path, path, StorageConfig()))
@@ -397,6 +397,10 @@ def test_no_range_is_read_by_a_clock_that_the_bucket_contradicts(tmp_path: Path)
     ):
         read_range(url, [], GENERATION.cluster, datetime.fromtimestamp(middle.unix_ms / 1000, UTC), b"", None)
     assert read_range(url, [], GENERATION.cluster, middle.revision, b"", None)[0] == middle.revision
+    place = ("--name=default", f"--data-dir={tmp_path / 'new'}")
+    to = datetime.fromtimestamp(middle.unix_ms / 1000, UTC).isoformat()
+    assert f"give revision {middle.revision + 15} if" in run(restore.app, url, f"--to={to}", *place, status=2)
+    run(restore.app, url, f"--to={middle.revision + 15}", *place)
 
 
 def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -> None:
