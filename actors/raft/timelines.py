@@ -40,6 +40,7 @@ from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
     NO_TIMELINE,
+    UNHEARD,
     Comparison,
     History,
     Lineage,
@@ -90,8 +91,6 @@ RESTORED_LISTENS_MS: Final = 4000
 """For so long a restored member asks the others before it first serves. It needs none of their votes."""
 STALE_MS: Final = 500
 """What arrives so soon after a pause has waited in a socket, and shows no present leader."""
-UNHEARD: Final = TimelineId(1)
-"""Stands for the timeline of a member whose CAs are successors of this one's."""
 CLOSED: Final = -1
 """No sender's timeline."""
 
@@ -345,6 +344,8 @@ class Timelines:
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
                 membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
+        # No next write notes the commit of an idle cluster. After a power cut, a rollback of the others would hide.
+        core.pending_writes.needs_commit |= core.pending_writes.saved.commit < core.commit
         self._judge(core, now)
         self.echo.wake(core, now, self._may_be_left or self.is_elsewhere(core))
         if not self._can_report(core):

@@ -70,6 +70,20 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
     assert [each.member for each in driver.actor.metrics.status.diverged] == [f"{N3:x}"]
 
 
+def test_idle_member_writes_its_commit_once() -> None:
+    """Otherwise a power cut would hide that a majority has lost the last writes."""
+    core = raft_of(driver := bound_driver())
+    index = Index(core.log.last.index + 1)
+    driver.turn(append(core.term, Entry(core.term, index, EntryKind.NOOP, b"")), sender=core.leader)
+    ticket, heartbeat = core.pending_writes.ticket, peer.Heartbeat(term=core.term, commit=index, round=0)
+    driver.actor.probes.start(lambda: driver.now)  # their timer wakes an idle follower
+    for _ in range(10):
+        driver.now += core.config.election_timeout_ms // 2
+        driver.turn(heartbeat, sender=core.leader)
+        driver.persist()
+    assert (core.pending_writes.saved.commit, core.pending_writes.ticket) == (index, ticket + 1)
+
+
 @pytest.mark.parametrize(("timeouts", "is_reported"), [(3, False), (8, True)])
 def test_leader_without_a_timeline_is_reported_while_it_lasts_beside_ours(timeouts: int, *, is_reported: bool) -> None:
     driver = bound_driver()
