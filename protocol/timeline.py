@@ -110,6 +110,8 @@ EMPTY_LINEAGE: Final[Lineage] = (Timeline(unnamed_id(b"no data"), int(Origin.FOU
 """That of a configuration without one."""
 BEFORE_UPGRADE: Final = Timeline(TimelineId(EMPTY_LINEAGE[0].id | 2), int(Origin.UPGRADE))
 """What a member reports whose data has cluster version 0.3. No leader gives this id, because theirs are odd."""
+UNHEARD: Final = TimelineId(1)
+"""Stands for the timeline of a member whose CAs are successors of this one's."""
 
 
 def branched(

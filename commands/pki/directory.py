@@ -45,7 +45,7 @@ from protocol.caller import ROOT
 from protocol.errors import ConfigError, DiskFailed, NodeError
 from protocol.files import replace_file, sync_file
 from protocol.protobuf.rpc_pb2 import StatusResponse
-from protocol.timeline import NO_TIMELINE, may_be_same
+from protocol.timeline import NO_TIMELINE, UNHEARD, may_be_same, timeline_text
 from protocol.urls import Address, parse_listen_url, parse_url
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
@@ -573,6 +573,14 @@ class NodeDirectory:
         with suppress(OSError, ValueError, KeyError):
             return int(json.loads((self.data / IDENTITY_FILE).read_bytes())["member"], 16) == member.id
         return False
+
+    def resume_voting(self) -> None:
+        """End the stop of a member that had missed a rotation. Its cluster can need its vote to get a leader."""
+        with suppress(FileNotFoundError):
+            known = json.loads((file := self.data / IDENTITY_FILE).read_bytes())
+            if known.get("superseded_by") == [timeline_text(UNHEARD)]:
+                text, status = json.dumps(known | {"superseded_by": []}, indent=2), file.stat()
+                replace_file(file, text.encode(), stat.S_IMODE(status.st_mode), status)
 
     def _is_listed(self) -> bool:
         """Whether another member has started at this address. Its volume can be missing, over this one's data."""

@@ -25,6 +25,7 @@ from typer.testing import CliRunner
 
 import actd
 from actors.gateway.main import METRICS_CONNECTIONS_MAX
+from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.supervisor.systemd import READY_EVENT
 from actors.tls.expiry import DAY_S
 from actors.tls.x509 import issue, make_key, signing_request
@@ -444,6 +445,25 @@ def test_member_that_has_missed_a_rotation_returns_with_a_new_token(machines: Ma
     machines.wait_until_ready()
     assert node.authorities() == machines.nodes[0].authorities()
     assert {member.id for member in machines.members()} == {member.id for member in before}
+
+
+@pytest.mark.long
+def test_member_that_has_stopped_for_a_missed_rotation_votes_once_it_has_joined(tmp_path: Path) -> None:
+    with founded(tmp_path, "365d") as machines:
+        first, node, _ = machines.nodes
+        shutil.copytree(node.pki, tmp_path / "pki")
+        command(rotate.app, "members", "--grace=0s", machines.recipients(), f"--dir={first.path}")
+        machines.processes[1].kill_tree()
+        shutil.copytree(tmp_path / "pki", node.pki, dirs_exist_ok=True)
+        returned = machines.run(1, "start")
+        wait_until(lambda: "voting_stopped" in returned.log, WAIT_S)
+        wait_until(lambda: '"superseded_by": []' not in (node.data / IDENTITY_FILE).read_text(), WAIT_S)
+        returned.kill_tree()
+        machines.processes.pop(2).kill_tree()
+        with first.client(WAIT_S) as client:
+            wait_until(lambda: not client.status().leader, WAIT_S)
+            machines.run(1, *join_line(first))
+            wait_until(lambda: succeeds(lambda: client.put("a", "1")), WAIT_S)
 
 
 @pytest.mark.long
