@@ -7,6 +7,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock
 from zoneinfo import ZoneInfo
@@ -23,8 +24,8 @@ from actd.ctl.failure import Exit
 from actd.moments import parse_moment
 from actd.results import Member
 from actd.watch import AsyncWatch
-from protocol.documents.history import CHANGES
-from protocol.documents.rpc import wrap
+from protocol.documents.history import CHANGES, EXPIRING, Revisions
+from protocol.documents.rpc import decode, encode, wrap
 from protocol.documents.status import Link, MemberStatus
 
 sys.path.append(str(Path(__file__).parents[1] / "interop"))
@@ -430,9 +431,15 @@ def test_user_sees_and_undoes_only_keys_of_own_roles(client: Client, node: Clust
         auth.role_add(name)
         auth.role_grant_prefix(name, "readwrite", prefix)
         auth.user_grant_role(name, name)
+    url = f"http://{node.client_address('n1')}/v2/keys/lock?ttl=900"
+    urllib.request.urlopen(urllib.request.Request(url, method="PUT")).close()
+    expiring = Revisions(revisions=(client.status().revision,))
     auth.enable()
     with Client(node.zmq("n1"), user="root", password="secret") as root:
         try:
+            call = Call(EXPIRING.number, encode(expiring), partial(decode, Revisions), True)
+            with Client(node.zmq("n1"), user="ann", password="secret") as limited:
+                assert [each.submit(call).result().revisions for each in (root, limited)] == [expiring.revisions, ()]
             ann = ("--user", "ann:secret")
             ctl(*ann, "put", "ann/a", "1")
             root.put("hidden", "1")
