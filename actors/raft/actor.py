@@ -192,7 +192,8 @@ class RaftActor(ActorEffects):
         self._founding = founding_configuration(identity.initial_members, identity.newest_version)
         self.addresses = PeerAddresses(self)
         self.backup = BackupFeed(self)
-        self.probes = PeerProbes(self, self.backup, lambda: self.store_repair.damage is not None, LostDisks().wake)
+        self._lost_disks = LostDisks()
+        self.probes = PeerProbes(self, self.backup, lambda: self.store_repair.damage is not None, self._after_pings)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits, self.backup.highest_ms)
         self.removal = OwnRemoval(self, self.timelines.on_replaced, lambda member: self.is_connected(member))
         self.repairs = Repairs(self, self.timelines.is_contested)
@@ -314,6 +315,11 @@ class RaftActor(ActorEffects):
             self.gate.after_absence(core, now, was_paused=True)
         self.scheduler.wake()
         return self._take_effects()
+
+    def _after_pings(self, core: Raft, now: Millis) -> None:
+        self._lost_disks.wake(core, now)
+        # No next write notes the commit of an idle cluster. After a power cut, a rollback of the others would hide.
+        core.pending_writes.needs_commit |= core.pending_writes.saved.commit < core.commit
 
     def end_turn(self, now: Millis) -> list[Effect]:
         """Emit the writes, messages and applier input of this turn."""

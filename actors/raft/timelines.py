@@ -344,8 +344,6 @@ class Timelines:
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
                 membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
-        # No next write notes the commit of an idle cluster. After a power cut, a rollback of the others would hide.
-        core.pending_writes.needs_commit |= core.pending_writes.saved.commit < core.commit
         self._judge(core, now)
         self.echo.wake(core, now, self._may_be_left or self.is_elsewhere(core))
         if not self._can_report(core):

@@ -76,7 +76,7 @@ def test_idle_member_writes_its_commit_once() -> None:
     index = Index(core.log.last.index + 1)
     driver.turn(append(core.term, Entry(core.term, index, EntryKind.NOOP, b"")), sender=core.leader)
     ticket, heartbeat = core.pending_writes.ticket, peer.Heartbeat(term=core.term, commit=index, round=0)
-    driver.actor.probes.start(lambda: driver.now)  # their timer wakes an idle follower
+    driver.actor.probes.start(lambda: driver.now)
     for _ in range(10):
         driver.now += core.config.election_timeout_ms // 2
         driver.turn(heartbeat, sender=core.leader)
