@@ -9,6 +9,7 @@ from actors.applier.lessor import ENTRIES_PER_SECOND, HEAP_SLACK, _RightsChecks
 from config.cluster import LeasesConfig
 from protocol.caller import Identity
 from protocol.entries import UPKEEP_ITEMS_MAX
+from protocol.protobuf.rpc_pb2 import LeaseGrantRequest
 from protocol.types import Millis, Term
 from storage.engine.engine import SLICE_ROWS
 
@@ -243,8 +244,8 @@ def test_new_lease_with_a_reused_id_has_its_own_timer(world: LeaseWorld) -> None
 @pytest.mark.slow
 def test_mass_expiry_is_split_into_small_entries(world: LeaseWorld) -> None:
     """The rate is 3,000 leases per second, 60 per entry."""
-    for lease in range(1, 9001):
-        world.grant(lease, 5)
+    world.driver.do(*(LeaseGrantRequest(ID=lease, TTL=5) for lease in range(1, 9000)))  # each entry checks all leases
+    world.grant(9000, 5)
     world.run(5000)
     expired_first = 9000 - len(world.leases)
     assert 0 < expired_first <= world.config.max_expiries_per_second // ENTRIES_PER_SECOND
