@@ -25,7 +25,10 @@ def with_term(terms: bytes, first: LogPosition) -> bytes:
 
 
 def contradict(terms: bytes, entry: LogPosition) -> bool:
-    """Return whether a history that reaches the index of `entry` is known to have another term there."""
-    starts = _START.iter_unpack(terms[: len(terms) // _START.size * _START.size])
+    """Return whether a history that reaches the index of `entry` is known to have another term there.
+
+    Before the first of `terms`, only a higher term shows that, because the terms of a log never fall.
+    """
+    starts = list(_START.iter_unpack(terms[: len(terms) // _START.size * _START.size]))
     begun = [term for term, index in starts if index <= entry.index]
-    return bool(begun) and begun[-1] != entry.term
+    return bool(begun[-1] != entry.term if begun else starts and starts[0][0] < entry.term)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from protocol.commands import Origin, decode_kinds_and_bodies
-from protocol.entries import Entry, EntryKind, decode_upkeep
+from protocol.entries import Entry, EntryKind, LogPosition, decode_upkeep
 from protocol.errors import Corruption, StoreDamaged
 from protocol.protobuf.rpc_pb2 import CORRUPT
 from protocol.terms import ends_with, with_term
@@ -237,7 +237,9 @@ class MvccStore(CommandHandlers):
 
     def _begin_term(self, entry: Entry) -> None:
         if self.version >= V0_4:
-            self._writer.unwritten.changes[TERMS_KEY] = with_term(terms_of(self.engine, self.term), entry.position)
+            # The term of a founding, an upgrade or a restore is not noted yet, and its last entry stands for it.
+            terms = terms_of(self.engine, self.term) or with_term(b"", LogPosition(self.term, self.applied))
+            self._writer.unwritten.changes[TERMS_KEY] = with_term(terms, entry.position)
         self._set_term(entry.term)
 
     def _skip_entry(self, entry: Entry) -> None:

@@ -9,7 +9,7 @@ from backup.replay import begin_new_cluster
 from protocol.entries import EntryKind, LogPosition
 from protocol.terms import TERMS_MAX, contradict
 from protocol.types import Index, Term
-from protocol.versions import V0_4
+from protocol.versions import V0_3, V0_4
 from storage.mvcc.store import terms_of
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -33,3 +33,13 @@ def test_terms_tell_the_entries_of_one_history(seed: int) -> None:
         terms = terms_of(driver.store.engine, driver.store.term)
         assert not any(contradict(terms, entry) for entry in rng.choices(history, k=9))
     assert seed or all(contradict(terms, entry._replace(term=Term(entry.term + 1))) for entry in history[-TERMS_MAX:])
+
+
+def test_terms_tell_a_majority_that_was_set_back_to_the_term_of_the_founding_or_upgrade() -> None:
+    driver = StoreDriver(partial(SimEngine, SimDisk(random.Random(0)), "store"))
+    for term, version in ((2, V0_3), (3, V0_3), (3, V0_4), (3, V0_4), (4000, V0_4)):
+        driver.term, driver.store.version = Term(term), version
+        driver.apply(EntryKind.NOOP, b"")
+    terms = terms_of(driver.store.engine, driver.store.term)
+    assert not any(contradict(terms, entry.position) for entry in driver.entries)
+    assert all(contradict(terms, entry.position._replace(term=Term(400))) for entry in driver.entries)
