@@ -93,7 +93,8 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
         if not any(each in trusted for each in offered) or not any(map(node.is_of, reply.members)):
             raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
     if known:
-        if any(map(node.is_of, reply.members)):  # first, because a repeated command that finds the keys does nothing
+        # First, because a repeated command that finds the keys does nothing. Without a leader there can be no list.
+        if not reply.members or any(map(node.is_of, reply.members)):
             node.resume_voting()
         node.replace_authorities(reply.authorities)
     node.create(_named(own, reply.members), reply.members, reply.authorities, reply.shared_flags)
