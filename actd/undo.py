@@ -212,7 +212,7 @@ class Undo:
             with contextlib.suppress(Compacted, TimeoutError):
                 return await self._watch(revision)
         both = _joined(self._pairs_at(revision - 1), self._pairs_at(revision))
-        return [(key, old, made) async for key, old, made in both if old != made]
+        return [(key, old, made) async for key, old, made in both if _revision_of(old) != _revision_of(made)]
 
     async def _changed_after(self, revision: int) -> set[bytes]:
         """Return the keys to bring back that have a later change. Their absence cannot tell: it has no version."""

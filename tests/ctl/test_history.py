@@ -398,10 +398,12 @@ def test_undo_takes_a_time_to_live_of_v2_for_a_lease(
         for path in ("held?ttl=900", "alive?ttl=900&dir=true", "alive/a", "new", "refreshed?ttl=900&value=2"):
             v2("PUT", path)
         last = client.put("other").revision
+        v2("PUT", "alive/a?value=2")
         if is_compacted:
             client.compact(last)
             await_backup(client, last)
         command = ("--endpoints", cluster.client_address("n1"), "undo", "/p/", "--yes")
+        assert b"/p/" not in ctl(*command, "--revision", last, "--overwrite", "--leased").out, "it has changed none"
         plan = dict(reversed(line.split("\t")) for line in ctl(*command, "--to", then).lines if "\t" in line)
         assert plan == {
             "/p/plain": "restore",
