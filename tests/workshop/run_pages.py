@@ -76,7 +76,8 @@ class Terminal:
 
     def finished_output(self, timeout_s: float = TIMEOUT_S) -> str:
         """Wait until the command ends, and return the rest of its output."""
-        wait_until(lambda: "\n" in self.output.partition(END)[2], timeout_s)
+        if not wait_until(lambda: "\n" in self.output.partition(END)[2], timeout_s):
+            return f"{self.output}[it has not ended after {timeout_s:.0f} s]\n"
         output, _, rest = self.output.partition(END)
         self.skip(output + END + rest.partition("\n")[0] + "\n")
         return output if output.endswith("\n") or not output else output + "\n"
