@@ -8,7 +8,7 @@ Invariants: a damaged file decides nothing; no time and no revision chooses betw
 
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -386,14 +386,28 @@ class History:
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
 
     def clock_error_ms(self, unix_ms: int) -> int:
-        """Return how far the log's times near this one were steadily ahead of the bucket's; 0 if nothing shows that.
+        """Return how far the log's times at this one were steadily ahead of the bucket's; 0 if nothing shows that.
 
-        Files that were copied, or uploaded after an outage, were stored at once, and so show nothing.
+        Each term can have another clock, and so can the time after a doubt. Of those that last through this time
+        by their own clock or the bucket's, the largest error counts.
         """
-        logs = [log for log in (*self.logs, *self.redundant) if log.last.unix_ms and not log.last.is_doubtful]
+        firsts: dict[int, LogFile] = {}  # an entry without a time, as the first of a term, keeps that of the last one
+        for log in sorted((*self.logs, *self.redundant), key=lambda log: (log.last, log.level)):
+            if log.last.unix_ms and not log.last.is_doubtful:
+                firsts.setdefault(log.last.unix_ms, log)
+        errors, began_ms = [0], 0
+        for _, group in groupby(firsts.values(), key=lambda log: (log.last.term, log.last.doubts)):
+            ahead_ms = self._steady_error_ms(own := list(group), unix_ms)
+            ends_ms = own[-1].last.unix_ms, own[-1].last.unix_ms - ahead_ms
+            errors += [ahead_ms] * (began_ms <= unix_ms <= max(ends_ms))
+            began_ms = min(ends_ms)
+        return max(errors, key=abs)
+
+    def _steady_error_ms(self, logs: list[LogFile], unix_ms: int) -> int:
+        """Files that were copied, or uploaded after an outage, were stored at once, and so show nothing."""
         near = sorted(logs, key=lambda log: abs(log.last.unix_ms - unix_ms))[:CLOCK_SAMPLES]
         made, stored = [log.last.unix_ms for log in near], [self.stored_ms[log.name] for log in near]
-        if not near or not STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored)):
+        if not STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored)):
             return 0
         ahead_ms, log = max((log.last.unix_ms - self.stored_ms[log.name], log) for log in near)
         return ahead_ms if not -(MERGE_MS if log.level else JUMP_MS) <= ahead_ms <= JUMP_MS else 0

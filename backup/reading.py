@@ -9,7 +9,8 @@ from typing import Final
 
 from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
-from backup.catalog import ArchiveError, History, OutOfReach, Target
+from backup.catalog import ENTRY_PREFIX, ArchiveError, History, OutOfReach, Target
+from backup.names import Point
 from backup.replay import Replay
 from config.cluster import StorageConfig
 from protocol.documents.history import V2_LEASE
@@ -44,16 +45,23 @@ def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
             executor.shutdown(cancel_futures=True)
 
 
-def check_clock(replay: Replay, history: History, target: Target, revision: int) -> None:
-    """Raise `ArchiveError` if the bucket's clock may give a time another revision than the cluster's."""
+def check_clock(replay: Replay, history: History, target: Target, found: Point, *, is_for_keys: bool) -> None:
+    """Raise `ArchiveError` if the bucket's clock may give a time another moment than the cluster's, which is `found`.
+
+    Users and leases change without a revision, so the entry must be the same, unless it `is_for_keys`.
+    """
     if target.unix_ms is None or not (ahead_ms := history.clock_error_ms(target.unix_ms)):
         return
-    choice = f"a revision; that is {revision} only if the time is by the cluster's clock"
+
+    def moment(point: Point) -> str:
+        return f"revision {point.revision}" + f" ({ENTRY_PREFIX}{point.index})" * (not is_for_keys)
+
+    choice = f"a revision; it is {moment(found)} only if the time is by the cluster's clock"
     with suppress(ArchiveError):
-        other = replay.revision_at(history.generation, Target(unix_ms=target.unix_ms + ahead_ms))
-        if other == revision:
+        other = moment(replay.point_at(history.generation, Target(unix_ms=target.unix_ms + ahead_ms)))
+        if other == moment(found):
             return
-        choice = f"revision {other} if the time is by the bucket's clock, or {revision} if by the cluster's"
+        choice = f"{other} if the time is by the bucket's clock, or {moment(found)} if by the cluster's"
     raise ArchiveError(f"{history.clock_error_text(target)}; give {choice}")
 
 
@@ -97,7 +105,7 @@ def read_range(
             last = written.index - (target.unix_ms is not None)  # a time needs a later entry
             if history.generation.began_ms == written_ms and store.applied > last:
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
-            check_clock(replay, history, target, store.revision)
+            check_clock(replay, history, target, Point.of(store.state()), is_for_keys=True)
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [_pair(store.engine, record) for record in records]
 

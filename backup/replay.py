@@ -132,11 +132,11 @@ class Replay:
             except FileDamaged:  # another copy may do
                 history = self._history(generation)
 
-    def revision_at(self, generation: Generation, to: Target) -> int:
-        """Return the revision of a moment, and leave no files. Raises as `restore`."""
+    def point_at(self, generation: Generation, to: Target) -> Point:
+        """Return the point of a moment, and leave no files. Raises as `restore`."""
         try:
             with closing((store := self.restore(WORK_DIR, generation, to)).engine):
-                return store.revision
+                return Point.of(store.state())
         finally:
             self._disk.remove_tree(WORK_DIR)
 

@@ -125,7 +125,7 @@ class Source:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
         if problem := self._history.clock_error_text(self._target):
-            typer.echo(f"warning: {problem}, so --to is refused if that changes its revision", err=True)
+            typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
@@ -155,7 +155,7 @@ class Source:
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
             with ExitStack() as on_failure:
                 on_failure.callback(store.engine.close)
-                check_clock(replay, self._history, self._target, store.revision)
+                check_clock(replay, self._history, self._target, Point.of(store.state()), is_for_keys=False)
                 on_failure.pop_all()
         for name, reason in self._archive.damaged.items():
             typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)

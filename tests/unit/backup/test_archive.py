@@ -20,7 +20,8 @@ from backup import plans
 from backup.archive import Archive
 from backup.bucket import BucketFailed, BucketFull, check_url, open_bucket
 from backup.catalog import ArchiveError, History, Target
-from backup.names import Generation, Point
+from backup.names import Generation, LogFile, Point
+from backup.reading import check_clock
 from backup.replay import Replay, finish, store_hash_slices
 from config.cluster import StorageConfig
 from protocol import commands
@@ -133,6 +134,37 @@ def test_bucket_shows_a_clock_that_was_steadily_wrong_unless_it_is_a_copy(late_m
     history = world.history()
     history.stored_ms = {log.name: log.last.unix_ms + late_ms if late_ms else 2 * START_MS for log in history.logs}
     assert history.clock_error_ms(world.unix_ms - 5000) == expected
+
+
+@pytest.mark.parametrize("errors_s", [(0, 120), (0, -30), (-30, 0), (120, 0), (0, 365 * 86_400), (0, 0)])
+def test_bucket_shows_the_clock_of_each_term_while_that_lasts(errors_s: tuple[int, int]) -> None:
+    """Each term lasts 12 s, with 200 s between them."""
+    history = World().history()
+    history.logs, history.stored_ms, wanted = [], {}, {START_MS - 500_000: errors_s[0] * 1000}
+    for term, second in itertools.product((0, 1), range(12)):
+        true_ms, index = START_MS + 1000 * (212 * term + second), len(history.logs) + 1
+        last = Point(index, term, index, true_ms + errors_s[term] * 1000)
+        if term and not second:  # its first entry has no time
+            last = last._replace(unix_ms=history.logs[-1].last.unix_ms)
+        history.logs.append(LogFile(last.text, 1, index, last, 0))
+        history.stored_ms[last.text], wanted[true_ms - 1] = true_ms, errors_s[term] * 1000
+    assert {unix_ms: history.clock_error_ms(unix_ms) for unix_ms in wanted} == wanted
+
+
+def test_wrong_clock_is_refused_for_a_restore_also_if_the_keys_are_the_same() -> None:
+    world = World()
+    for _ in range(30):
+        world.unix_ms += 1000
+        world.apply(EntryKind.NOOP, b"")
+        world.log()
+    history, replay, target = world.history(), world.replay(), Target(unix_ms=world.unix_ms - 5500)
+    history.stored_ms = {log.name: log.last.unix_ms + 20_000 for log in history.logs}
+    found = replay.point_at(GENERATION, target)
+    check_clock(replay, history, target, found, is_for_keys=True)
+    with pytest.raises(ArchiveError, match=rf"20 s behind.*entry:{found.index - 20}\) if .*entry:{found.index}\) if"):
+        check_clock(replay, history, target, found, is_for_keys=False)
+    with pytest.raises(ArchiveError, match=f"give revision {found.revision} if the time is by the bucket's"):
+        check_clock(replay, history, target, found._replace(revision=99), is_for_keys=True)
 
 
 def test_wrong_revision_of_one_leader_spoils_only_the_moments_until_its_repair() -> None:
