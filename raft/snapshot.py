@@ -6,7 +6,7 @@ never removes acknowledged entries that it does not contain.
 
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import LogsDiverged
-from protocol.terms import contradict
+from protocol.terms import contradict, with_term
 from protocol.types import NO_MEMBER, Index, Millis, Term
 from protocol.versions import V0_4
 from raft.configuration import REMOVED_REMEMBERED_MAX, Configuration
@@ -130,9 +130,9 @@ def report_position(state: MemberState) -> None:
         acknowledge(state, state.commit)
 
 
-def check_committed(state: MemberState, terms: bytes, index: Index) -> None:
-    """Raise `LogsDiverged` if the `terms` of a snapshot at `index` contradict an entry that is committed here."""
-    index = min(index, state.commit)
+def check_committed(state: MemberState, terms: bytes, last: LogPosition) -> None:
+    """Raise `LogsDiverged` if the `terms` of a snapshot, or else its `last` entry, contradict one that is committed."""
+    terms, index = terms or with_term(b"", last), min(last.index, state.commit)
     term = state.log.term_at(index)
     if term and contradict(terms, LogPosition(term, index)):
         raise LogsDiverged(f"the snapshot lacks the committed entry {index} of term {term}")

@@ -279,9 +279,9 @@ class SnapshotScheduler:
         configuration.require_supported(core.member)
         if not is_in_log:
             snapshot.check_later(core, configuration)
-        if isinstance(offer, peer.ChainedOffer):
-            snapshot.check_committed(core, offer.terms, offer.index)
-            offer = peer.OfferSnapshot(**offer.model_dump(exclude={"terms"}))
+        terms = offer.terms if isinstance(offer, peer.ChainedOffer) else b""
+        snapshot.check_committed(core, terms, LogPosition(offer.term, offer.index))
+        offer = peer.OfferSnapshot(**offer.model_dump(exclude={"terms"}))
         if self._receiving == (sender, offer.transfer):
             # The reply was lost: the receiver repeats it.
             self._actor.emit(Send("snapshot_receiver", offer))

@@ -746,6 +746,14 @@ def test_snapshot_that_lacks_a_committed_entry_is_refused(
     assert any(isinstance(effect, SpawnHelper) for effect in driver.effects) != is_refused
 
 
+def test_snapshot_without_terms_is_refused_if_it_ends_in_a_term_before_a_committed_entry(driver: RaftDriver) -> None:
+    entries = (Entry(Term(2), Index(1), EntryKind.NOOP, b""),)
+    append = peer.AppendEntries(term=Term(2), previous=LOG_START, entries=entries, commit=1, commit_only=False)
+    driver.turn(append, peer.Heartbeat(term=Term(3), commit=Index(0), round=0), sender=N2)
+    driver.turn(offer(50).model_copy(update={"term": Term(1)}), sender=N2)
+    assert N2 in driver.actor.divergence.reasons
+
+
 def test_offer_of_a_later_term_is_no_fault_and_waits_for_that_term(driver: RaftDriver) -> None:
     """A member that has just started can get it before a heartbeat."""
     driver.follow()
