@@ -88,13 +88,13 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
         request = Join(token=token.text, peer_url=None if node.has_data else own.peer_urls[0])
         reply = ask_patiently(keeper, authority, request)
     assert reply.authorities is not None, "a member that accepts a token sends them"
+    may_be_member = not reply.members or any(map(node.is_of, reply.members))  # without a leader there can be no list
     if node.has_data and not known:  # a member that has lost only its keys gets them back
         trusted = node.ca("members").read_bytes() if node.ca("members").exists() else b""
-        if not any(each in trusted for each in offered) or not any(map(node.is_of, reply.members)):
+        if not any(each in trusted for each in offered) or not may_be_member:
             raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
     if known:
-        # First, because a repeated command that finds the keys does nothing. Without a leader there can be no list.
-        if not reply.members or any(map(node.is_of, reply.members)):
+        if may_be_member:  # first, because a repeated command that finds the keys does nothing
             node.resume_voting()
         node.replace_authorities(reply.authorities)
     node.create(_named(own, reply.members), reply.members, reply.authorities, reply.shared_flags)
