@@ -6,7 +6,7 @@ overlap each other.
 Invariants: a damaged file decides nothing; no time and no revision chooses between two branches.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
@@ -386,31 +386,42 @@ class History:
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
 
     def clock_error_ms(self, unix_ms: int) -> int:
-        """Return how far the log's times at this one were steadily ahead of the bucket's; 0 if nothing shows that.
+        """Return how far the log's times at this one were ahead of the bucket's; 0 if nothing shows that.
 
-        Each term can have another clock, and so can the time after a doubt. Of those that last through this time
-        by their own clock or the bucket's, the largest error counts.
+        Of the clocks that last through this time, by their own word or the bucket's, the largest error counts.
+        """
+        errors, bucket_ms, log_ms = [0], 0, 0  # when the previous clock has ended
+        for last, ahead_ms in self.clock_errors(unix_ms):
+            began_ms = min(bucket_ms, max(log_ms, bucket_ms + ahead_ms))
+            bucket_ms, log_ms = last.unix_ms - ahead_ms, self.latest_ms(last)
+            errors += [ahead_ms] * (began_ms < unix_ms <= max(bucket_ms, log_ms))
+        return max(errors, key=abs)
+
+    def clock_errors(self, near_ms: int | None = None) -> Iterator[tuple[Point, int]]:
+        """Yield the last point of each clock, and how far that was ahead of the bucket's, near a time or at its end.
+
+        Each term can have another clock, and so can the time after a doubt. Files that were copied, or uploaded after
+        an outage, were stored at once. They can only show that a clock is less behind than the one before it.
         """
         firsts: dict[int, LogFile] = {}  # an entry without a time, as the first of a term, keeps that of the last one
         for log in sorted((*self.logs, *self.redundant), key=lambda log: (log.last, log.level)):
             if log.last.unix_ms and not log.last.is_doubtful:
                 firsts.setdefault(log.last.unix_ms, log)
-        errors, began_ms = [0], 0
+        if len({self.stored_ms[log.name] for log in firsts.values()}) < 2:
+            return
+        ahead_ms = 0
         for _, group in groupby(firsts.values(), key=lambda log: (log.last.term, log.last.doubts)):
-            ahead_ms = self._steady_error_ms(own := list(group), unix_ms)
-            ends_ms = own[-1].last.unix_ms, own[-1].last.unix_ms - ahead_ms
-            errors += [ahead_ms] * (began_ms <= unix_ms <= max(ends_ms))
-            began_ms = min(ends_ms)
-        return max(errors, key=abs)
-
-    def _steady_error_ms(self, logs: list[LogFile], unix_ms: int) -> int:
-        """Files that were copied, or uploaded after an outage, were stored at once, and so show nothing."""
-        near = sorted(logs, key=lambda log: abs(log.last.unix_ms - unix_ms))[:CLOCK_SAMPLES]
-        made, stored = [log.last.unix_ms for log in near], [self.stored_ms[log.name] for log in near]
-        if not STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored)):
-            return 0
-        ahead_ms, log = max((log.last.unix_ms - self.stored_ms[log.name], log) for log in near)
-        return ahead_ms if not -(MERGE_MS if log.level else JUMP_MS) <= ahead_ms <= JUMP_MS else 0
+            logs = list(group)
+            wanted_ms = near_ms or logs[-1].last.unix_ms
+            by_second = {log.last.unix_ms // 1000: log for log in logs}
+            near = sorted(by_second.values(), key=lambda log: abs(log.last.unix_ms - wanted_ms))[:CLOCK_SAMPLES]
+            made, stored = [log.last.unix_ms for log in near], [self.stored_ms[log.name] for log in near]
+            least_ms, log = max((log.last.unix_ms - self.stored_ms[log.name], log) for log in near)
+            if -(MERGE_MS if log.level else JUMP_MS) <= least_ms <= JUMP_MS:
+                least_ms = 0
+            is_steady = STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored))
+            ahead_ms = least_ms if is_steady else max(least_ms, min(ahead_ms, 0))
+            yield logs[-1].last, ahead_ms
 
     def clock_error_text(self, target: Target) -> str:
         """Return the `clock_error_ms` of a time in words; "" if there is none."""

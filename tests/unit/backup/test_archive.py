@@ -136,19 +136,51 @@ def test_bucket_shows_a_clock_that_was_steadily_wrong_unless_it_is_a_copy(late_m
     assert history.clock_error_ms(world.unix_ms - 5000) == expected
 
 
-@pytest.mark.parametrize("errors_s", [(0, 120), (0, -30), (-30, 0), (120, 0), (0, 365 * 86_400), (0, 0)])
-def test_bucket_shows_the_clock_of_each_term_while_that_lasts(errors_s: tuple[int, int]) -> None:
-    """Each term lasts 12 s, with 200 s between them."""
-    history = World().history()
-    history.logs, history.stored_ms, wanted = [], {}, {START_MS - 500_000: errors_s[0] * 1000}
-    for term, second in itertools.product((0, 1), range(12)):
-        true_ms, index = START_MS + 1000 * (212 * term + second), len(history.logs) + 1
-        last = Point(index, term, index, true_ms + errors_s[term] * 1000)
-        if term and not second:  # its first entry has no time
-            last = last._replace(unix_ms=history.logs[-1].last.unix_ms)
-        history.logs.append(LogFile(last.text, 1, index, last, 0))
-        history.stored_ms[last.text], wanted[true_ms - 1] = true_ms, errors_s[term] * 1000
-    assert {unix_ms: history.clock_error_ms(unix_ms) for unix_ms in wanted} == wanted
+def of_terms(*terms: tuple[int, int]) -> tuple[History, dict[int, int]]:
+    """Return files of terms 200 s apart, each with an error and a length in s; and the errors at true times in ms."""
+    history, errors_ms, true_ms, doubts = World().history(), dict[int, int](), START_MS, 0
+    history.logs, history.stored_ms = [], {}
+    for term, (error_s, length_s) in enumerate(terms):
+        for second in range(-bool(term), length_s):
+            true_ms, index = true_ms + (1000 if second >= 0 else 200_000), len(history.logs) + 1
+            unix_ms = true_ms + error_s * 1000 if second >= 0 else history.logs[-1].last.unix_ms  # a no-op has no time
+            if history.logs and unix_ms < history.logs[-1].last.unix_ms:
+                history._first_ms[doubts := doubts + 2] = unix_ms
+            last = Point(index, term, index, unix_ms, doubts)
+            history.logs.append(LogFile(last.text, 1, index, last, 0))
+            history.stored_ms[last.text] = true_ms
+            errors_ms |= {true_ms - 1: error_s * 1000} if second >= (doubts > 0) else {}
+    return history, errors_ms
+
+
+@pytest.mark.parametrize("errors_s", list(itertools.product((0, -30, 120), (0, -30, 120, 365 * 86_400), (0, -30))))
+@pytest.mark.parametrize("is_short", [False, True])
+def test_bucket_shows_the_clock_of_each_term_while_that_lasts(errors_s: tuple[int, ...], *, is_short: bool) -> None:
+    """One file cannot tell a clock that has fallen behind from a late upload."""
+    first, second, third = errors_s
+    is_short = is_short and (second >= 0 or first == second)
+    history, wanted = of_terms((first, 12), (second, 1 if is_short else 12), (third, 12))
+    found = {unix_ms: history.clock_error_ms(unix_ms) for unix_ms in wanted}
+    assert found == wanted
+
+
+@pytest.mark.parametrize(("error_s", "merged"), [(0, [1, 21]), (-30, [13]), (120, [13])])
+def test_term_with_a_wrong_clock_is_not_merged_with_the_next(error_s: int, merged: list[int]) -> None:
+    history, _ = of_terms((error_s, 12), (0, 30))
+    assert [group[0].first for group in plans.merges(history, 20)] == merged
+
+
+def test_many_uploads_a_second_hide_no_clock_that_is_behind() -> None:
+    history, _ = of_terms((0, 80))
+    history.logs = [log._replace(last=log.last._replace(unix_ms=START_MS + 100 * log.first)) for log in history.logs]
+    history.stored_ms = {log.name: log.last.unix_ms + 30_000 for log in history.logs}
+    assert history.clock_error_ms(START_MS + 4000) == -30_000
+
+
+def test_full_group_is_merged_without_waiting_for_the_next_file() -> None:
+    history, _ = of_terms((0, 3))
+    history.logs = [log._replace(size=plans.LOG_BYTES_MAX // 3) for log in history.logs]
+    assert list(plans.merges(history)) == [history.logs]
 
 
 def test_wrong_clock_is_refused_for_a_restore_also_if_the_keys_are_the_same() -> None:
