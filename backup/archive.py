@@ -35,6 +35,7 @@ from backup.catalog import (
     Listing,
     Manifest,
     StoreFile,
+    Target,
 )
 from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, Note, Piece, Point
 from protocol.entries import Entry, check_checksums
@@ -402,7 +403,7 @@ class Archive:
         for group in plans.merges(history, files_per_merge):
             if set(group).isdisjoint(needless):
                 with suppress(FileDamaged):  # or another member has merged it
-                    yield from self._merge(own, group)
+                    yield from self._merge(history, group)
 
     def _checked_parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the `parts` of a file that is to stand for others, checked as far as the keys allow."""
@@ -412,16 +413,19 @@ class Archive:
                 self.entries(log, part, data)
         return parts
 
-    def _merge(self, generation: Generation, group: list[LogFile]) -> Iterator[None]:
-        parts: dict[str, bytes] = {}
+    def _merge(self, history: History, group: list[LogFile]) -> Iterator[None]:
+        parts: dict[str, tuple[int, bytes]] = {}
         for log in group:
-            parts |= {part.name.rpartition("/")[2]: data for part, data in self._checked_parts(log)}
+            for part, data in self._checked_parts(log):
+                parts[part.name.rpartition("/")[2]] = part.uploaded_ms or history.stored_ms.get(part.name, 0), data
             yield
         merged = BytesIO()
         with ZipFile(merged, "w") as zipped:
-            for name, data in parts.items():
-                zipped.writestr(ZipInfo(name), data)
-        stem = f"{generation.folder}/log/{group[0].first:012}-{group[-1].last.text}"
+            for name, (uploaded_ms, data) in parts.items():
+                info = ZipInfo(name)
+                info.comment = b"%d" % max(uploaded_ms, 0)
+                zipped.writestr(info, data)
+        stem = f"{history.generation.folder}/log/{group[0].first:012}-{group[-1].last.text}"
         self._put(stem, merged.getvalue(), names.MERGED[group[0].level])
         yield
 
@@ -521,6 +525,16 @@ class Archive:
         """Return the files that were merged into `log`, or else that file itself, each with its stored content."""
         return self._parts_in(log, self.get(log.name))
 
+    def learn_upload_times(self, history: History, target: Target) -> None:
+        """Give `history` the parts of the merged files that have a time, by the log's clock or the bucket's."""
+        if (unix_ms := target.unix_ms) is None:
+            return
+        by_log = [log for log in history.logs if history.latest_ms(log.last) >= unix_ms]
+        by_bucket = [log for log in history.logs if history.stored_ms[log.name] >= unix_ms]
+        for log in dict.fromkeys(log for log in (*by_log[:1], *by_bucket[:2]) if log.level):
+            with suppress(FileDamaged):  # a restore that needs it says so
+                history.timed_parts += [part for part, _ in self.parts(log) if part.uploaded_ms]
+
     def _parts_in(self, log: LogFile, data: bytes) -> list[tuple[LogFile, bytes]]:
         if not log.level:
             return [(log, data)]
@@ -529,7 +543,7 @@ class Archive:
                 packed = zipped.infolist()
                 size = sum(each.compress_size if each.compress_type == ZIP_STORED else len(data) for each in packed)
                 folder, usable = log.name.rpartition("/")[0], packed if size < len(data) else []
-                parts = [(_log_file(f"{folder}/{each.filename}"), zipped.read(each)) for each in usable]
+                parts = [(_part(folder, each), zipped.read(each)) for each in usable]
         except Exception:  # noqa: BLE001 - zipfile has no list of its errors
             parts = []
         ends = [log.first - 1, *(part.last.index for part, _ in parts)]
@@ -598,6 +612,10 @@ def _witnesses(listed: Mapping[str, Stored]) -> list[str]:
     by_age = sorted(chosen, key=lambda name: (listed[name].unix_ms, name))
     places = {(len(by_age) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if by_age else ()
     return sorted((by_age[place] for place in places), key=lambda name: (listed[name].size, name))
+
+
+def _part(folder: str, packed: ZipInfo) -> LogFile:
+    return _log_file(f"{folder}/{packed.filename}")._replace(uploaded_ms=int(packed.comment[:15] or 0))
 
 
 def _log_file(name: str) -> LogFile:

@@ -28,8 +28,6 @@ ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
 NAME_AHEAD_MS_MAX: Final = 86_400_000
 CLOCK_SAMPLES: Final = 10
-MERGE_MS: Final = 300_000
-"""A merged file is stored within this time after its last entry."""
 
 
 class ArchiveError(NodeError):
@@ -233,6 +231,8 @@ class History:
         """Whether its note or any manifest says so, or the name of any file that is not known to be invalid."""
         self.logs: list[LogFile] = []
         """The log files of which no other file has all entries, oldest first."""
+        self.timed_parts: list[LogFile] = []
+        """Of some merged files, whose own time in the bucket is that of the merge."""
         self.redundant: list[LogFile] = []
         # All members order equal files alike, so that no two of them delete each other's choice.
         logs = [file for file in sound if isinstance(file, LogFile)]
@@ -391,35 +391,34 @@ class History:
         Of the clocks that last through this time, by their own word or the bucket's, the largest error counts.
         """
         errors, bucket_ms, log_ms = [0], 0, 0  # when the previous clock has ended
-        for last, ahead_ms in self.clock_errors(unix_ms):
+        for last, ahead_ms in self._clock_errors(unix_ms):
             began_ms = min(bucket_ms, max(log_ms, bucket_ms + ahead_ms))
             bucket_ms, log_ms = last.unix_ms - ahead_ms, self.latest_ms(last)
             errors += [ahead_ms] * (began_ms < unix_ms <= max(bucket_ms, log_ms))
         return max(errors, key=abs)
 
-    def clock_errors(self, near_ms: int | None = None) -> Iterator[tuple[Point, int]]:
-        """Yield the last point of each clock, and how far that was ahead of the bucket's, near a time or at its end.
+    def _clock_errors(self, near_ms: int) -> Iterator[tuple[Point, int]]:
+        """Yield the last point of each clock, and how far that was ahead of the bucket's, near a time.
 
-        Each term can have another clock, and so can the time after a doubt. Files that were copied, or uploaded after
-        an outage, were stored at once. They can only show that a clock is less behind than the one before it.
+        Each term can have another clock, and so can the time after a doubt. Files that were merged, copied, or
+        uploaded after an outage are late. They can only show that a clock is less behind than the one before it.
         """
         firsts: dict[int, LogFile] = {}  # an entry without a time, as the first of a term, keeps that of the last one
-        for log in sorted((*self.logs, *self.redundant), key=lambda log: (log.last, log.level)):
+        for log in sorted((*self.logs, *self.redundant, *self.timed_parts), key=lambda log: (log.last, log.level)):
             if log.last.unix_ms and not log.last.is_doubtful:
                 firsts.setdefault(log.last.unix_ms, log)
-        if len({self.stored_ms[log.name] for log in firsts.values()}) < 2:
+        stored_ms = {log: log.uploaded_ms or self.stored_ms[log.name] for log in firsts.values()}
+        if len(set(stored_ms.values())) < 2:  # some tools give all copies one date
             return
         ahead_ms = 0
         for _, group in groupby(firsts.values(), key=lambda log: (log.last.term, log.last.doubts)):
             logs = list(group)
-            wanted_ms = near_ms or logs[-1].last.unix_ms
             by_second = {log.last.unix_ms // 1000: log for log in logs}
-            near = sorted(by_second.values(), key=lambda log: abs(log.last.unix_ms - wanted_ms))[:CLOCK_SAMPLES]
-            made, stored = [log.last.unix_ms for log in near], [self.stored_ms[log.name] for log in near]
-            least_ms, log = max((log.last.unix_ms - self.stored_ms[log.name], log) for log in near)
-            if -(MERGE_MS if log.level else JUMP_MS) <= least_ms <= JUMP_MS:
-                least_ms = 0
-            is_steady = STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored))
+            near = sorted(by_second.values(), key=lambda log: abs(log.last.unix_ms - near_ms))[:CLOCK_SAMPLES]
+            made, stored = [log.last.unix_ms for log in near], [stored_ms[log] for log in near]
+            least_ms, log = max((log.last.unix_ms - stored_ms[log], log) for log in near)
+            least_ms *= abs(least_ms) > JUMP_MS
+            is_steady = not log.level and STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored))
             ahead_ms = least_ms if is_steady else max(least_ms, min(ahead_ms, 0))
             yield logs[-1].last, ahead_ms
 

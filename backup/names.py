@@ -86,6 +86,8 @@ class LogFile(NamedTuple):
     first: int
     last: Point
     level: int
+    uploaded_ms: int = 0
+    """In a part of a merged file: when the bucket had stored it, if that is noted."""
 
 
 class Copy(NamedTuple):

@@ -44,10 +44,8 @@ def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator
         for before, copy in pairwise(history.copies)
         if history.manifests[before].recipients != history.manifests[copy].recipients
     ]
-    # Only the bucket's times of its own files show that the clock of a term was wrong.
-    reclocked = [last.index + 1 for last, ahead_ms in list(history.clock_errors())[:-1] if ahead_ms]
     for before, log in pairwise([*history.logs[:1], *history.logs]):
-        is_first = any(log.first <= index <= log.last.index for index in (*skips, *rekeyed, *reclocked))
+        is_first = any(log.first <= index <= log.last.index for index in (*skips, *rekeyed))
         if group and (log.level != group[-1].level or log.first > group[-1].last.index + 1 or is_first):
             group = []
         if log.last.doubts != before.last.doubts:  # only its name shows the time that was taken back
@@ -59,9 +57,7 @@ def merges(history: History, files_per_merge: int = FILES_PER_MERGE) -> Iterator
             group = []
         if log.level < len(MERGED):
             group.append(log)
-        # It does not wait for a file that will hardly fit, because a late one looks like a clock that is behind.
-        is_full = len(group) > 1 and sum(each.size for each in group) + log.size > LOG_BYTES_MAX
-        if len(group) == files_per_merge or is_full:
+        if len(group) == files_per_merge:
             yield group
             group = []
 

@@ -94,6 +94,7 @@ def read_range(
         history = catalog.choose_for(timeline, target, written_ms, written)
     else:
         history = catalog.choose(target, generation)
+    archive.learn_upload_times(history, target)
     with scratch_directory("actd-backup-") as work, replaying(archive, Path(work)) as replay:
         try:
             if may_be_rolled_back:

@@ -76,6 +76,7 @@ class Source:
         if generation is None and self._target.unix_ms is None and not self._target.is_end:
             catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")
         self._copy = self._history.base(self._target)
+        self._archive.learn_upload_times(self._history, self._target)
         if self._target.is_end:
             self._history.check_seen()
         if generation is None and not may_be_drill:

@@ -261,6 +261,7 @@ class Promotion:
             kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, kept)
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
             to = Target() if self._until_ms == math.inf else Target(unix_ms=int(self._until_ms))
+            self._feeds.archive.learn_upload_times(self._feeds.history, to)
             if problem := self._feeds.history.clock_error_text(to):
                 lines.append(f"WARNING: {problem}, and --to is by the cluster's.")
         return lines + [

@@ -164,10 +164,20 @@ def test_bucket_shows_the_clock_of_each_term_while_that_lasts(errors_s: tuple[in
     assert found == wanted
 
 
-@pytest.mark.parametrize(("error_s", "merged"), [(0, [1, 21]), (-30, [13]), (120, [13])])
-def test_term_with_a_wrong_clock_is_not_merged_with_the_next(error_s: int, merged: list[int]) -> None:
-    history, _ = of_terms((error_s, 12), (0, 30))
-    assert [group[0].first for group in plans.merges(history, 20)] == merged
+@pytest.mark.parametrize("error_s", [0, 40, -40])
+@pytest.mark.parametrize("late_ms", [45_000, 700_000])
+def test_merged_files_keep_the_times_that_show_a_wrong_clock(error_s: int, late_ms: int) -> None:
+    world = World()
+    world.bucket.unix_ms = lambda: world.unix_ms - error_s * 1000
+    world.seconds(30)
+    target = Target(unix_ms=world.unix_ms - 20_000 - error_s * 1000)
+    world.unix_ms += late_ms
+    world.tidy()
+    history = world.history()
+    assert 2 in [log.level for log in history.logs]
+    assert error_s or not history.clock_error_ms(target.unix_ms or 0), "a late merge shows nothing"
+    world.archive.learn_upload_times(history, target)
+    assert history.clock_error_ms(target.unix_ms or 0) == error_s * 1000
 
 
 def test_many_uploads_a_second_hide_no_clock_that_is_behind() -> None:
@@ -175,12 +185,6 @@ def test_many_uploads_a_second_hide_no_clock_that_is_behind() -> None:
     history.logs = [log._replace(last=log.last._replace(unix_ms=START_MS + 100 * log.first)) for log in history.logs]
     history.stored_ms = {log.name: log.last.unix_ms + 30_000 for log in history.logs}
     assert history.clock_error_ms(START_MS + 4000) == -30_000
-
-
-def test_full_group_is_merged_without_waiting_for_the_next_file() -> None:
-    history, _ = of_terms((0, 3))
-    history.logs = [log._replace(size=plans.LOG_BYTES_MAX // 3) for log in history.logs]
-    assert list(plans.merges(history)) == [history.logs]
 
 
 def test_wrong_clock_is_refused_for_a_restore_also_if_the_keys_are_the_same() -> None:
