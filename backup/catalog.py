@@ -28,6 +28,8 @@ ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
 NAME_AHEAD_MS_MAX: Final = 86_400_000
 CLOCK_SAMPLES: Final = 10
+MERGE_MS: Final = 300_000
+"""Most merged files are stored within this time after their last entry."""
 
 
 class ArchiveError(NodeError):
@@ -400,25 +402,27 @@ class History:
     def _clock_errors(self, near_ms: int) -> Iterator[tuple[Point, int]]:
         """Yield the last point of each clock, and how far that was ahead of the bucket's, near a time.
 
-        Each term can have another clock, and so can the time after a doubt. Files that were merged, copied, or
-        uploaded after an outage are late. They can only show that a clock is less behind than the one before it.
+        Each term can have another clock, and so can the time after a doubt. Files that were copied, or uploaded after
+        an outage, were stored at once. They can only show that a clock is less behind than the one before it.
         """
         firsts: dict[int, LogFile] = {}  # an entry without a time, as the first of a term, keeps that of the last one
         for log in sorted((*self.logs, *self.redundant, *self.timed_parts), key=lambda log: (log.last, log.level)):
             if log.last.unix_ms and not log.last.is_doubtful:
                 firsts.setdefault(log.last.unix_ms, log)
         stored_ms = {log: log.uploaded_ms or self.stored_ms[log.name] for log in firsts.values()}
-        if len(set(stored_ms.values())) < 2:  # some tools give all copies one date
+        if len(set(self.stored_ms.values())) < 2:  # some tools give all copies one date
             return
         ahead_ms = 0
         for _, group in groupby(firsts.values(), key=lambda log: (log.last.term, log.last.doubts)):
             logs = list(group)
-            by_second = {log.last.unix_ms // 1000: log for log in logs}
-            near = sorted(by_second.values(), key=lambda log: abs(log.last.unix_ms - near_ms))[:CLOCK_SAMPLES]
+            samples = list({log.last.unix_ms // 1000: log for log in logs}.values())
+            if len(unmerged := [log for log in samples if not log.level]) >= CLOCK_SAMPLES:
+                samples = unmerged
+            near = sorted(samples, key=lambda log: abs(log.last.unix_ms - near_ms))[:CLOCK_SAMPLES]
             made, stored = [log.last.unix_ms for log in near], [stored_ms[log] for log in near]
             least_ms, log = max((log.last.unix_ms - stored_ms[log], log) for log in near)
-            least_ms *= abs(least_ms) > JUMP_MS
-            is_steady = not log.level and STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored))
+            least_ms *= not -(MERGE_MS if log.level else JUMP_MS) <= least_ms <= JUMP_MS
+            is_steady = STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored))
             ahead_ms = least_ms if is_steady else max(least_ms, min(ahead_ms, 0))
             yield logs[-1].last, ahead_ms
 

@@ -393,13 +393,13 @@ def test_nothing_is_read_or_restored_by_a_clock_that_the_bucket_contradicts(tmp_
         os.utime(tmp_path / "bucket" / log.name, (0, log.last.unix_ms / 1000 - 15))
     middle = history.logs[10].last
     with pytest.raises(
-        ArchiveError, match=f"ahead .* give revision {middle.revision + 15} if .* or {middle.revision} if"
+        ArchiveError, match=f"ahead .* give revision {middle.revision + 15} if .* or revision {middle.revision} if"
     ):
         read_range(url, [], GENERATION.cluster, datetime.fromtimestamp(middle.unix_ms / 1000, UTC), b"", None)
     assert read_range(url, [], GENERATION.cluster, middle.revision, b"", None)[0] == middle.revision
     place = ("--name=default", f"--data-dir={tmp_path / 'new'}")
     to = datetime.fromtimestamp(middle.unix_ms / 1000, UTC).isoformat()
-    assert f"give revision {middle.revision + 15} if" in run(restore.app, url, f"--to={to}", *place, status=2)
+    assert f"give revision {middle.revision + 15} (entry:" in run(restore.app, url, f"--to={to}", *place, status=2)
     run(restore.app, url, f"--to={middle.revision + 15}", *place)
 
 
