@@ -167,13 +167,13 @@ def test_top_and_slow_log_name_the_client_that_reads_12_mb_but_only_to_those_who
     def large_reads(user: str) -> list[Any]:
         return [each for each in members.ask(user, usage.slow_requests).requests if each.response_bytes > 1_000_000]
 
-    slow = first(lambda: large_reads("root"), bool)[0]
+    heaviest_address = top.connections[0].name  # the reader can have connected again since
+    slow = first(lambda: [each for each in large_reads("root") if each.address == heaviest_address], bool)[0]
     assert (slow.user, slow.member, slow.method, slow.key) == ("reader", "n2", "KV.Range", "/reports/")
-    assert slow.address == top.connections[0].name
     assert large_reads("reader")
     assert "/reports/" not in members.ask("watcher", usage.slow_requests).model_dump_json()
-    (line, *_) = [line for line in members.cluster.log.splitlines() if "slow_request" in line and "=reader" in line]
-    assert f"address={slow.address}" in line
+    lines = [line for line in members.cluster.log.splitlines() if "slow_request" in line and "=reader" in line]
+    assert any(f"address={slow.address}" in line for line in lines)
     for question in (usage.top, usage.slow_requests, du()):
         with pytest.raises(RequestRefused):
             members.ask("", question)
