@@ -576,7 +576,7 @@ class NodeDirectory:
 
     def resume_voting(self) -> None:
         """End the stop of a member that had missed a rotation. Its cluster can need its vote to get a leader."""
-        with suppress(FileNotFoundError):
+        with suppress(FileNotFoundError, ValueError):  # the start repairs a damaged identity
             known = json.loads((file := self.data / IDENTITY_FILE).read_bytes())
             if known.get("superseded_by") == [timeline_text(UNHEARD)]:
                 text, status = json.dumps(known | {"superseded_by": []}, indent=2), file.stat()
