@@ -179,13 +179,13 @@ def test_merged_files_keep_the_times_that_show_a_wrong_clock(error_s: int, late_
     assert history.clock_error_ms(target.unix_ms or 0) == error_s * 1000
 
 
-@pytest.mark.parametrize("has_parts", [False, True])
-def test_clock_far_behind_shows_in_a_term_that_is_all_merged(*, has_parts: bool) -> None:
+@pytest.mark.parametrize(("error_s", "has_parts"), [(-1200, False), (-40, True)])
+def test_clock_that_is_behind_shows_in_a_term_that_is_all_merged(error_s: int, *, has_parts: bool) -> None:
     """The parts that were read can be further from the time than the names of ten merged files."""
-    history, _ = of_terms((-1200, 40))
+    history, _ = of_terms((error_s, 40))
     parts = [log._replace(uploaded_ms=history.stored_ms[log.name]) for log in history.logs[:10]]
     history.logs, history.timed_parts = [log._replace(level=1) for log in history.logs[9:]], parts * has_parts
-    assert history.clock_error_ms(START_MS + 5000) == -1_200_000
+    assert history.clock_error_ms(START_MS + 5000) == error_s * 1000
 
 
 def test_many_uploads_a_second_hide_no_clock_that_is_behind() -> None:
