@@ -4,10 +4,11 @@ A store keeps them, as Kafka keeps its leader epochs (KIP-101). Members that wer
 again, but in other terms, because the first election after a start skips some at random.
 """
 
+from collections.abc import Iterable
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
-from protocol.entries import LogPosition
+from protocol.entries import LOG_START, Entry, LogPosition
 
 TERMS_MAX: Final = 256
 _START: Final = Struct(">QQ")
@@ -32,3 +33,34 @@ def contradict(terms: bytes, entry: LogPosition) -> bool:
     starts = list(_START.iter_unpack(terms[: len(terms) // _START.size * _START.size]))
     begun = [term for term, index in starts if index <= entry.index]
     return bool(begun[-1] != entry.term if begun else starts and starts[0][0] < entry.term)
+
+
+class Past(NamedTuple):
+    """What is known of the committed entries of a store or a log."""
+
+    last: LogPosition = LOG_START
+    terms: bytes = b""
+
+    @classmethod
+    def of(cls, entries: Iterable[Entry]) -> "Past":
+        """`entries` have no gap. The first one counts as the beginning of its term."""
+        last, terms = cls()
+        for entry in entries:
+            last = LogPosition(entry.term, entry.index)
+            terms = terms if ends_with(terms, entry.term) else with_term(terms, last)
+        return cls(last, terms)
+
+    def pack(self) -> bytes:
+        return _START.pack(*self.last) + self.terms
+
+    @classmethod
+    def unpack(cls, data: bytes) -> "Past":
+        """Return an empty past for bytes that are none."""
+        if not data or len(data) % _START.size:
+            return cls()
+        return cls(LogPosition(*_START.unpack_from(data)), data[_START.size :])
+
+    def contradicts(self, other: "Past") -> bool:
+        """Return whether the one that is further shows the last entry of the other one as not of its history."""
+        behind, ahead = sorted((self, other), key=lambda each: each.last.index)
+        return behind.last.term > ahead.last.term or contradict(ahead.terms, behind.last)

@@ -26,6 +26,8 @@ KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
 """In a store that was only behind, and is a witness for the snapshot in its place."""
+LOGGED_FILE: Final = f"{STORE_DIR}/LOGGED"
+"""In a store that is given up with its log: the `protocol.terms.Past` of that, which can be ahead of the store."""
 
 
 class Unshared(NamedTuple):

@@ -17,8 +17,9 @@ from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
 from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption, DiskFailed
-from protocol.terms import contradict
+from protocol.terms import Past
 from protocol.timeline import History, Relation, compare, is_one_log, may_be_same, unpack_lineage
+from protocol.types import Index
 from storage.auth.store import auth_state_of
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
@@ -26,6 +27,7 @@ from storage.engine.errors import classifying, is_of_disk
 from storage.hash import rights_crc, superseded_by
 from storage.kept_data import (
     BEHIND_FILE,
+    LOGGED_FILE,
     Unshared,
     delete_behind,
     kept_folders,
@@ -153,11 +155,8 @@ class Predecessor:
         is_finding = is_marked and not (mark and mark.after)  # with all its data
         if self._has_no_other(folder) if was_behind else not is_finding:
             try:
-                self._check_disk(folder)
-                with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
-                    if not is_marked:
-                        yield from self._await_copy(old, copy)
-                    what = yield from _first_contradiction(old, copy, is_marked=is_marked)
+                what = "" if is_marked else (yield from self._compare_log(folder, copy))
+                what = what or (yield from self._compare_store(folder, copy, is_marked=is_marked))
             except Exception as error:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
                     raise
@@ -177,13 +176,28 @@ class Predecessor:
         elif failure:
             yield [Log("warning", "copy_not_compared", {"kept": folder, "reason": failure})]
 
-    def _await_copy(self, old: Engine, copy: Engine) -> Iterator[list[Effect]]:
-        with classifying(old):
-            while self._verify is None and _is_on_the_way(old, copy):
-                term = unpack_state(copy.get(STATE_KEY)).term
-                self._awaited = LogPosition(term, unpack_state(old.get(STATE_KEY)).applied)
-                yield []
-                self._awaited = None
+    def _compare_log(self, folder: str, copy: Engine) -> Generator[list[Effect], None, str]:
+        logged = Past.unpack(read_file(self._disk, f"{folder}/{LOGGED_FILE}") or b"")
+        while logged.last.index:
+            if logged.contradicts(copied := _past_of(copy)):
+                return _without(logged.last)
+            if self._verify is not None or copied.last.index >= logged.last.index:
+                break
+            yield from self._await(copy, logged.last.index)
+        return ""
+
+    def _compare_store(self, folder: str, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
+        self._check_disk(folder)
+        with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
+            with classifying(old):
+                while not is_marked and self._verify is None and _is_on_the_way(old, copy):
+                    yield from self._await(copy, _past_of(old).last.index)
+            return (yield from _first_contradiction(old, copy, is_marked=is_marked))
+
+    def _await(self, copy: Engine, index: Index) -> Iterator[list[Effect]]:
+        self._awaited = LogPosition(_past_of(copy).last.term, index)
+        yield []
+        self._awaited = None
 
     def _check_disk(self, folder: str) -> None:
         """Raise `DiskFailed` if the old store is known to have a bad sector."""
@@ -220,11 +234,13 @@ def _continues_log(old: Engine, copy: Engine) -> bool:
     return found.relation is not Relation.UNRELATED and not found.ours and is_one_log(found.theirs)
 
 
-def _has_other_terms(old: Engine, copy: Engine) -> bool:
-    """Return whether the store that is further shows the last entry of the other one as not of its log."""
-    behind, ahead = sorted((old, copy), key=lambda each: unpack_state(each.get(STATE_KEY)).applied)
-    last, term = unpack_state(behind.get(STATE_KEY)), unpack_state(ahead.get(STATE_KEY)).term
-    return last.term > term or contradict(terms_of(ahead, term), LogPosition(last.term, last.applied))
+def _past_of(store: Engine) -> Past:
+    state = unpack_state(store.get(STATE_KEY))
+    return Past(LogPosition(state.term, state.applied), terms_of(store, state.term))
+
+
+def _without(entry: LogPosition) -> str:
+    return f"another history, without the entry {entry.index} of term {entry.term}"
 
 
 def _is_on_the_way(old: Engine, copy: Engine) -> bool:
@@ -232,7 +248,7 @@ def _is_on_the_way(old: Engine, copy: Engine) -> bool:
     own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
     is_behind = unpack_state(copy.get(STATE_KEY)).applied < unpack_state(old.get(STATE_KEY)).applied
     is_related = not later or any(may_be_same(each.id, later[-1].id) for each in own)
-    return is_behind and is_related and not _has_other_terms(old, copy)
+    return is_behind and is_related and not _past_of(old).contradicts(_past_of(copy))
 
 
 def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
@@ -244,8 +260,8 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         state, (has_parted, shared_ms) = unpack_state(old.get(STATE_KEY)), _parting(old, copy)
     has_parted |= is_marked
     revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
-    if not has_parted and _continues_log(old, copy) and _has_other_terms(old, copy):
-        return f"another history, without the entry {state.applied} of term {state.term}"
+    if not has_parted and _continues_log(old, copy) and _past_of(old).contradicts(_past_of(copy)):
+        return _without(LogPosition(state.term, state.applied))
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:
         return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"

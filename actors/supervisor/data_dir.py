@@ -627,6 +627,7 @@ class DataDirectory:
         try:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
+            repair.note_log(disk)
             self._move_linked_log(repair.unshared(disk, int(time.time())), joined)
             story = repair.set_aside(disk, int(time.time()), supersedes=self.memory.has_caught_up)
             if story.kept and (self.path / IDENTITY_FILE).exists():

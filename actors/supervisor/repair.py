@@ -22,7 +22,7 @@ from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCl
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_member
-from protocol.errors import PeerFault, StartRefused
+from protocol.errors import DiskFailed, PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import (
@@ -38,8 +38,9 @@ from protocol.timeline import (
 from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
-from storage.engine.disk import Disk
+from storage.engine.disk import Disk, read_file, write_file
 from storage.kept_data import (
+    LOGGED_FILE,
     STORIES_FILE,
     Unshared,
     move_aside,
@@ -50,7 +51,8 @@ from storage.kept_data import (
 )
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 from storage.wal.end import END_FILE
-from storage.wal.reader import WAL_DIR
+from storage.wal.format import segment_number_of
+from storage.wal.reader import WAL_DIR, salvage
 
 DATA: Final = (WAL_DIR, END_FILE, STORE_DIR, STAGE_DIR)
 """What a node gives up with its identity. The log is first, because without it the rest never starts again."""
@@ -337,6 +339,19 @@ class Repair:
         if after is None or (earlier is not None and earlier.after <= after):
             return earlier
         return Unshared(after, self._old_store, unix_s, str(self.damaged))
+
+    def note_log(self, disk: Disk) -> None:
+        """Leave what the log has committed for the comparison with the copy, if both claim one timeline.
+
+        Only that shows a majority that was rolled back to where the store on this disk ends.
+        """
+        assert self.joined is not None, "without a quorum everything stays where it is"
+        if self._leaves is None and is_named(self._timeline) and self._timeline == self.joined.timeline:
+            with suppress(DiskFailed):  # the repair does not depend on the disk's old files
+                names = [name for name in disk.list(WAL_DIR) if segment_number_of(name) is not None]
+                past = salvage((read_file(disk, f"{WAL_DIR}/{name}") or b"" for name in sorted(names)), self._cluster)
+                if past.last.index and disk.exists(STORE_DIR):
+                    write_file(disk, LOGGED_FILE, past.pack())
 
     def set_aside(self, disk: Disk, unix_s: int, *, supersedes: bool) -> RepairStory:
         """Move the old data aside as `move_aside` does, and note the repair. The caller then stores the new identity.

@@ -10,16 +10,20 @@ cover all entries before the oldest segment; otherwise, a segment is missing. `s
 last frame from a damaged or lost one.
 """
 
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from protocol.entries import LOG_START, Entry, HardState, LogMark
 from protocol.errors import Corruption
-from protocol.types import NO_MEMBER, Index, Term
+from protocol.terms import Past
+from protocol.types import NO_MEMBER, ClusterId, Index, Term
 from storage.engine.engine import ProgressCallback, no_report
 from storage.wal.end import END_BYTES, END_FILE, is_torn, unpack_end
 from storage.wal.format import (
     HEAD_BYTES,
     Frame,
+    RawFrame,
     SegmentHead,
     find_frame,
     read_frame,
@@ -165,6 +169,34 @@ def _stray(data: bytes, offset: int) -> int:
             return start - offset + len(block.rstrip(b"\0"))
         end = start
     return 0
+
+
+def salvage(segments: Iterable[bytes], cluster: ClusterId) -> Past:
+    """Return the latest committed entries that a log of `cluster` shows, however damaged it is.
+
+    A lost frame can have replaced entries, so a commit index counts only for those in the same chain of frames.
+    """
+    replays, chain = [Replay()], None
+    for raw in (each for data in segments for each in _valid_frames(data, cluster)):
+        with suppress(Corruption):
+            if not (frame := unpack_frame(raw.payload)).sealed:
+                replays += [Replay()] * (raw.chain != chain)
+                replays[-1].take(frame)
+                chain = raw.crc
+    pasts = [Past.of(entry for entry in each.entries if entry.index <= each.hard_state.commit) for each in replays]
+    return max(pasts, key=lambda past: past.last.index)
+
+
+def _valid_frames(data: bytes, cluster: ClusterId) -> Iterator[RawFrame]:
+    with suppress(Corruption):
+        if (found := unpack_head(data)) is None or found[0].cluster != cluster:
+            return
+        start = HEAD_BYTES
+        while (offset := find_frame(data, start, found[1])) is not None:
+            raw = read_frame(data, offset, found[1])
+            start = offset + 8 if raw is None else raw.end
+            if raw is not None:
+                yield raw
 
 
 class LogReader:

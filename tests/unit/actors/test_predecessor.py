@@ -16,13 +16,14 @@ from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.terms import Past
 from protocol.timeline import EMPTY_LINEAGE, Times, branched
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, Index, Term
 from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import MARK_FILE, Unshared, read_mark, write_mark
+from storage.kept_data import LOGGED_FILE, MARK_FILE, Unshared, read_mark, write_mark
 from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
 from storage.mvcc.store import MvccStore
 from storage.volumes import UNLIMITED_BYTES
@@ -130,6 +131,7 @@ def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp
 
 
 @pytest.mark.parametrize("is_early", [False, True], ids=["by a snapshot", "by the log"])
+@pytest.mark.parametrize("is_logged", [False, True], ids=["applied", "only logged"])
 @pytest.mark.parametrize(
     ("old_terms", "terms", "first", "is_other"),
     [
@@ -143,7 +145,14 @@ def test_rights_of_a_parted_store_are_compared_and_its_own_writes_stay_known(tmp
     ids=["same", "rolled back", "and shorter", "within one term", "and recovered", "in the new log of a restore"],
 )
 def test_terms_show_another_history_although_its_keys_do_not(
-    tmp_path: Path, old_terms: list[int], terms: list[int], first: int, *, is_other: bool, is_early: bool
+    tmp_path: Path,
+    old_terms: list[int],
+    terms: list[int],
+    first: int,
+    *,
+    is_other: bool,
+    is_early: bool,
+    is_logged: bool,
 ) -> None:
     def apply(store: MvccStore, terms: list[int]) -> None:
         for term in terms:
@@ -153,7 +162,11 @@ def test_terms_show_another_history_although_its_keys_do_not(
     lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RECOVERY, LogPosition(Term(7), Index(302)), Index(302), 1, 1)
     lineage = (lineage[0], lineage[1]._replace(first=Index(first)))
     old.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
-    apply(old, old_terms)
+    if is_logged and first != 1:  # a repair notes nothing of the log of another timeline
+        entries = [Entry(Term(term), Index(at), EntryKind.NOOP, b"") for at, term in enumerate(old_terms, 301)]
+        (tmp_path / KEPT / LOGGED_FILE).write_bytes(Past.of(entries).pack())
+    else:
+        apply(old, old_terms)
     old.engine.close()
     disk, opener = PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
     predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))

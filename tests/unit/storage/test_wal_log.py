@@ -9,11 +9,11 @@ import pytest
 
 from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
-from protocol.types import Index, MemberId, Term
+from protocol.types import ClusterId, Index, MemberId, Term
 from storage.engine.disk import PosixDisk
 from storage.wal.end import END_FILE
 from storage.wal.format import begins_segment
-from storage.wal.reader import scan_segment
+from storage.wal.reader import salvage, scan_segment
 from storage.wal.writer import Wal, WalOwner
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -188,6 +188,24 @@ def test_damage_before_valid_frame_is_refused_with_file_and_offset() -> None:
     disk.flip_bit(last(disk), offsets[2] + 20)
     with pytest.raises(Corruption, match=rf"{last(disk)}: offset {offsets[2]}: .* valid frame follows at offset"):
         reopen(disk)
+
+
+def test_no_flipped_bit_makes_a_replaced_entry_pass_for_committed() -> None:
+    disk = fresh()
+    wal = reopen(disk)
+    wal.append(state(1, commit=0), tuple(entry(index, data=bytes(1500)) for index in (1, 2, 3)))
+    wal.append(state(1, commit=1), ())
+    wal.append(state(2, commit=1), (entry(2, term=2),))
+    wal.append(state(2, commit=2), ())
+    wal.append(state(2, commit=3), (entry(3, term=2), entry(4, term=2)))
+    segments, found = [content(disk, f"wal/{name}") for name in disk.list("wal")], set()
+    assert len(segments) > 1
+    assert salvage(segments, ClusterId(OWNER.cluster + 1)).last == (0, 0)
+    for at, data in enumerate(segments):
+        for offset in range(0, len(data), 8):
+            flipped = data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
+            found.add(salvage([*segments[:at], flipped, *segments[at + 1 :]], ClusterId(OWNER.cluster)).last)
+    assert {(2, 2), (2, 3)} <= found <= {(0, 0), (1, 1), (2, 2), (2, 3)}
 
 
 def test_damage_in_older_segment_is_refused() -> None:
