@@ -114,7 +114,13 @@ def survey(node: Node, addresses: dict[str, tuple[str, ...]], wait_s: float) -> 
 def plan_for(node: Node, states: States) -> Move | Restart:
     if node.circumstances.is_withdrawn:
         raise RecoveryRefused("this member has stopped for another timeline; `actd timeline show` has the choice")
-    return make_plan(next(iter(states)), states, has_plan=node.circumstances.has_plan)
+    plan = make_plan(next(iter(states)), states, has_plan=node.circumstances.has_plan)
+    if isinstance(plan, Restart) and (urls := node.circumstances.later_urls):
+        raise RecoveryRefused(
+            f"the member at {urls[0]} has a later log, and this one lacks its id, so it cannot ask it; run this there. "
+            "To give up its writes instead, stop it"
+        )
+    return plan
 
 
 def print_doubts(known: Circumstances, states: States) -> None:

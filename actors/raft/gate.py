@@ -231,6 +231,7 @@ class PeerGate:
     def _on_announcement(self, message: peer.ConfirmMembership, source: Source, core: Raft, now: Millis) -> None:
         is_bound = _is_bound(core, source)
         self._step(message, source, core, now)
+        self._recovery.on_announced(core, source.member, message)
         if is_bound:
             self._addresses.on_announced(core, source.member, message)
             self._timelines.on_announced(core, source.member, message)
@@ -264,6 +265,7 @@ class PeerGate:
         self._actor.scheduler.send("applier", EntriesDelayed(behind_ms=message.behind_ms, member=member))
 
     def _on_description(self, message: peer.ClusterDescription, source: Source, core: Raft, _now: Millis) -> None:
+        self._divergence.check_known(core, source.member)
         self._addresses.on_described(core, source.member, message)
         self._timelines.on_described(core, source.member, message)
 

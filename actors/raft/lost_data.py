@@ -71,6 +71,9 @@ class Divergence:
         """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
         self._reported: dict[MemberId, str] = {}
         """The reasons of those that have gone on for an election timeout."""
+        self._unknown: dict[MemberId, Millis] = {}
+        """Members that the log lacks, and when each first spoke in the term that this one leads."""
+        self._unknown_term = Term(0)
         self._second_leader = NO_MEMBER
         self._second_since = self._second_until = 0
         self.starting_until = Millis(0)
@@ -124,6 +127,20 @@ class Divergence:
                 self._leaderships[sender] = term, core.now
             self._actor.emit(Log("error", "logs_diverged", {"peer": f"{sender:x}", "reason": str(diverged)}))
         return is_beside_voters and not is_outgrown
+
+    def check_known(self, core: Raft, sender: MemberId) -> None:
+        """Raise `LogsDiverged` if this member goes on leading beside one that its log lacks.
+
+        No member runs before its entry is committed, and a leader that keeps its quorum has every such entry.
+        """
+        table = core.configuration
+        if core.leading is None or sender in table.members or sender in table.removed:
+            return
+        if self._unknown_term != core.term or len(self._unknown) > DIVERGED_MAX:
+            self._unknown_term, self._unknown = core.term, {}
+        since = self._unknown.setdefault(sender, core.now)
+        if core.now - since > CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
+            raise LogsDiverged(f"member {sender:x} was added or repaired, and the leader's log does not have that")
 
     def note_outdated(self, core: Raft, sender: MemberId, outdated: LeaderOutdated) -> None:
         """Report a refused leader if it goes on. One heartbeat can be a late one from before the change."""

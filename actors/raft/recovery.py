@@ -26,6 +26,7 @@ from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from raft.core import Raft
+from raft.follower import CLAIM_ELECTION_TIMEOUTS
 from raft.membership import committed_configuration, is_active, refusal
 from raft.recovery import Moves, displaced, moved_urls, named_urls, uncounted
 
@@ -54,6 +55,8 @@ class Recovery:
         self._is_uncounted = self._is_restart = self._has_scrub_failed = False
         self._is_scrubbed: dict[int, bool] = {}
         """By the number of each `ContinueAlone`, because the command can run on several members at once."""
+        self._later: tuple[tuple[str, ...], Millis] = (), Millis(0)
+        """The URLs of a member that this log lacks and that has a later one, and until when it counts as running."""
 
     def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
@@ -76,6 +79,7 @@ class Recovery:
             lineage=committed_configuration(core).lineage,
             rivals=timelines.views(),
             vanished=vanished(timelines.memory, timelines.rivals),
+            later_urls=self._later[0] if now < self._later[1] else (),
         )
         self._actor.emit(SendOperator(circumstances))
         identity = self._actor.identity
@@ -88,6 +92,13 @@ class Recovery:
                 self._send_to_urls(
                     member, (*addresses.get(member, ()), *survey.peer_urls.get(record.name, ())), request
                 )
+
+    def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
+        """Note a member that no survey reaches, because it was added or repaired after the end of this log."""
+        is_unknown = sender not in core.configuration.members
+        if is_unknown and isinstance(message, peer.Announcement) and message.last > core.log.last:
+            until = core.now + CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+            self._later = parse_peer_urls(message.peer_urls[:1]) or (), Millis(until)
 
     def on_start(self, core: Raft, now: Millis) -> None:
         """Give the copy of an only member a timeline of its own, since its original may run. Nobody could tell it."""

@@ -13,7 +13,7 @@ import pytest
 from clusters import START_S, wait_until
 from flag_nodes import ACTD, READY, FlagNode, etcdctl
 from test_never_empty import REMOTE, Member, Running, running, start
-from test_repair import lead
+from test_repair import garble_the_identity, lead, wipe
 
 from actd import ActdError, Client
 from testing.chaos.releases import labels_of
@@ -537,6 +537,52 @@ def test_member_does_not_follow_a_majority_that_was_rolled_back(running: Running
     witness.data.rename(tmp_path / "other history")
     start(witness)
     assert get(witness, "precious") == b"second history"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_repaired_before", [False, True])
+def test_rolled_back_majority_is_reported_although_the_witness_has_a_new_id(
+    running: Running, tmp_path: Path, *, is_repaired_before: bool
+) -> None:
+    """If it is repaired afterwards, only its old log has the write, because no store was flushed."""
+    witness, *majority = members = running(3, *QUICK)
+    for member in members:
+        member.kill()
+        shutil.copytree(member.data, tmp_path / f"saved {member.data.name}")
+    if is_repaired_before:
+        wipe(witness)
+    start(*members)
+    for value in ("lost", "so the first one is known to be committed", "also on the disk"):
+        etcdctl(witness.endpoint, "put", "precious", value)
+    for member in members:
+        member.kill()
+    if not is_repaired_before:
+        garble_the_identity(witness)
+    for member in majority:
+        roll_back(member, tmp_path / f"saved {member.data.name}")
+    start(*majority)
+    witness.start()
+    if is_repaired_before:
+        wait_until(lambda: "was added or repaired" in finding(majority[0], "diverged"), 120)
+    else:
+        witness.await_line("copy_contradicted")
+        assert "another history" in actd("unshared", "list", witness.data)[1]
+
+
+@pytest.mark.long
+def test_recover_names_the_later_log_of_a_member_that_it_does_not_know(running: Running) -> None:
+    stale, repaired, *others = running(5, *QUICK)
+    for member in (stale, repaired):
+        member.kill()
+    wipe(repaired)
+    start(repaired)
+    etcdctl(repaired.endpoint, "put", "precious", "kept")
+    for member in others:
+        member.kill()
+    stale.start()
+    wait_until(lambda: "has a later log" in actd("recover", stale.data, "--wait-s=2")[1], 120)
+    recover(repaired)
+    assert get(stale, "precious") == b"kept"
 
 
 @pytest.mark.long

@@ -6,7 +6,7 @@ from typing import Any, cast
 from unittest import mock
 
 import pytest
-from test_peer_admission import STRANGER, bound_driver, protected_state, raft_of
+from test_peer_admission import STRANGER, as_leader, bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
@@ -14,14 +14,14 @@ from actors.raft.rival import Rival, _has_branch, _shows_rollback, counted
 from actors.raft.timelines import NEWBORN_MS
 from actors.raft.writes import WriteCount
 from actors.runtime.actor import Source
-from actors.runtime.effects import Log, SendToUrl
+from actors.runtime.effects import Log, SendOperator, SendToUrl
 from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol import codec
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, LogMark, LogPosition, with_time
 from protocol.errors import ErrorCode, LogsDiverged, StartRefused
 from protocol.message import Message
-from protocol.messages import gateway_raft, peer
+from protocol.messages import gateway_raft, peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.node import Memory
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
@@ -178,6 +178,36 @@ def test_only_voter_that_starts_halts_for_other_voters_and_not_for_learners(is_l
     driver.turn(peer.ClusterDescription(members=(*own.views(), added), refusal="", store=STORES[N1]), sender=STRANGER)
     assert [halt.damage for halt in driver.halts()] == ([] if is_learner else [Damage.OUTDATED])
     assert (STRANGER in driver.actor.divergence.reasons) == is_learner
+
+
+def introduce_stranger(driver: RaftDriver) -> None:
+    added = peer.MemberView(STRANGER, "n3", ("http://n3:2380",), (), is_learner=False)
+    views = (*raft_of(driver).configuration.views()[:2], added)
+    driver.turn(peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=STRANGER)
+
+
+@pytest.mark.parametrize("has_quorum", [False, True])
+def test_leader_that_lasts_beside_a_member_that_its_log_lacks_has_another_history(*, has_quorum: bool) -> None:
+    driver = as_leader()
+    for _ in range(4 * driver.config.election_timeout_ms // driver.config.heartbeat_interval_ms):
+        introduce_stranger(driver)
+        driver.wait(Millis(driver.now + driver.config.heartbeat_interval_ms))
+        driver.persist()
+        if has_quorum:
+            driver.turn(peer.HeartbeatReply(term=raft_of(driver).term, round=0), sender=N2)
+    assert (STRANGER in driver.actor.divergence.reasons, driver.halts()) == (has_quorum, [])
+
+
+@pytest.mark.parametrize(("index", "silent_s", "is_named"), [(3, 0, True), (2, 0, False), (3, 60, False)])
+def test_survey_names_a_running_member_that_it_cannot_ask(index: int, silent_s: int, *, is_named: bool) -> None:
+    introduce_stranger(driver := bound_driver())
+    last, urls = LogPosition(Term(1), Index(index)), ("http://n3:2380",)
+    announcement = peer.Announcement(term=Term(1), peer_urls=urls, store=STORES[N1], last=last, is_moving=False)
+    driver.turn(announcement, sender=STRANGER)
+    driver.wait(Millis(driver.now + 1000 * silent_s))
+    driver.turn(recovery.SurveyMembers(number=1, peer_urls={}))
+    told = [each.message for each in driver.effects if isinstance(each, SendOperator)]
+    assert [each.later_urls for each in told if isinstance(each, recovery.Circumstances)] == [urls * is_named]
 
 
 def only_voter(*learners: MemberId, moved_to: str = "", **fields: Any) -> RaftDriver:
