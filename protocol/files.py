@@ -1,8 +1,13 @@
-"""Files that survive a power cut, for the client and for all code that has no `storage.engine.disk.Disk`."""
+"""Durable files and their times, for the client and for all code that has no `storage.engine.disk.Disk`."""
 
 import os
 from pathlib import Path
-from typing import IO, Any
+from struct import Struct
+from typing import IO, Any, Final
+
+AT_FDCWD: Final = -100
+STATX_BTIME: Final = 0x800
+_STATX: Final = Struct("=I76xqI")
 
 
 def sync_file(file: IO[Any]) -> None:
@@ -38,3 +43,14 @@ def replace_file(path: Path, data: bytes, mode: int, like: os.stat_result | None
             os.fchmod(file.fileno(), mode)
         file.write(data)
         publish(file, temporary, path)
+
+
+def birth_ns(path: Path) -> int:
+    """Return when a file was made, or 0 if that is unknown. Python does not have statx(2)."""
+    import ctypes
+
+    status, statx = ctypes.create_string_buffer(256), getattr(ctypes.CDLL(None), "statx", None)
+    if statx is None or statx(AT_FDCWD, os.fsencode(path), 0, STATX_BTIME, status):
+        return 0
+    known, seconds, nanoseconds = _STATX.unpack_from(status)
+    return int(seconds * 10**9 + nanoseconds) if known & STATX_BTIME else 0

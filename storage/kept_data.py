@@ -130,8 +130,8 @@ def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None, *
         disk.sync_dir(kept)
         disk.sync_dir(".")
     for folder in kept_folders(disk).values() if supersedes else ():
-        is_superseded = folder != kept and {WAL_DIR, STORE_DIR}.intersection(disk.list(folder)).issubset(present)
-        if is_superseded and not _is_marked(disk, folder):
+        parts = {name for name in (WAL_DIR, STORE_DIR) if disk.exists(f"{folder}/{name}")}  # a link can lead nowhere
+        if folder != kept and parts.issubset(present) and not _is_marked(disk, folder):
             disk.remove_tree(folder)
     return kept
 

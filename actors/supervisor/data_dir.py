@@ -27,7 +27,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
-from struct import Struct
 from typing import Any, Final, NamedTuple
 
 import structlog
@@ -41,7 +40,7 @@ from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
-from protocol.files import sync_file
+from protocol.files import birth_ns, sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
@@ -49,7 +48,7 @@ from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import KEPT_DIR, STORIES_FILE, Unshared, mark_folder, move_aside, read_stories
+from storage.kept_data import KEPT_DIR, STORIES_FILE, Unshared, mark_folder, move_aside, read_stories, unshared_folders
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import highest_ms
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
@@ -94,9 +93,6 @@ NODE_FILE_NAMES: Final = frozenset((
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
 _REMEMBERED: Final = ("met", "kept", "withdrawn_for", "superseded_by")
-AT_FDCWD: Final = -100
-STATX_BTIME: Final = 0x800
-_STATX: Final = Struct("=I76xqI")
 PRIVATE_UMASK: Final = 0o077
 INCARNATION_EPOCH_S: Final = 1_767_225_600
 """The year 2026. The seconds since then fit an incarnation until 2060."""
@@ -336,18 +332,7 @@ def place_of(directory: Path) -> list[int]:
     """Return what tells a directory with a lock file from its copies; see `is_other_place`."""
     # Not the device, whose number can change with each mount. Two new file systems give the same inode numbers.
     lock = directory / LOCK_FILE
-    return [directory.stat().st_ino, lock.stat().st_ino, _birth_ns(lock)]
-
-
-def _birth_ns(path: Path) -> int:
-    """Return when a file was made, or 0 if that is unknown. Python does not have statx(2)."""
-    import ctypes
-
-    status, statx = ctypes.create_string_buffer(256), getattr(ctypes.CDLL(None), "statx", None)
-    if statx is None or statx(AT_FDCWD, os.fsencode(path), 0, STATX_BTIME, status):
-        return 0
-    known, seconds, nanoseconds = _STATX.unpack_from(status)
-    return int(seconds * 10**9 + nanoseconds) if known & STATX_BTIME else 0
+    return [directory.stat().st_ino, lock.stat().st_ino, birth_ns(lock)]
 
 
 def is_other_place(noted: Sequence[int], directory: Path) -> bool:
@@ -628,8 +613,10 @@ class DataDirectory:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
             repair.note_log(disk)
-            self._move_linked_log(repair.unshared(disk, int(time.time())), joined)
+            log = self._move_linked_log(repair.unshared(disk, int(time.time())), joined)
             story = repair.set_aside(disk, int(time.time()), supersedes=self.memory.has_caught_up)
+            if story.kept and log and not os.path.lexists(link := self.path / story.kept / WAL_DIR):
+                link.symlink_to(log)  # the comparison with the copy can still mark that folder
             if story.kept and (self.path / IDENTITY_FILE).exists():
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
@@ -642,13 +629,14 @@ class DataDirectory:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
         return story
 
-    def _move_linked_log(self, mark: Unshared | None, joined: JoinedCluster) -> None:
-        """Move a log outside of the data directory aside where it is, because that can be another file system."""
-        link = self.path / WAL_DIR
+    def _move_linked_log(self, mark: Unshared | None, joined: JoinedCluster) -> Path | None:
+        """Move a log outside of the data directory aside on its own file system; return where the linked one is."""
+        link, moved = self.path / WAL_DIR, None
+        supersedes = self.memory.has_caught_up and not unshared_folders(PosixDisk(self.path))
         own = self._log_parent / WAL_DIR if self._has_lost_link(joined) else link
         for log in {link.resolve(), own.resolve()} - {self.path.resolve() / WAL_DIR}:
-            disk, names = PosixDisk(log.parent), (log.name,)
-            if mark is not None and log == link.resolve() and log.exists():
+            disk, names, is_linked = PosixDisk(log.parent), (log.name,), log == link.resolve() and log.exists()
+            if mark is not None and is_linked:
                 # The folder in the data directory is the one that people are told of, so it links to the log.
                 kept = self.path / mark_folder(PosixDisk(self.path), DATA, mark)
                 (kept / WAL_DIR).unlink(missing_ok=True)
@@ -656,10 +644,12 @@ class DataDirectory:
                 PosixDisk(kept).sync_dir(".")
             with suppress(OSError):  # nothing would release it there
                 (log / RESERVE_FILE).unlink()
-            move_aside(disk, names, mark, supersedes=self.memory.has_caught_up)
+            folder = move_aside(disk, names, mark, supersedes=supersedes)
+            moved = log.parent / folder / log.name if is_linked else moved
         for name in (WAL_DIR, PARTIAL_DIR):
             if (self.path / name).is_symlink():
                 (self.path / name).unlink()
+        return moved
 
     def _has_lost_link(self, joined: JoinedCluster) -> bool:
         """Return whether the log in `wal_dir` was that of this directory. A fork or a peer can have the same flag."""

@@ -26,7 +26,7 @@ from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.engine.disk import Disk, PosixDisk, read_file, write_file
-from storage.kept_data import MARK_FILE, kept_folders, read_mark, read_stories, unshared_folders
+from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, read_stories, unshared_folders, write_mark
 from storage.snapshot_dirs import STORE_DIR, finish_staged_install, is_installing, replace_store, stage_path
 from storage.volumes import RESERVE_FILE
 from storage.wal.writer import Wal, WalOwner
@@ -155,6 +155,13 @@ def test_data_of_a_member_that_has_never_caught_up_supersedes_no_folder(tmp_path
         assert repair_with_wal_dir(tmp_path, None, has_caught_up=has_caught_up)
         for place in ("data", "ssd"):
             assert sorted(int(each.suffix[1:]) for each in (tmp_path / place).rglob("damaged.*")) == left
+
+
+def test_log_in_wal_dir_stays_with_a_folder_that_is_marked_later(tmp_path: Path) -> None:
+    assert repair_with_wal_dir(tmp_path, None, has_caught_up=True)
+    write_mark(PosixDisk(tmp_path / "data"), "damaged.1", Unshared(0, 0, 0, "the copy has another history"))
+    assert repair_with_wal_dir(tmp_path, None, has_caught_up=True)
+    assert [*(tmp_path / "data" / "damaged.1" / "wal").glob("*.wal")]
 
 
 def test_reserve_in_wal_dir_is_not_kept_with_the_old_log(tmp_path: Path) -> None:
