@@ -14,14 +14,18 @@ Invariant: every given value is either in the settings, mentioned in a warning, 
 """
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from config.flags import values as flags_values
 from config.flags.table import FLAGS, Flag, Kind
 from config.flags.values import UINT64_MAX, Settings
 from protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from yaml import Node
 
 CONFIG_FILE_VARIABLE: Final = "ETCD_CONFIG_FILE"
 NO_SETTINGS: Final = frozenset({"ETCD_UNSUPPORTED_ARCH", CONFIG_FILE_VARIABLE})
@@ -148,6 +152,8 @@ class FileSettings(NamedTuple):
     """By flag name."""
     unknown: list[str]
     """Keys that do not exist."""
+    repeated: list[str]
+    """Keys of which only the last value counts, as in etcd. That of a section replaces the whole section."""
 
 
 def read_config_file(path: str, text: str, table: Mapping[str, Flag]) -> FileSettings:
@@ -167,11 +173,12 @@ def read_config_file(path: str, text: str, table: Mapping[str, Flag]) -> FileSet
     except (yaml.YAMLError, ValueError, TypeError, AttributeError, RecursionError) as error:
         # PyYAML does not catch Python's errors for invalid dates, long numbers and keys that are not hashable.
         raise ConfigError(f"{path}: not valid YAML: {' '.join(str(error).split())}") from error
-    found = FileSettings({}, [])
+    found = FileSettings({}, [], [])
     if content is None:
         return found
     if not isinstance(content, dict):
         raise ConfigError(f"{path}: must be a mapping of keys to values")
+    found.repeated.extend(_repeated_keys(yaml.compose(text, yaml.SafeLoader), SECTIONS))
     for key, value in content.items():
         section = SECTIONS.get(key)
         if section is None:
@@ -182,6 +189,13 @@ def read_config_file(path: str, text: str, table: Mapping[str, Flag]) -> FileSet
         elif value is not None:
             raise ConfigError(f"{path}: {key}: must be a section with its own keys")
     return found
+
+
+def _repeated_keys(node: "Node | None", sections: Iterable[str] = ()) -> Iterator[str]:
+    pairs = [(str(key.value), value) for key, value in node.value] if node and node.tag.endswith(":map") else []
+    yield from (key for key, count in Counter(key for key, _ in pairs).items() if count > 1 and key != "<<")
+    last = dict(pairs)
+    yield from (f"{key}.{inner}" for key in sections if key in last for inner in _repeated_keys(last[key]))
 
 
 def _with_text_keys(value: object) -> object:
@@ -290,6 +304,8 @@ def _from_file(path: str, read_text: Callable[[str], str]) -> Settings:
         if "backup" in key.lower() or "recipient" in key.lower():  # etcd has none; it would be missing or in clear
             raise ConfigError(f"{path}: {key}: is no setting of the backup; correct it")
         settings.warn("unrecognized key of the configuration file", path=path, key=key)
+    for key in content.repeated:
+        settings.warn("repeated key of the configuration file; only its last value is used", path=path, key=key)
     for name, value in content.values.items():
         where = f"{path}: {name}"
         _check(FLAGS[name], value, where)

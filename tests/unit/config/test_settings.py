@@ -140,6 +140,22 @@ def test_configuration_file_replaces_flags_and_variables() -> None:
 
 
 @pytest.mark.parametrize(
+    ("text", "keys"),
+    [
+        ("name: a\n'name': b", ["name"]),
+        ('{"name": "a", "name": "b"}', ["name"]),
+        ("name: b\nsocket-options: {reuse-port: true}\nsocket-options:", ["socket-options"]),
+        ("name: b\nsocket-options: {reuse-port: true, reuse-port: false}", ["socket-options.reuse-port"]),
+        ("<<: {name: a}\n<<: {log-level: warn}\nname: b", []),
+    ],
+)
+def test_repeated_key_of_the_file_has_its_last_value_and_a_warning(text: str, keys: list[str]) -> None:
+    settings = read_settings(["--config-file=f"], {}, lambda _: text)
+    assert settings.given["name"] == "b"
+    assert [fields["key"] for event, fields in settings.warnings if "repeated" in event] == keys
+
+
+@pytest.mark.parametrize(
     ("text", "expected"),
     [
         ("{", "f: not valid YAML: "),
