@@ -95,7 +95,7 @@ def undo(
     identity: Annotated[list[Path] | None, typer.Option(help="the age key of that backup")] = None,
     generation: Annotated[int | None, typer.Option(min=1, help="take them from this one of `actd backup list`")] = None,
     no_rollback: Annotated[
-        bool, typer.Option("--no-rollback", help="the disks were not rolled back, so the backup needs no comparison")
+        bool, typer.Option("--no-rollback", help="the disks were not rolled back: go on if nothing can show that")
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="only show the plan, with all its keys")] = False,
     yes: Yes = False,
@@ -159,9 +159,8 @@ async def _read_backup(
     url = url or own_url
     if not url:
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
-    is_doubted = not (generation or is_trusted)
     is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
-    written = await _last_written(client) if is_doubted and is_own else (0, (0, 0))
+    written = await _last_written(client, is_trusted=is_trusted) if is_own and not generation else (0, (0, 0))
     if not client.cluster_id:
         await client.members(linearizable=False)  # a response has it
     note(f"reading the backup at {url}")
@@ -176,18 +175,21 @@ async def _read_backup(
             generation,
             timeline,
             *written,
-            may_be_rolled_back=is_doubted,
+            may_be_rolled_back=not (generation or is_trusted),
         )
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 
 
-async def _last_written(client: AsyncClient) -> tuple[int, tuple[int, int]]:
+async def _last_written(client: AsyncClient, *, is_trusted: bool) -> tuple[int, tuple[int, int]]:
     """Return the generation whose files the leader has found to fit its log, and the term and index of their end."""
     async with Doctor(client) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
     if leader is None or not (began_ms := leader.state.backup.generation):
         problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
-        remedy = "unless the disks were rolled back, use --no-rollback"
+        if is_trusted:
+            note(f"nothing shows that these files are not a clone's, because {problem}")
+            return 0, (0, 0)
+        remedy = "unless the disks were rolled back or cloned, use --no-rollback"
         raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
     return began_ms, (leader.state.backup.to_term or 0, leader.state.backup.to_index or 0)
 

@@ -386,6 +386,23 @@ def test_undo_takes_only_a_backup_that_the_leader_has_compared_with_its_log(back
     assert b"1 to restore" in ctl(*command, "--no-rollback").out
 
 
+def test_files_of_a_clone_at_the_same_path_are_refused(backed: Backed, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They have the cluster's generation and revisions, but not its last term."""
+    backed.start()
+    revision, at = backed.put_and_await(), ("--endpoints", backed.url)
+    backed.client.compact(backed.put_and_await())
+    backed.put_and_await()
+    backed.node.stop()
+    cloned = shutil.copytree(backed.bucket, backed.bucket.with_name("cloned"))
+    backed.start()
+    term = backed.client.status().raft_term
+    backed.await_metric("actd_backup_restorable_term", term)
+    monkeypatch.setattr("backup.reading.open_bucket", lambda _: open_bucket(cloned.as_uri()))  # on the clone's machine
+    undo = ("undo", "key", "--to", revision, "--dry-run")
+    for command in (undo, (*undo, "--no-rollback")):
+        assert "a clone's" in ctl(*command, *at, code=Exit.REFUSED).err
+
+
 def test_a_copy_follows_a_log_that_is_intact_but_fails_its_verification(backed: Backed) -> None:
     backed.start("--backup-verify-every=1s")
     backed.put_and_await()
