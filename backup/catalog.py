@@ -505,6 +505,14 @@ class History:
         if self.unread_about:
             raise ArchiveError(f"{self.unread_about}. If that lasts, {remedy}")
 
+    def check_written(self, end: LogPosition) -> None:
+        """Raise `ArchiveError` if it lacks an entry of its cluster. A clone keeps the generation, but not the term."""
+        if end != LOG_START and not any(point.term == end.term and point.index >= end.index for point in self.points):
+            raise ArchiveError(
+                f"the files here lack entry {end.index} of term {end.term}, which the cluster has written, so they "
+                "are a copy or a clone's; run this where the URL leads to the cluster's own files"
+            )
+
     def check_seen(self) -> None:
         """Raise `ArchiveError` if a member may have written later moments to another place."""
         if self.unread_about:
@@ -784,18 +792,14 @@ class Catalog:
         """Return the generation in which the past of a running cluster has `target`. Raises as `choose`.
 
         `written_ms` is the generation that its leader writes here, if any. A rollback keeps the timeline, but not that.
-        `end` is an entry that it has written there. A clone keeps the generation too, but not the term.
+        `end` is an entry that it has written there, as for `History.check_written`.
         """
         own = self.of_timeline(timeline)
         if written_ms and own and all(each.generation.began_ms != written_ms for each in own):
             raise ArchiveError(f"this cluster's generation {written_ms} has no readable data; give a --generation")
-        for each in own if end != LOG_START else ():
-            has_end = any(point.term == end.term and point.index >= end.index for point in each.points)
-            if each.generation.began_ms == written_ms and not has_end:
-                raise ArchiveError(
-                    f"the files here lack entry {end.index} of term {end.term}, which the cluster has written, so they "
-                    "are a copy or a clone's; run this where the URL leads to the cluster's own files"
-                )
+        for each in own:
+            if each.generation.began_ms == written_ms:
+                each.check_written(end)
         if not own and all(each.about and each.about.lineage for each in self.with_data()):
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"

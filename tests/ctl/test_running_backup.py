@@ -399,7 +399,7 @@ def test_files_of_a_clone_at_the_same_path_are_refused(backed: Backed, monkeypat
     backed.await_metric("actd_backup_restorable_term", term)
     monkeypatch.setattr("backup.reading.open_bucket", lambda _: open_bucket(cloned.as_uri()))  # on the clone's machine
     undo = ("undo", "key", "--to", revision, "--dry-run")
-    for command in (undo, (*undo, "--no-rollback")):
+    for command in (undo, (*undo, "--no-rollback"), ("backup", "verify")):
         assert "a clone's" in ctl(*command, *at, code=Exit.REFUSED).err
 
 
