@@ -24,7 +24,7 @@ from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, ends_of
 from actors.supervisor.data_dir import RESTORING_DIR
 from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
 from backup.names import Point
-from backup.reading import open_archive
+from backup.reading import check_clock, open_archive, replaying
 from commands.backup import END, Chosen, Identities, Source, revision_by_clock
 from commands.command import Command
 from commands.follower import (
@@ -51,6 +51,7 @@ from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
 from protocol.timeline import Origin
 from protocol.versions import NEWEST, V0_4, require_readable
+from storage.scratch import scratch_directory
 
 HERE: Final = "here"
 READABLE: Final = "readable"
@@ -215,6 +216,19 @@ def _check_equal(position: Position, *, force: bool) -> None:
         raise NodeError(f"{position.mismatch}; {WHICH_IS_RIGHT}. Then add --force, or use `actd restore`")
 
 
+def _check_time(feeds: BackupFeeds, to: Target) -> None:
+    """Raise `NodeError` if the bucket shows a wrong clock at that time, and a restore would refuse it."""
+    history = feeds.history
+    feeds.archive.learn_upload_times(history, to)
+    if problem := history.clock_error_text(to):
+        with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work)) as replay:
+            try:
+                check_clock(replay, history, to, replay.point_at(history.generation, to), is_for_keys=False)
+            except ArchiveError as error:
+                remedy = "use --to here, or `actd restore`, which takes a revision"
+                raise NodeError(f"{problem}, so that time can mean two moments; {remedy}") from error
+
+
 class Promotion:
     """One run of `actd standby promote`. It feeds the cluster by itself, so it needs no running feeder."""
 
@@ -260,10 +274,8 @@ class Promotion:
             kept = f"It gets all up to {point_text(reach) if reach and self._to == READABLE else self._to}"
             kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, kept)
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
-            to = Target() if self._until_ms == math.inf else Target(unix_ms=int(self._until_ms))
-            self._feeds.archive.learn_upload_times(self._feeds.history, to)
-            if problem := self._feeds.history.clock_error_text(to):
-                lines.append(f"WARNING: {problem}, and --to is by the cluster's.")
+            if self._until_ms < math.inf:
+                _check_time(self._feeds, Target(unix_ms=int(self._until_ms)))
         return lines + [
             f"Generation {other.generation.began_ms} has writes up to {point_text(other.end)}. They are LOST."
             for other in (self._feeds.histories if self._feeds else ())
