@@ -387,19 +387,19 @@ class History:
         for doubts, unix_ms in told.items():
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
 
-    def clock_error_ms(self, unix_ms: int) -> int:
-        """Return how far the log's times at this one were ahead of the bucket's; 0 if nothing shows that.
+    def clock_error_ms(self, unix_ms: int, tolerance_ms: int = JUMP_MS) -> int:
+        """Return how far the log's times at this one were ahead of the bucket's; 0 if nothing shows over the tolerance.
 
         Of the clocks that last through this time, by their own word or the bucket's, the largest error counts.
         """
         errors, bucket_ms, log_ms = [0], 0, 0  # when the previous clock has ended
-        for last, ahead_ms in self._clock_errors(unix_ms):
+        for last, ahead_ms in self._clock_errors(unix_ms, tolerance_ms):
             began_ms = min(bucket_ms, max(log_ms, bucket_ms + ahead_ms))
             bucket_ms, log_ms = last.unix_ms - ahead_ms, self.latest_ms(last)
             errors += [ahead_ms] * (began_ms < unix_ms <= max(bucket_ms, log_ms))
         return max(errors, key=abs)
 
-    def _clock_errors(self, near_ms: int) -> Iterator[tuple[Point, int]]:
+    def _clock_errors(self, near_ms: int, tolerance_ms: int) -> Iterator[tuple[Point, int]]:
         """Yield the last point of each clock, and how far that was ahead of the bucket's, near a time.
 
         Each term can have another clock, and so can the time after a doubt. Files that were copied, or uploaded after
@@ -421,17 +421,24 @@ class History:
             near = sorted(samples, key=lambda log: abs(log.last.unix_ms - near_ms))[:CLOCK_SAMPLES]
             made, stored = [log.last.unix_ms for log in near], [stored_ms[log] for log in near]
             least_ms, log = max((log.last.unix_ms - stored_ms[log], log) for log in near)
-            least_ms *= not -(MERGE_MS if log.level else JUMP_MS) <= least_ms <= JUMP_MS
+            least_ms *= not -(MERGE_MS if log.level else tolerance_ms) <= least_ms <= tolerance_ms
             is_steady = STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored))
             ahead_ms = least_ms if is_steady else max(least_ms, min(ahead_ms, 0))
             yield logs[-1].last, ahead_ms
 
-    def clock_error_text(self, target: Target) -> str:
+    def clock_error_text(self, target: Target, tolerance_ms: int = JUMP_MS) -> str:
         """Return the `clock_error_ms` of a time in words; "" if there is none."""
-        if target.unix_ms is None or not (ahead_ms := self.clock_error_ms(target.unix_ms)):
+        if target.unix_ms is None or not (ahead_ms := self.clock_error_ms(target.unix_ms, tolerance_ms)):
             return ""
         differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'}"
         return f"the cluster's clock was {differs} the bucket's then{', or it uploaded so late' * (ahead_ms < 0)}"
+
+    def clock_warning(self, target: Target) -> str:
+        """Return what a plan says of the clocks at a time. A small error refuses nothing: slow uploads look alike."""
+        if problem := self.clock_error_text(target):
+            return f"{problem}, so --to is refused if that changes its entry"
+        problem = self.clock_error_text(target, STEP_MS_MAX)
+        return problem and f"{problem}; --to is by the cluster's clock, so it can be off by that much"
 
     def has_begun(self, target: Target) -> bool:
         """Return whether its first copy is not after `target`."""

@@ -125,8 +125,8 @@ class Source:
         if self.checks_revisions:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
-        if problem := self._history.clock_error_text(self._target):
-            typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
+        if problem := self._history.clock_warning(self._target):
+            typer.echo(f"warning: {problem}", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "

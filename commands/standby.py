@@ -275,7 +275,9 @@ class Promotion:
             kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, kept)
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
             if self._until_ms < math.inf:
-                _check_time(self._feeds, Target(unix_ms=int(self._until_ms)))
+                _check_time(self._feeds, to := Target(unix_ms=int(self._until_ms)))
+                if problem := self._feeds.history.clock_warning(to):
+                    lines.append(f"WARNING: {problem}.")
         return lines + [
             f"Generation {other.generation.began_ms} has writes up to {point_text(other.end)}. They are LOST."
             for other in (self._feeds.histories if self._feeds else ())

@@ -51,3 +51,7 @@ def test_time_is_refused_if_the_clock_of_the_bucket_gives_it_another_entry(
 ) -> None:
     with pytest.raises(NodeError, match=r"clock was 20 s .* two moments") if is_refused else nullcontext():
         assert "It gets all up to" in plan(tmp_path, ahead_s, to_s)
+
+
+def test_plan_tells_an_error_of_the_clock_that_is_too_small_for_a_refusal(tmp_path: Path) -> None:
+    assert "WARNING: the cluster's clock was 8 s behind" in plan(tmp_path, -8, 125)
