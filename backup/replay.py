@@ -140,6 +140,17 @@ class Replay:
         finally:
             self._disk.remove_tree(WORK_DIR)
 
+    def entries(self, generation: Generation, after: int, last: int) -> Iterator[list[Entry]]:
+        """Yield the entries after the index `after` and up to `last`, by file. Raises `ArchiveError` at a gap."""
+        history = self._history(generation)
+        for log in history.logs_after(after):
+            for part, data in self._archive.parts(log) if after < last else ():
+                if after < min(part.last.index, last):
+                    yield [each for each in self._archive.entries(log, part, data) if after < each.index <= last]
+                    after = part.last.index
+        if after < last:
+            raise ArchiveError(f"the log has a gap after entry {after}")
+
     def verify(self, generation: Generation, *, every_copy: bool = False, path: str = WORK_DIR) -> Point:
         """Restore the last two copies, or all, and replay the log from each to the next; return the end of the log.
 

@@ -211,6 +211,23 @@ def test_wrong_clock_is_refused_for_a_restore_also_if_the_keys_are_the_same() ->
         check_clock(replay, history, target, found._replace(revision=99), is_for_keys=True)
 
 
+@pytest.mark.parametrize("other", ["none", "before", "first", "last", "after"])
+def test_hash_checks_that_were_held_back_refuse_no_time(other: str) -> None:
+    """The bucket's clock gives the time the entry before `first`, and the cluster's the entry `last`."""
+    world, check = World(), as_node(CommandKind.MEMBER_HASH, encode_member_hash(MemberHash(1, 7, 0)))
+    for number, place in enumerate(["before", "first", "middle", "last", "after", "end"]):
+        world.unix_ms += 10_000
+        if place == other:
+            world.grant(1)
+        else:
+            world.apply(EntryKind.COMMANDS, encode_batch(commands.Origin(7, 1, number), check))
+        world.log()
+    history, replay, target = world.history(), world.replay(), Target(unix_ms=world.unix_ms - 15_000)
+    history.stored_ms = {log.name: log.last.unix_ms + 30_000 for log in history.logs}
+    with pytest.raises(ArchiveError, match="30 s behind") if other in ("first", "last") else nullcontext():
+        check_clock(replay, history, target, replay.point_at(GENERATION, target), is_for_keys=False)
+
+
 def test_wrong_revision_of_one_leader_spoils_only_the_moments_until_its_repair() -> None:
     world = World()
     world.put(b"swapped")
