@@ -36,12 +36,12 @@ from actors.supervisor.data_dir import (
 )
 from actors.supervisor.presence import has_presence
 from backup.archive import THREADS, Archive
-from backup.bucket import BucketFailed, open_bucket
+from backup.bucket import BucketFailed, BucketFull, open_bucket
 from backup.catalog import About, History
 from backup.names import Generation, Point
 from backup.reading import open_archive
 from backup.replay import finish, store_hash_slices
-from backup.succession import Claim, await_claim, renewing
+from backup.succession import BEAT_MS, Claim, await_claim, renewing
 from commands.backup import END, Chosen, Identities, Source, To, revision_by_clock
 from commands.command import Command
 from config.cluster import ClusterConfig, StorageConfig
@@ -367,23 +367,32 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
 
 
 def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster, data_dir: Path) -> None:
-    """Create the directory of a node from the end of its own backup; do nothing if somebody else writes to that."""
+    """Create the directory of a node from the end of its own backup.
+
+    Do nothing if somebody else writes to that, or a request fails; the caller then begins again.
+    """
     backup, log = config.backup, structlog.get_logger().bind(node=name, actor="supervisor")
     assert backup is not None, "the setting is one of the backup"
 
-    def pause(seconds: float) -> None:
-        log.warning("restore_waits", reason="a predecessor may still write to the backup", seconds=round(seconds))
+    def pause(seconds: float, reason: str = "a predecessor may still write to the backup") -> None:
+        log.warning("restore_waits", reason=reason, seconds=round(seconds))
         time.sleep(seconds)
 
     asked = [url for member in founding.initial_members for url in member.peer_urls]
-    claim = await_claim(open_archive(backup.url, ()), founding.cluster, asked, pause)
-    if claim is None:
+    try:
+        claim = await_claim(open_archive(backup.url, ()), founding.cluster, asked, pause)
+        if claim is None:
+            return
+        with renewing(claim.renew):
+            identities = [Path(backup.identity_file)] if backup.identity_file else []
+            source = Source(backup.url, END, identities, None, founding.cluster)
+            source.print_plan()
+            restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), claim=claim)
+    except BucketFull:  # that takes a person, and each attempt would leave notes there
+        raise
+    except BucketFailed as error:
+        pause(BEAT_MS / 1000, str(error))
         return
-    with renewing(claim.renew):
-        identities = [Path(backup.identity_file)] if backup.identity_file else []
-        source = Source(backup.url, END, identities, None, founding.cluster)
-        source.print_plan()
-        restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), claim=claim)
     log.warning("restored_from_backup", summary=summary(restored))
 
 
