@@ -26,7 +26,7 @@ from commands.command import Command
 from commands.node import resolve
 from commands.pki import console
 from commands.pki.authorities import TOKEN_TTL_S, Authorities
-from commands.pki.directory import CLIENT_PORT, HISTORY_FLAG, NodeDirectory, listen_address
+from commands.pki.directory import CLIENT_PORT, FOUNDING_FILE, HISTORY_FLAG, NodeDirectory, listen_address
 from commands.pki.keeper import listen
 from commands.restore import FIRST_POSITION, NewNode, restore_from_file, restore_moment, write_directory
 from config.backup import BackupConfig
@@ -46,8 +46,6 @@ HELLO_S_MAX: Final = 0.5
 TLS_HANDSHAKE: Final = b"\x16"
 BACKUP_FLAGS: Final = ("backup-url", "backup-recipients")
 HISTORY: Final = "24h"
-FOUNDING_FILE: Final = "founding"
-"""Exists until the data directory is complete. Without it, missing data is lost data."""
 
 BackupUrl = Annotated[str, typer.Option(help="place of the continuous backup, also for the nodes that join")]
 BackupRecipients = Annotated[str, typer.Option(help="public keys of age for it, separated by commas")]

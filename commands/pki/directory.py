@@ -51,6 +51,8 @@ from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 
 CLIENT_PORT: Final = 2379
+FOUNDING_FILE: Final = "founding"
+"""Exists until the data directory is complete. Without it, missing data is lost data."""
 YEAR_S: Final = 365 * DAY_S
 ASKING_S: Final = 5.0
 USER: Final = "actd"

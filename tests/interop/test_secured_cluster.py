@@ -33,7 +33,7 @@ from commands import init, join, join_token, renew, restore, rotate, snapshot, s
 from commands.command import Command
 from commands.pki import keeper, port
 from commands.pki.authorities import SIDES, Authorities
-from commands.pki.directory import Credentials, NodeDirectory, new_member
+from commands.pki.directory import FOUNDING_FILE, Credentials, NodeDirectory, new_member
 from protocol.errors import ConfigError
 from protocol.files import replace_file
 from testing.launcher.machine import cluster_slot
@@ -129,7 +129,7 @@ def test_nodes_that_join_take_over_the_backup(machines: Machines) -> None:
     assert "has the backup of a cluster" in command(init.app, *again, status=2)
     assert "mount its volume" in command(init.app, *again[:-1], f"{again[-1]}-unmounted", status=2)
     node.create(own, [own], Authorities.make(3600), {"backup-url": first})  # as a restore that has failed
-    (node.path / init.FOUNDING_FILE).touch()
+    (node.path / FOUNDING_FILE).touch()
     assert "has the backup of a cluster" in command(init.app, *again, status=2)
     with patch.object(init.console, "run_node"):
         command(init.app, *again[:-1])

@@ -267,6 +267,7 @@ def test_interrupted_init_is_finished_but_lost_data_is_not_replaced(
         assert CliRunner().invoke(init.app, arguments).exit_code == 2
     authorities = node.authorities()
     assert not node.has_data
+    assert "`actd init` has not finished" in CliRunner().invoke(start.app, arguments[1:]).output
     for _ in range(2):
         assert "actd join 127.0.0.1 " in CliRunner().invoke(init.app, arguments).output
     assert (node.has_data, node.authorities()) == (True, authorities)
