@@ -15,7 +15,7 @@ from backup.replay import Replay
 from backup.witnesses import is_needed
 from config.cluster import StorageConfig
 from protocol.documents.history import V2_LEASE
-from protocol.entries import LOG_START, LogPosition
+from protocol.entries import LOG_START, EntryKind, LogPosition
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
@@ -49,7 +49,7 @@ def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
 def check_clock(replay: Replay, history: History, target: Target, found: Point, *, is_for_keys: bool) -> None:
     """Raise `ArchiveError` if the bucket's clock may give a time another moment than the cluster's, which is `found`.
 
-    Users and leases change without a revision, so only hash checks may lie between the two, unless it `is_for_keys`.
+    Users and leases change without a revision, so only hash checks and no-ops may lie between, unless it `is_for_keys`.
     """
     if target.unix_ms is None or not (ahead_ms := history.clock_error_ms(target.unix_ms)):
         return
@@ -62,7 +62,8 @@ def check_clock(replay: Replay, history: History, target: Target, found: Point, 
         other = replay.point_at(history.generation, Target(unix_ms=target.unix_ms + ahead_ms))
         choice = f"{moment(other)} if the time is by the bucket's clock, or {moment(found)} if by the cluster's"
         between = replay.entries(history.generation, *sorted((found.index, other.index)))
-        if other.revision == found.revision and (is_for_keys or not any(map(is_needed, between))):
+        writes = (each for each in between if each.kind != EntryKind.NOOP and is_needed([each]))
+        if other.revision == found.revision and (is_for_keys or not any(writes)):
             return
     raise ArchiveError(f"{history.clock_error_text(target)}; give {choice}")
 

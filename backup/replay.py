@@ -140,13 +140,13 @@ class Replay:
         finally:
             self._disk.remove_tree(WORK_DIR)
 
-    def entries(self, generation: Generation, after: int, last: int) -> Iterator[list[Entry]]:
-        """Yield the entries after the index `after` and up to `last`, by file. Raises `ArchiveError` at a gap."""
+    def entries(self, generation: Generation, after: int, last: int) -> Iterator[Entry]:
+        """Yield the entries after the index `after` and up to `last`. Raises `ArchiveError` at a gap."""
         history = self._history(generation)
         for log in history.logs_after(after):
             for part, data in self._archive.parts(log) if after < last else ():
                 if after < min(part.last.index, last):
-                    yield [each for each in self._archive.entries(log, part, data) if after < each.index <= last]
+                    yield from [at for at in self._archive.entries(log, part, data) if after < at.index <= last]
                     after = part.last.index
         if after < last:
             raise ArchiveError(f"the log has a gap after entry {after}")

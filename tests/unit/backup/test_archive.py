@@ -197,9 +197,9 @@ def test_many_uploads_a_second_hide_no_clock_that_is_behind() -> None:
 
 def test_wrong_clock_is_refused_for_a_restore_also_if_the_keys_are_the_same() -> None:
     world = World()
-    for _ in range(30):
+    for lease in range(1, 31):
         world.unix_ms += 1000
-        world.apply(EntryKind.NOOP, b"")
+        world.grant(lease)
         world.log()
     history, replay, target = world.history(), world.replay(), Target(unix_ms=world.unix_ms - 5500)
     history.stored_ms = {log.name: log.last.unix_ms + 20_000 for log in history.logs}
@@ -219,6 +219,8 @@ def test_hash_checks_that_were_held_back_refuse_no_time(other: str) -> None:
         world.unix_ms += 10_000
         if place == other:
             world.grant(1)
+        elif place == "middle":  # as after a restart
+            world.apply(EntryKind.NOOP, b"")
         else:
             world.apply(EntryKind.COMMANDS, encode_batch(commands.Origin(7, 1, number), check))
         world.log()
