@@ -117,7 +117,7 @@ def plan_for(node: Node, states: States) -> Move | Restart:
     plan = make_plan(next(iter(states)), states, has_plan=node.circumstances.has_plan)
     if isinstance(plan, Restart) and (urls := node.circumstances.later_urls):
         raise RecoveryRefused(
-            f"the member at {urls[0]} has a later log, and this one lacks its id, so it cannot ask it; run this there. "
+            f"the member at {urls[0]} has a later log, but is too new for this one to ask; run this there. "
             "To give up its writes instead, stop it"
         )
     return plan
@@ -154,6 +154,11 @@ def print_doubts(known: Circumstances, states: States) -> None:
             f"Nodes run at the addresses of {_listed(running, names)}, but do not answer this one. They answer to "
             "another node with this member's identity, or cannot reach this one."
         )
+    doubts += [
+        f"{each.member} at {each.peer_urls} has the timeline {each.timeline} ({each.origin}), with {each.their_writes} "
+        "writes that this one lacks. Unless that is a drill, run this there instead."
+        for each in known.rivals
+    ]
     silent = members.keys() - {*states, *causes, *running}
     if open_ports := _accepting({each: members[each].peer_urls for each in silent}):
         doubts.append(

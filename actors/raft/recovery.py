@@ -21,7 +21,7 @@ from protocol.errors import ErrorCode
 from protocol.messages import peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange
 from protocol.messages.raft_applier import ScrubStore, StoreScrubbed
-from protocol.types import NO_MEMBER, MemberId, Millis
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls
 from protocol.versions import V0_4
 from raft.configuration import Configuration
@@ -94,8 +94,9 @@ class Recovery:
                 )
 
     def on_announced(self, core: Raft, sender: MemberId, message: peer.ConfirmMembership) -> None:
-        """Note a member that no survey reaches, because it was added or repaired after the end of this log."""
-        is_unknown = sender not in core.configuration.members
+        """Note a member that no survey reaches, because it has first started after the end of this log."""
+        record = core.configuration.members.get(sender)
+        is_unknown = (record is None or record.store == NO_STORE) and message.store == self._actor.identity.store
         if is_unknown and isinstance(message, peer.Announcement) and message.last > core.log.last:
             until = core.now + CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
             self._later = parse_peer_urls(message.peer_urls[:1]) or (), Millis(until)

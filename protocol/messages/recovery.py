@@ -55,7 +55,7 @@ class Circumstances(LocalMessage):
     has replaced its directory. `is_withdrawn`: it serves nothing until a timeline is chosen. `has_plan`: it uses the
     addresses of a confirmed plan. `listening` are the members at whose addresses a node runs, and `repairs` has the
     cause for each that waits for a repair. `is_contested` is as in `protocol.node.Memory`, and `vanished` as in
-    `actors.raft.vanished`. At `later_urls` runs a member that this log lacks, with a later one.
+    `actors.raft.vanished`. At `later_urls` runs a member with a later log that has first started after this one ends.
     """
 
     is_copy: bool = False
