@@ -26,8 +26,8 @@ KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
 """In a store that was only behind, and is a witness for the snapshot in its place."""
-LOGGED_FILE: Final = f"{STORE_DIR}/LOGGED"
-"""In a store that is given up with its log: the `protocol.terms.Past` of that, which can be ahead of the store."""
+LOGGED_FILE: Final = "logged"
+"""In a folder, until the copy is compared with it: the `protocol.terms.Past` of its log."""
 
 
 class Unshared(NamedTuple):
@@ -101,13 +101,14 @@ def unfinished_folder(disk: Disk, store: int, names: Sequence[str]) -> str:
 
 def mark_folder(disk: Disk, names: Sequence[str], mark: Unshared) -> str:
     """Return the folder for these files, which now has a durable mark. A repeated call returns the same folder."""
-    folder = unfinished_folder(disk, mark.store, names) or _new_folder(disk)
+    folder = unfinished_folder(disk, mark.store, names) or new_folder(disk)
     write_mark(disk, folder, mark)
     disk.sync_dir(".")
     return folder
 
 
-def _new_folder(disk: Disk) -> str:
+def new_folder(disk: Disk) -> str:
+    """Make the next folder, and return its name."""
     folder = f"damaged.{max(kept_folders(disk), default=0) + 1}"
     disk.make_dir(folder)
     return folder
@@ -124,7 +125,7 @@ def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None, *
     present = [name for name in names if disk.exists(name)]
     if not present:
         return "" if mark is None else unfinished_folder(disk, mark.store, names)
-    kept = _new_folder(disk) if mark is None else mark_folder(disk, names, mark)
+    kept = new_folder(disk) if mark is None else mark_folder(disk, names, mark)
     for name in present:
         disk.rename(name, f"{kept}/{name}")
         disk.sync_dir(kept)

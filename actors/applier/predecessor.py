@@ -99,7 +99,7 @@ class Predecessor:
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
         self._is_only_witness = True
-        if (folder := self._folder()) and not self._has_no_other(folder):
+        if (folder := self._folder()) and self._awaits(folder) and not self._has_no_other(folder):
             with suppress(DiskFailed):
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
 
@@ -127,10 +127,14 @@ class Predecessor:
         return any(mark and mark.reason.startswith(CONTRADICTED) for mark in marks)
 
     def _folder(self) -> str:
-        """Return the folder of the last repair if its store is not compared yet; otherwise ""."""
+        """Return the folder of the last repair if its store or log is not compared yet; otherwise ""."""
         folder = max(kept_folders(self._disk).items(), default=(0, ""))[1]
+        return folder if folder and (self._awaits(folder) or self._disk.exists(f"{folder}/{LOGGED_FILE}")) else ""
+
+    def _awaits(self, folder: str) -> bool:
+        """Return whether the folder has a store that is not compared yet."""
         old = f"{folder}/{STORE_DIR}"
-        return folder if folder and self._disk.exists(old) and not self._disk.exists(f"{old}/{COMPARED_FILE}") else ""
+        return self._disk.exists(old) and not self._disk.exists(f"{old}/{COMPARED_FILE}")
 
     def has_work(self, store: MvccStore) -> bool:
         """The check by the other members comes first, because the member's vote waits for it."""
@@ -156,7 +160,8 @@ class Predecessor:
         if self._has_no_other(folder) if was_behind else not is_finding:
             try:
                 what = "" if is_marked else (yield from self._compare_log(folder, copy))
-                what = what or (yield from self._compare_store(folder, copy, is_marked=is_marked))
+                if not what and self._awaits(folder):
+                    what = yield from self._compare_store(folder, copy, is_marked=is_marked)
             except Exception as error:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
                     raise
@@ -169,7 +174,10 @@ class Predecessor:
                 after, store = (mark.after, mark.store) if mark else (0, 0)
                 reason += "; `export --all` has all its keys" * (after > 0)
                 write_mark(self._disk, folder, Unshared(after, store, self._unix_ms() // 1000, reason))
-            write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
+            if self._awaits(folder):
+                write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
+            if self._disk.exists(logged := f"{folder}/{LOGGED_FILE}"):
+                self._disk.remove(logged)
             delete_behind(self._disk)
         if what:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]

@@ -48,7 +48,16 @@ from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import KEPT_DIR, STORIES_FILE, Unshared, mark_folder, move_aside, read_stories, unshared_folders
+from storage.kept_data import (
+    KEPT_DIR,
+    STORIES_FILE,
+    Unshared,
+    mark_folder,
+    move_aside,
+    new_folder,
+    read_stories,
+    unshared_folders,
+)
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import highest_ms
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
@@ -612,11 +621,12 @@ class DataDirectory:
         try:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
-            repair.note_log(disk)
             log = self._move_linked_log(repair.unshared(disk, int(time.time())), joined)
             story = repair.set_aside(disk, int(time.time()), supersedes=self.memory.has_caught_up)
-            if story.kept and log and not os.path.lexists(link := self.path / story.kept / WAL_DIR):
+            kept = story.kept or (new_folder(disk) if log else "")
+            if log and not os.path.lexists(link := self.path / kept / WAL_DIR):
                 link.symlink_to(log)  # the comparison with the copy can still mark that folder
+            repair.note_log(disk, kept)
             if story.kept and (self.path / IDENTITY_FILE).exists():
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
@@ -630,13 +640,13 @@ class DataDirectory:
         return story
 
     def _move_linked_log(self, mark: Unshared | None, joined: JoinedCluster) -> Path | None:
-        """Move a log outside of the data directory aside on its own file system; return where the linked one is."""
+        """Move a log outside of the data directory aside on its own file system; return where it is then."""
         link, moved = self.path / WAL_DIR, None
         supersedes = self.memory.has_caught_up and not unshared_folders(PosixDisk(self.path))
         own = self._log_parent / WAL_DIR if self._has_lost_link(joined) else link
         for log in {link.resolve(), own.resolve()} - {self.path.resolve() / WAL_DIR}:
-            disk, names, is_linked = PosixDisk(log.parent), (log.name,), log == link.resolve() and log.exists()
-            if mark is not None and is_linked:
+            disk, names = PosixDisk(log.parent), (log.name,)
+            if mark is not None and log == link.resolve() and log.exists():
                 # The folder in the data directory is the one that people are told of, so it links to the log.
                 kept = self.path / mark_folder(PosixDisk(self.path), DATA, mark)
                 (kept / WAL_DIR).unlink(missing_ok=True)
@@ -645,7 +655,7 @@ class DataDirectory:
             with suppress(OSError):  # nothing would release it there
                 (log / RESERVE_FILE).unlink()
             folder = move_aside(disk, names, mark, supersedes=supersedes)
-            moved = log.parent / folder / log.name if is_linked else moved
+            moved = log.parent / folder / log.name if folder else moved
         for name in (WAL_DIR, PARTIAL_DIR):
             if (self.path / name).is_symlink():
                 (self.path / name).unlink()

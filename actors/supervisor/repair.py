@@ -340,19 +340,6 @@ class Repair:
             return earlier
         return Unshared(after, self._old_store, unix_s, str(self.damaged))
 
-    def note_log(self, disk: Disk) -> None:
-        """Leave what the log has committed for the comparison with the copy, if both claim one timeline.
-
-        Only that shows a majority that was rolled back to where the store on this disk ends.
-        """
-        assert self.joined is not None, "without a quorum everything stays where it is"
-        if self._leaves is None and is_named(self._timeline) and self._timeline == self.joined.timeline:
-            with suppress(DiskFailed):  # the repair does not depend on the disk's old files
-                names = [name for name in disk.list(WAL_DIR) if segment_number_of(name) is not None]
-                past = salvage((read_file(disk, f"{WAL_DIR}/{name}") or b"" for name in sorted(names)), self._cluster)
-                if past.last.index and disk.exists(STORE_DIR):
-                    write_file(disk, LOGGED_FILE, past.pack())
-
     def set_aside(self, disk: Disk, unix_s: int, *, supersedes: bool) -> RepairStory:
         """Move the old data aside as `move_aside` does, and note the repair. The caller then stores the new identity.
 
@@ -364,6 +351,19 @@ class Repair:
         story = RepairStory(unix_s, self.damaged.damage.value, str(self.damaged), self._member, kept)
         note_story(disk, story)
         return story
+
+    def note_log(self, disk: Disk, kept: str) -> None:
+        """Leave what the log in the folder `kept` has committed for the comparison with the copy.
+
+        Only that shows a majority that was rolled back to where the store ends. Two timelines know where they parted.
+        """
+        assert self.joined is not None, "the repair was granted"
+        log, timeline = f"{kept}/{WAL_DIR}", self.joined.timeline
+        if kept and self._leaves is None and is_named(timeline) and self._timeline in (timeline, NO_TIMELINE):
+            with suppress(DiskFailed):  # the repair does not depend on the disk's old files
+                names = [name for name in disk.list(log) if segment_number_of(name) is not None]
+                if (past := salvage(read_file(disk, f"{log}/{name}") or b"" for name in sorted(names))).last.index:
+                    write_file(disk, f"{kept}/{LOGGED_FILE}", past.pack())
 
 
 def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:

@@ -123,6 +123,12 @@ def unpack_head(data: bytes) -> tuple[SegmentHead, int] | None:
     return SegmentHead(cluster, member, store, segment_number, Index(last_index), chain), crc
 
 
+def head_crcs(data: bytes) -> set[int]:
+    """Return what the CRC of a segment's head can have been: damage changes either that or the bytes that it covers."""
+    body, noted = data[: HEAD_BYTES - _HEAD_CRC.size], data[HEAD_BYTES - _HEAD_CRC.size : HEAD_BYTES]
+    return {int(_crc(body)), int.from_bytes(noted, "big")}
+
+
 def pack_frame(frame: Frame, chain: int, head_crc: int, offset: int) -> tuple[bytes, int]:
     """Return the bytes of a frame, and its CRC.
 

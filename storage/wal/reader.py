@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from protocol.entries import LOG_START, Entry, HardState, LogMark
 from protocol.errors import Corruption
 from protocol.terms import Past
-from protocol.types import NO_MEMBER, ClusterId, Index, Term
+from protocol.types import NO_MEMBER, Index, Term
 from storage.engine.engine import ProgressCallback, no_report
 from storage.wal.end import END_BYTES, END_FILE, is_torn, unpack_end
 from storage.wal.format import (
@@ -26,6 +26,7 @@ from storage.wal.format import (
     RawFrame,
     SegmentHead,
     find_frame,
+    head_crcs,
     read_frame,
     segment_name,
     segment_number_of,
@@ -171,13 +172,13 @@ def _stray(data: bytes, offset: int) -> int:
     return 0
 
 
-def salvage(segments: Iterable[bytes], cluster: ClusterId) -> Past:
-    """Return the latest committed entries that a log of `cluster` shows, however damaged it is.
+def salvage(segments: Iterable[bytes]) -> Past:
+    """Return the latest committed entries that a log shows, however damaged it is.
 
     A lost frame can have replaced entries, so a commit index counts only for those in the same chain of frames.
     """
     replays, chain = [Replay()], None
-    for raw in (each for data in segments for each in _valid_frames(data, cluster)):
+    for raw in (each for data in segments for each in _valid_frames(data)):
         with suppress(Corruption):
             if not (frame := unpack_frame(raw.payload)).sealed:
                 replays += [Replay()] * (raw.chain != chain)
@@ -187,13 +188,11 @@ def salvage(segments: Iterable[bytes], cluster: ClusterId) -> Past:
     return max(pasts, key=lambda past: past.last.index)
 
 
-def _valid_frames(data: bytes, cluster: ClusterId) -> Iterator[RawFrame]:
-    with suppress(Corruption):
-        if (found := unpack_head(data)) is None or found[0].cluster != cluster:
-            return
+def _valid_frames(data: bytes) -> Iterator[RawFrame]:
+    for head_crc in head_crcs(data):
         start = HEAD_BYTES
-        while (offset := find_frame(data, start, found[1])) is not None:
-            raw = read_frame(data, offset, found[1])
+        while (offset := find_frame(data, start, head_crc)) is not None:
+            raw = read_frame(data, offset, head_crc)
             start = offset + 8 if raw is None else raw.end
             if raw is not None:
                 yield raw

@@ -26,7 +26,16 @@ from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.engine.disk import Disk, PosixDisk, read_file, write_file
-from storage.kept_data import MARK_FILE, Unshared, kept_folders, read_mark, read_stories, unshared_folders, write_mark
+from storage.kept_data import (
+    LOGGED_FILE,
+    MARK_FILE,
+    Unshared,
+    kept_folders,
+    read_mark,
+    read_stories,
+    unshared_folders,
+    write_mark,
+)
 from storage.snapshot_dirs import STORE_DIR, finish_staged_install, is_installing, replace_store, stage_path
 from storage.volumes import RESERVE_FILE
 from storage.wal.writer import Wal, WalOwner
@@ -218,7 +227,7 @@ def test_emptied_directory_moves_only_its_own_log(tmp_path: Path, whose: str) ->
     logged = Configuration((1,), version=V0_4).branched(Origin.FORK, LOG_START, Index(0), 1 << 40, 0)
     with closing(Wal.open(PosixDisk(tmp_path / "data"), owner, 1 << 20)) as wal:
         wal.append(
-            HardState(Term(1), NO_MEMBER, Index(0)),
+            HardState(Term(1), NO_MEMBER, Index(1)),
             (Entry(Term(1), Index(1), EntryKind.CONFIGURATION, logged.encode()),),
         )
     shutil.rmtree(tmp_path / "data")
@@ -235,6 +244,7 @@ def test_emptied_directory_moves_only_its_own_log(tmp_path: Path, whose: str) ->
         directory.repair(repair)
     moved = [each.name for each in (tmp_path / "ssd").rglob("damaged.*")]
     assert (moved, (tmp_path / "data" / "wal").is_symlink()) == (["damaged.1"] if is_own else [], is_own)
+    assert (tmp_path / "data" / "damaged.1" / LOGGED_FILE).exists() == is_own
 
 
 def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
-from protocol.types import ClusterId, Index, MemberId, Term
+from protocol.types import Index, MemberId, Term
 from storage.engine.disk import PosixDisk
 from storage.wal.end import END_FILE
 from storage.wal.format import begins_segment
@@ -200,11 +200,11 @@ def test_no_flipped_bit_makes_a_replaced_entry_pass_for_committed() -> None:
     wal.append(state(2, commit=3), (entry(3, term=2), entry(4, term=2)))
     segments, found = [content(disk, f"wal/{name}") for name in disk.list("wal")], set()
     assert len(segments) > 1
-    assert salvage(segments, ClusterId(OWNER.cluster + 1)).last == (0, 0)
+    assert salvage([b"?" + data[1:] for data in segments]).last == (2, 3), "a damaged head hides no frame"
     for at, data in enumerate(segments):
         for offset in range(0, len(data), 8):
             flipped = data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
-            found.add(salvage([*segments[:at], flipped, *segments[at + 1 :]], ClusterId(OWNER.cluster)).last)
+            found.add(salvage([*segments[:at], flipped, *segments[at + 1 :]]).last)
     assert {(2, 2), (2, 3)} <= found <= {(0, 0), (1, 1), (2, 2), (2, 3)}
 
 
