@@ -117,9 +117,14 @@ class PeerGate:
             self._timelines.on_repair_request(core, request)
             repairs.on_request(request, core, now)
 
+        def on_report(report: peer.TimelineReport, core: Raft, now: Millis) -> None:
+            if report.timeline == self._timelines.own and is_named(report.timeline):
+                self._divergence.on_report(core, report)
+            self._timelines.on_report(report, core, now)
+
         self._add_anonymous(handlers, members.on_join_request, peer.JoinRequest)
         self._add_anonymous(handlers, on_repair_request, peer.RepairRequest)
-        self._add_anonymous(handlers, self._timelines.on_report, peer.TimelineReport)
+        self._add_anonymous(handlers, on_report, peer.TimelineReport)
 
     def _add_anonymous(
         self, handlers: "Handlers[[Raft, Millis], None]", handle: Callable[[Kind, Raft, Millis], None], kind: type[Kind]

@@ -25,6 +25,7 @@ from protocol.messages.peer import (
     PeerMessage,
     PeerRefused,
     TimelineChosen,
+    TimelineReport,
 )
 from protocol.node import Memory
 from protocol.types import NO_MEMBER, MemberId, Millis, Term
@@ -71,9 +72,11 @@ class Divergence:
         """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
         self._reported: dict[MemberId, str] = {}
         """The reasons of those that have gone on for an election timeout."""
-        self._unknown: dict[MemberId, Millis] = {}
-        """Members that the log lacks, and when each first spoke in the term that this one leads."""
-        self._unknown_term = Term(0)
+        self._lacking = Term(0), Millis(0)
+        """The last term in which this member has led without a committed entry, and since when."""
+        self._witness: DivergedLog | None = None
+        """A member whose reports show other committed entries. It is named for a while after the last one."""
+        self._witness_until = 0
         self._second_leader = NO_MEMBER
         self._second_since = self._second_until = 0
         self.starting_until = Millis(0)
@@ -131,16 +134,32 @@ class Divergence:
     def check_known(self, core: Raft, sender: MemberId) -> None:
         """Raise `LogsDiverged` if this member goes on leading beside one that its log lacks.
 
-        No member runs before its entry is committed, and a leader that keeps its quorum has every such entry.
+        No member runs before its entry is committed.
         """
         table = core.configuration
-        if core.leading is None or sender in table.members or sender in table.removed:
-            return
-        if self._unknown_term != core.term or len(self._unknown) > DIVERGED_MAX:
-            self._unknown_term, self._unknown = core.term, {}
-        since = self._unknown.setdefault(sender, core.now)
-        if core.now - since > CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms:
+        if sender not in table.members and sender not in table.removed and self._leads_without_entry(core):
             raise LogsDiverged(f"member {sender:x} was added or repaired, and the leader's log does not have that")
+
+    def _leads_without_entry(self, core: Raft) -> bool:
+        """Note that this log lacks a committed entry. A leader that was only deposed steps down soon after that."""
+        if core.leading is None:
+            return False
+        if self._lacking[0] != core.term:
+            self._lacking = core.term, core.now
+        return core.now - self._lacking[1] > CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+
+    def on_report(self, core: Raft, report: TimelineReport) -> None:
+        """Compare the last commit of a member of this timeline, which raft may not reach at its id or address."""
+        index, their_ms = report.committed
+        if report.proof(self._actor.identity.store) not in report.proofs:
+            return
+        is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
+        if is_other or (index > core.log.last.index and self._leads_without_entry(core)):
+            reason = f"it has committed an entry {index} that this log lacks"
+            if core.now >= self._witness_until:
+                self._actor.emit(Log("error", "logs_diverged", {"peer": report.name, "reason": reason}))
+            self._witness = DivergedLog(member=report.name, reason=reason)
+            self._witness_until = core.now + PROBATION_ELECTION_TIMEOUTS * core.config.election_timeout_ms
 
     def note_outdated(self, core: Raft, sender: MemberId, outdated: LeaderOutdated) -> None:
         """Report a refused leader if it goes on. One heartbeat can be a late one from before the change."""
@@ -173,9 +192,9 @@ class Divergence:
         ignored = {member: why for member, why in self.reasons.items() if member not in core.configuration.removed}
         if self._second_leader != NO_MEMBER and core.now < self._second_until:
             ignored.setdefault(self._second_leader, _SECOND_LEADER)
-        self._actor.metrics.status.diverged = tuple(
-            DivergedLog(member=f"{member:x}", reason=reason) for member, reason in (self._reported | ignored).items()
-        )
+        found = [DivergedLog(member=f"{member:x}", reason=why) for member, why in (self._reported | ignored).items()]
+        witnesses = [self._witness] if self._witness and core.now < self._witness_until else []
+        self._actor.metrics.status.diverged = tuple(found or witnesses)
 
 
 def _led_term(message: Message) -> Term:

@@ -1,5 +1,6 @@
 """Two histories of one timeline never mix: what a member does about a leader that its own log contradicts."""
 
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, cast
@@ -186,16 +187,42 @@ def introduce_stranger(driver: RaftDriver) -> None:
     driver.turn(peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=STRANGER)
 
 
+def report_commit(driver: RaftDriver, committed: tuple[int, int] = (99, 1), store: MemberId = N1) -> None:
+    report = peer.brief_report(ClusterId(9), "n3", ("http://moved:2380",), EMPTY_LINEAGE[0])
+    report = report.model_copy(update={"committed": committed})
+    proven = report.model_copy(update={"proofs": (report.proof(STORES[store]),)})
+    driver.actor.divergence.on_report(raft_of(driver), proven)
+
+
+@pytest.mark.parametrize("speak", [introduce_stranger, report_commit])
 @pytest.mark.parametrize("has_quorum", [False, True])
-def test_leader_that_lasts_beside_a_member_that_its_log_lacks_has_another_history(*, has_quorum: bool) -> None:
+def test_leader_that_lasts_without_a_committed_entry_has_another_history(
+    speak: Callable[[RaftDriver], None], *, has_quorum: bool
+) -> None:
     driver = as_leader()
     for _ in range(4 * driver.config.election_timeout_ms // driver.config.heartbeat_interval_ms):
-        introduce_stranger(driver)
+        speak(driver)
         driver.wait(Millis(driver.now + driver.config.heartbeat_interval_ms))
         driver.persist()
         if has_quorum:
             driver.turn(peer.HeartbeatReply(term=raft_of(driver).term, round=0), sender=N2)
-    assert (STRANGER in driver.actor.divergence.reasons, driver.halts()) == (has_quorum, [])
+    driver.actor.measure()
+    assert (len(driver.actor.metrics.status.diverged), driver.halts()) == (has_quorum, [])
+
+
+@pytest.mark.parametrize(
+    ("committed", "store", "is_reported"),
+    [((3, 7000), N1, False), ((3, 7001), N1, True), ((3, 7001), N2, False), ((3, 0), N1, False), ((4, 8), N1, False)],
+)
+def test_report_with_another_committed_entry_shows_two_histories(
+    committed: tuple[int, int], store: MemberId, *, is_reported: bool
+) -> None:
+    core = raft_of(driver := bound_driver())
+    entry = Entry(core.term, Index(3), EntryKind.COMMANDS, with_time(b"", 7000))
+    driver.turn(append(core.term, entry, commit=3), sender=core.leader)
+    report_commit(driver, committed, store)
+    driver.actor.measure()
+    assert [each.member for each in driver.actor.metrics.status.diverged] == ["n3"] * is_reported
 
 
 @pytest.mark.parametrize(("index", "silent_s", "is_named"), [(3, 0, True), (2, 0, False), (3, 60, False)])
