@@ -262,7 +262,9 @@ class Repair:
         if self._timeline in ids and self._leaves in ids[ids.index(self._timeline) :]:
             return  # the timeline that it gives up is a successor of the chosen one
         places = (*report.addresses, *(() if self._leaves is None else report.expected))  # it waits for a `member add`
-        is_listed = report.cluster == self._cluster and not set(self._peer_urls).isdisjoint(places)
+        # Without its identity the node has the cluster id from its flags, which is not that of a grown cluster.
+        is_related = self._old_store == NO_STORE and is_named(self._timeline) and self._timeline in ids
+        is_listed = (is_related or report.cluster == self._cluster) and not set(self._peer_urls).isdisjoint(places)
         if not report.has_leader or not is_listed or report.timeline in (self._timeline, BEFORE_UPGRADE.id):
             return
         later = [each for at, each in enumerate(report.lineage[1:]) if report.lineage[at].id == self._timeline]

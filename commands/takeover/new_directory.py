@@ -70,7 +70,13 @@ NO_OPTIONS: Final = TakeoverOptions()
 def node_directory(directory: Path) -> Path:
     """Return the directory of the node that is started with `directory` as its data directory."""
     nested = directory / NESTED_DIR
-    return nested if (nested / IDENTITY_FILE).exists() or has_etcd_log(directory / WAL_DIR) else directory
+    return nested if _has_node(nested) or has_etcd_log(directory / WAL_DIR) else directory
+
+
+def _has_node(node: Path) -> bool:
+    """Data that has lost its identity after a takeover is damaged, and still newer than that of etcd."""
+    was_taken_over = (node / LOG_END_FILE).exists() and not (node / COMPLETE_DIR).exists()
+    return (node / IDENTITY_FILE).exists() or (was_taken_over and (node / STORE_DIR).exists())
 
 
 def needs_takeover(directory: Path, wal_dir: str = "", *, force: bool = False) -> bool:
@@ -83,8 +89,8 @@ def needs_takeover(directory: Path, wal_dir: str = "", *, force: bool = False) -
     """
     source, node = find_etcd_data(directory, wal_dir), node_directory(directory)
     if source is None:
-        return force and (directory / DATABASE).exists() and not (node / IDENTITY_FILE).exists()
-    if not (node / IDENTITY_FILE).exists():
+        return force and (directory / DATABASE).exists() and not _has_node(node)
+    if not _has_node(node):
         return True
     if not _is_current(source, node / LOG_END_FILE):
         is_known = (node / LOG_END_FILE).exists()

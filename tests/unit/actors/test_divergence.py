@@ -468,6 +468,16 @@ def test_a_node_follows_a_successor_of_the_chosen_timeline_unless_it_gives_that_
     assert bool(repair._successors) is (leaves != "the child")
 
 
+@pytest.mark.parametrize("old_store", [0, 1])
+def test_node_without_its_identity_knows_a_successor_by_the_timeline_alone(old_store: int) -> None:
+    parent, damaged, urls = EMPTY_LINEAGE[0].named(1, 1), Damaged(Damage.LOG, ""), ("http://n1:1",)
+    repair = Repair(damaged, (N1, StoreId(old_store)), StoreId(3), urls, (), (ClusterId(5), parent.id))
+    update = {"timeline": child_at(2).id, "lineage": (parent, child_at(2)), "has_leader": True, "addresses": urls}
+    for _ in range(SUCCESSOR_REPORTS):
+        repair._on_report(peer.BLANK_REPORT.model_copy(update=update))
+    assert bool(repair._successors) == (not old_store)
+
+
 @pytest.mark.parametrize(("term", "is_rolled_back"), [(4, False), (5, False), (6, True)])
 def test_a_majority_with_a_later_term_before_the_branch_point_was_rolled_back(
     term: int, *, is_rolled_back: bool

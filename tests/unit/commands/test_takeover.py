@@ -119,6 +119,15 @@ def test_newer_data_of_etcd_is_refused(tmp_path: Path) -> None:
         take_over(directory, CONFIG)
 
 
+def test_data_that_has_lost_its_identity_is_not_taken_over_again(tmp_path: Path) -> None:
+    directory = write_member(tmp_path / "etcd", 1, [1], [])
+    take_over(directory, CONFIG)
+    (directory / "identity.json").unlink()
+    assert not needs_takeover(directory)
+    shutil.rmtree(directory / "store")
+    assert needs_takeover(directory)
+
+
 def test_running_etcd_and_member_of_larger_cluster_are_refused(tmp_path: Path) -> None:
     """One member can lack acknowledged writes."""
     directory = write_member(tmp_path / "etcd", 1, [1, 2, 3], WRITES)
