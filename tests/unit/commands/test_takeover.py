@@ -1,6 +1,7 @@
 """Takeover of etcd's data directories: when it is refused, interrupted or repeated, and clusters of several members."""
 
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,7 @@ from etcd_files import CLUSTER, change, put, request, write_database, write_memb
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
-from actors.supervisor.data_dir import DataDirectory
+from actors.supervisor.data_dir import DataDirectory, write_timeline
 from actors.supervisor.force_new_cluster import force_new_cluster
 from commands.takeover import new_directory
 from commands.takeover.__main__ import app
@@ -19,9 +20,11 @@ from commands.takeover.witnesses import witnesses_of
 from config.cluster import ClusterConfig
 from config.flags.sources import read_settings
 from config.flags.translation import plan
+from protocol.damage import Damaged
 from protocol.errors import StartRefused
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.protobuf.etcd_log_pb2 import LogEntry, LoggedRequest, V2Request
+from protocol.timeline import TimelineId
 from protocol.v2 import PATH_PARTS_MAX
 from storage.alarms import AlarmStore
 from storage.engine.disk import PosixDisk
@@ -124,6 +127,9 @@ def test_data_that_has_lost_its_identity_is_not_taken_over_again(tmp_path: Path)
     take_over(directory, CONFIG)
     (directory / "identity.json").unlink()
     assert not needs_takeover(directory)
+    write_timeline(directory, TimelineId(7))
+    with closing(DataDirectory(directory, CONFIG, CONFIG.nodes[0].name)) as node, pytest.raises(Damaged):
+        node.open()
     shutil.rmtree(directory / "store")
     assert needs_takeover(directory)
 
