@@ -359,11 +359,21 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         point, hashed = Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
         pieces = archive.write_copy(catalog, generation, PosixDisk(work), engine.files(), point, hashed, now_ms)
         is_written = all(claim.holds() for _ in pieces)  # without its manifest, what stays of it stops nobody
-    if not is_written or not claim.holds():  # after the copy is written, for which a predecessor looks after its note
+    if not is_written or not _holds_at_last(claim):  # after the copy, for which a predecessor looks after its note
         with suppress(BucketFailed):
             for file in archive.catalog(generation.cluster).histories[generation].files:
                 archive.delete(file)
         raise StartRefused("its predecessor has returned, and writes to the backup again")
+
+
+def _holds_at_last(claim: Claim) -> bool:
+    """Ask until the bucket answers. A complete copy keeps a predecessor waiting, so it must serve or be deleted."""
+    while True:
+        try:
+            return claim.holds()
+        except BucketFailed as error:
+            structlog.get_logger().warning("restore_waits", actor="supervisor", reason=str(error))
+            time.sleep(1)
 
 
 def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster, data_dir: Path) -> None:

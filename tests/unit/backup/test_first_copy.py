@@ -12,7 +12,7 @@ from actors.supervisor.data_dir import IDENTITY_FILE
 from backup.archive import Archive
 from backup.bucket import BucketFailed, Directory, open_bucket
 from commands.backup import END, Source
-from commands.restore import node_of_flags, restore_at_start, restore_from_backup
+from commands.restore import _holds_at_last, node_of_flags, restore_at_start, restore_from_backup
 from config.cluster import StorageConfig
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -31,6 +31,11 @@ def test_successor_starts_on_a_volume_that_takes_only_the_log(tmp_path: Path, mo
     claim = Mock(next_generation=lambda _unix_ms: GENERATION.began_ms + 1)
     restore_from_backup(Source(url, END, [], None), node, claim=claim)
     assert [len(each.copies) for each in archive.catalog().histories.values()] == [1, 1]
+
+
+def test_successor_with_a_complete_copy_asks_until_the_bucket_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("commands.restore.time.sleep", Mock())
+    assert not _holds_at_last(Mock(holds=Mock(side_effect=[BucketFailed("503"), BucketFailed("503"), False])))
 
 
 @pytest.mark.slow
