@@ -437,8 +437,29 @@ class History:
         """Return what a plan says of the clocks at a time. A small error refuses nothing: slow uploads look alike."""
         if problem := self.clock_error_text(target):
             return f"{problem}, so --to is refused if that changes its entry"
-        problem = self.clock_error_text(target, STEP_MS_MAX)
+        problem = self.clock_error_text(target, STEP_MS_MAX) or self._unconfirmed_text(target)
         return problem and f"{problem}; --to is by the cluster's clock, so it can be off by that much"
+
+    def _unconfirmed_text(self, target: Target) -> str:
+        """Only a file that was stored by a time proves that its entries are not later. Return why that is missing."""
+        logs = [log for log in (*self.logs, *self.redundant, *self.timed_parts) if not log.last.is_doubtful]
+        earlier = [log for log in logs if target.unix_ms is not None and 0 < log.last.unix_ms <= target.unix_ms]
+        if not earlier:
+            return ""
+        log = max(earlier, key=lambda log: (log.last.unix_ms, -log.last.index, -log.level))
+        stored_ms = log.uploaded_ms or self.stored_ms[log.name]
+        late_ms = stored_ms - log.last.unix_ms
+        if stored_ms <= (target.unix_ms or 0) or late_ms <= (MERGE_MS if log.level else JUMP_MS):
+            return ""
+        return (
+            f"the bucket has got revision {log.last.revision} only after that time, and {late_ms // 1000} s after its "
+            "own: the cluster's clock was behind, the upload was late, or these files are copies"
+        )
+
+    def has_doubts_since(self, target: Target) -> bool:
+        """Return whether a doubt can cover a time, because none of its sure points up to then has outlasted all."""
+        sure = [point for point in self.points if not point.is_doubtful and target.distance_from(point) >= 0]
+        return max([point.doubts for point in sure], default=0) < self.end.doubts
 
     def has_begun(self, target: Target) -> bool:
         """Return whether its first copy is not after `target`."""

@@ -217,16 +217,17 @@ def _check_equal(position: Position, *, force: bool) -> None:
 
 
 def _check_time(feeds: BackupFeeds, to: Target) -> None:
-    """Raise `NodeError` if the bucket shows a wrong clock at that time, and a restore would refuse it."""
+    """Raise `NodeError` if the log or the bucket shows a wrong clock near that time, and a restore would refuse it."""
     history = feeds.history
     feeds.archive.learn_upload_times(history, to)
-    if problem := history.clock_error_text(to):
+    problem = history.clock_error_text(to) or "the source has had doubtful times" * history.has_doubts_since(to)
+    if problem:
         with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work)) as replay:
             try:
                 check_clock(replay, history, to, replay.point_at(history.generation, to), is_for_keys=False)
             except ArchiveError as error:
                 remedy = "use --to here, or `actd restore`, which takes a revision"
-                raise NodeError(f"{problem}, so that time can mean two moments; {remedy}") from error
+                raise NodeError(f"{problem}, so that time can mean two moments or none; {remedy}") from error
 
 
 class Promotion:

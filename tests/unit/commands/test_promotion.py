@@ -16,6 +16,7 @@ from commands.standby import Promotion
 from config.cluster import StorageConfig
 from protocol.errors import NodeError
 from protocol.feed import SourceState
+from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
@@ -23,18 +24,23 @@ from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
 pytestmark = pytest.mark.slow
 
 
-def plan(directory: Path, ahead_s: int, to_s: int) -> str:
-    """Return it for a source that writes once a minute, and whose clock is ahead of the bucket's."""
+def plan(directory: Path, ahead_s: int, to_s: int, *, late_s: int = 0, back_s: int = 0) -> str:
+    """Return it for a source that writes once a minute, and whose clock is ahead of the bucket's.
+
+    Its second write arrives `late_s` later, and at the end its clock is set `back_s` back.
+    """
     url = (directory / "bucket").as_uri()
     source = Recorder(
         open_archive(url, ()), PosixDisk(directory), partial(RocksEngine, directory, config=StorageConfig())
     )
     with closing(source.store.engine):
+        source.store.version = V0_4
         source.seconds(1, 0)
         source.copy()
         logs = source.seconds(4, 60_000)
+        source.seconds(bool(back_s), -1000 * back_s)
     for log in source.archive.catalog().histories[GENERATION].logs:
-        os.utime(directory / "bucket" / log.name, (0, log.last.unix_ms / 1000 - ahead_s))
+        os.utime(directory / "bucket" / log.name, (0, log.last.unix_ms / 1000 - ahead_s + late_s * (log == logs[1])))
     (directory / FEEDER_SETTINGS).parent.mkdir()
     (directory / FEEDER_SETTINGS).write_text(FeederSettings(url=url).model_dump_json())
     position = Position(cluster=GENERATION.cluster, generation=GENERATION.began_ms, index=logs[0].first - 1)
@@ -55,3 +61,15 @@ def test_time_is_refused_if_the_clock_of_the_bucket_gives_it_another_entry(
 
 def test_plan_tells_an_error_of_the_clock_that_is_too_small_for_a_refusal(tmp_path: Path) -> None:
     assert "WARNING: the cluster's clock was 8 s behind" in plan(tmp_path, -8, 125)
+
+
+@pytest.mark.parametrize(("to_s", "is_warned"), [(110, False), (130, True), (170, False)])
+def test_plan_tells_a_write_that_the_bucket_has_got_only_after_the_time(
+    tmp_path: Path, to_s: int, *, is_warned: bool
+) -> None:
+    assert ("40 s after its own" in plan(tmp_path, 0, to_s, late_s=40)) == is_warned
+
+
+def test_time_that_the_clock_has_shown_twice_is_refused_before_anything_is_fed(tmp_path: Path) -> None:
+    with pytest.raises(NodeError, match="doubtful times"):
+        plan(tmp_path, 0, 200, back_s=100)
