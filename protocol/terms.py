@@ -4,14 +4,14 @@ A store keeps them, as Kafka keeps its leader epochs (KIP-101). Members that wer
 again, but in other terms, because the first election after a start skips some at random.
 """
 
+import struct
 from collections.abc import Iterable
-from struct import Struct
 from typing import Final, NamedTuple
 
 from protocol.entries import LOG_START, Entry, LogPosition
 
 TERMS_MAX: Final = 256
-_START: Final = Struct(">QQ")
+_START: Final = struct.Struct(">QQ")
 """The term and the index of its first entry."""
 
 
@@ -50,17 +50,20 @@ class Past(NamedTuple):
             terms = terms if ends_with(terms, entry.term) else with_term(terms, last)
         return cls(last, terms)
 
-    def pack(self) -> bytes:
-        return _START.pack(*self.last) + self.terms
-
-    @classmethod
-    def unpack(cls, data: bytes) -> "Past":
-        """Return an empty past for bytes that are none."""
-        if not data or len(data) % _START.size:
-            return cls()
-        return cls(LogPosition(*_START.unpack_from(data)), data[_START.size :])
-
     def contradicts(self, other: "Past") -> bool:
         """Return whether the one that is further shows the last entry of the other one as not of its history."""
         behind, ahead = sorted((self, other), key=lambda each: each.last.index)
         return behind.last.term > ahead.last.term or contradict(ahead.terms, behind.last)
+
+
+def pack_pasts(pasts: Iterable[Past]) -> bytes:
+    return b"\n".join((_START.pack(*each.last) + each.terms).hex().encode() for each in pasts)
+
+
+def unpack_pasts(data: bytes) -> list[Past]:
+    """Return none for bytes that are damaged."""
+    try:
+        rows = [bytes.fromhex(line.decode()) for line in data.split()]
+        return [Past(LogPosition(*_START.unpack_from(row)), row[_START.size :]) for row in rows]
+    except (ValueError, struct.error):
+        return []

@@ -27,7 +27,7 @@ MARK_FILE: Final = "unshared.json"
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
 """In a store that was only behind, and is a witness for the snapshot in its place."""
 LOGGED_FILE: Final = "logged"
-"""In a folder, until the copy is compared with it: the `protocol.terms.Past` of its log."""
+"""In a folder, until the copy is compared with it: what its log has committed (`protocol.terms.pack_pasts`)."""
 
 
 class Unshared(NamedTuple):

@@ -17,7 +17,7 @@ from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
 from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption, DiskFailed
-from protocol.terms import Past
+from protocol.terms import Past, unpack_pasts
 from protocol.timeline import History, Relation, compare, is_one_log, may_be_same, unpack_lineage
 from protocol.types import Index
 from storage.auth.store import auth_state_of
@@ -159,13 +159,14 @@ class Predecessor:
         is_finding = is_marked and not (mark and mark.after)  # with all its data
         if self._has_no_other(folder) if was_behind else not is_finding:
             try:
-                what = "" if is_marked else (yield from self._compare_log(folder, copy))
-                if not what and self._awaits(folder):
+                if self._awaits(folder):
                     what = yield from self._compare_store(folder, copy, is_marked=is_marked)
             except Exception as error:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
                     raise
                 failure = str(error)
+            if not (what or is_marked):
+                what = yield from self._compare_log(folder, copy)
         reason = what and f"{CONTRADICTED} {what}, and may differ in more"
         if failure and self._has_no_other(folder):
             reason = f"the copy in its place may differ: no third store has confirmed it, and this one fails: {failure}"
@@ -185,13 +186,17 @@ class Predecessor:
             yield [Log("warning", "copy_not_compared", {"kept": folder, "reason": failure})]
 
     def _compare_log(self, folder: str, copy: Engine) -> Generator[list[Effect], None, str]:
-        logged = Past.unpack(read_file(self._disk, f"{folder}/{LOGGED_FILE}") or b"")
-        while logged.last.index:
-            if logged.contradicts(copied := _past_of(copy)):
-                return _without(logged.last)
-            if self._verify is not None or copied.last.index >= logged.last.index:
+        """It comes after the store, which knows the terms up to where the log begins, and so ends a wait sooner."""
+        pasts: list[Past] = []
+        with suppress(DiskFailed):
+            pasts = unpack_pasts(read_file(self._disk, f"{folder}/{LOGGED_FILE}") or b"")
+        while pasts:
+            copied, last = _past_of(copy), max(each.last for each in pasts)
+            if any(each.contradicts(copied) for each in pasts):
+                return _without(last)
+            if self._verify is not None or copied.last.index >= last.index:
                 break
-            yield from self._await(copy, logged.last.index)
+            yield from self._await(copy, Index(copied.last.index + 1))
         return ""
 
     def _compare_store(self, folder: str, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:

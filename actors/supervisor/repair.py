@@ -25,6 +25,7 @@ from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_mem
 from protocol.errors import DiskFailed, PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
+from protocol.terms import pack_pasts
 from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
@@ -364,8 +365,8 @@ class Repair:
         if kept and self._leaves is None and is_named(timeline) and self._timeline in (timeline, NO_TIMELINE):
             with suppress(DiskFailed):  # the repair does not depend on the disk's old files
                 names = [name for name in disk.list(log) if segment_number_of(name) is not None]
-                if (past := salvage(read_file(disk, f"{log}/{name}") or b"" for name in sorted(names))).last.index:
-                    write_file(disk, f"{kept}/{LOGGED_FILE}", past.pack())
+                if pasts := salvage(read_file(disk, f"{log}/{name}") or b"" for name in sorted(names)):
+                    write_file(disk, f"{kept}/{LOGGED_FILE}", pack_pasts(pasts))
 
 
 def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:

@@ -172,10 +172,10 @@ def _stray(data: bytes, offset: int) -> int:
     return 0
 
 
-def salvage(segments: Iterable[bytes]) -> Past:
-    """Return the latest committed entries that a log shows, however damaged it is.
+def salvage(segments: Iterable[bytes]) -> list[Past]:
+    """Return the committed entries that a log shows, however damaged it is: those of each unbroken chain of frames.
 
-    A lost frame can have replaced entries, so a commit index counts only for those in the same chain of frames.
+    A lost frame can have replaced entries, so a commit index counts only in its own chain.
     """
     replays, chain = [Replay()], None
     for raw in (each for data in segments for each in _valid_frames(data)):
@@ -185,7 +185,7 @@ def salvage(segments: Iterable[bytes]) -> Past:
                 replays[-1].take(frame)
                 chain = raw.crc
     pasts = [Past.of(entry for entry in each.entries if entry.index <= each.hard_state.commit) for each in replays]
-    return max(pasts, key=lambda past: past.last.index)
+    return [past for past in pasts if past.last.index]
 
 
 def _valid_frames(data: bytes) -> Iterator[RawFrame]:

@@ -16,7 +16,7 @@ from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.terms import Past
+from protocol.terms import Past, pack_pasts
 from protocol.timeline import EMPTY_LINEAGE, Times, branched
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, Index, Term
@@ -164,7 +164,7 @@ def test_terms_show_another_history_although_its_keys_do_not(
     old.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
     if is_logged and first != 1:  # a repair notes nothing of the log of another timeline
         entries = [Entry(Term(term), Index(at), EntryKind.NOOP, b"") for at, term in enumerate(old_terms, 301)]
-        (tmp_path / KEPT / LOGGED_FILE).write_bytes(Past.of(entries).pack())
+        (tmp_path / KEPT / LOGGED_FILE).write_bytes(pack_pasts([Past.of(entries)]))
     else:
         apply(old, old_terms)
     old.engine.close()
@@ -179,6 +179,23 @@ def test_terms_show_another_history_although_its_keys_do_not(
                 predecessor.advance(copy)
     assert (tmp_path / KEPT / "store" / "COMPARED").exists()
     assert (read_mark(disk, KEPT) is not None) == is_other
+
+
+@pytest.mark.parametrize("witness", ["the store", "the log before its damage"])
+def test_end_of_the_log_hides_no_earlier_contradiction(tmp_path: Path, witness: str) -> None:
+    """The copy has a lower term and is far behind, so the end alone shows nothing."""
+    old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [])
+    entries = [Entry(Term(9), Index(index), EntryKind.NOOP, b"") for index in range(301, 400)]
+    pasts = [Past.of(entries[50:])] if witness == "the store" else [Past.of(entries[:40]), Past.of(entries[50:])]
+    (tmp_path / KEPT / LOGGED_FILE).write_bytes(pack_pasts(pasts))
+    for entry in entries[:50] if witness == "the store" else ():
+        old.apply(entry)
+    copy.apply(entries[0]._replace(term=Term(5)))
+    for each in (old, copy):
+        each.engine.write([(LINEAGE_KEY, msgpack.packb(EMPTY_LINEAGE))])
+    old.engine.close()
+    with closing(copy.engine):
+        assert "another history" in compare(tmp_path, copy)
 
 
 def test_revision_that_a_restore_has_raised_contradicts_nothing(tmp_path: Path) -> None:
