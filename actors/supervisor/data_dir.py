@@ -548,7 +548,7 @@ class DataDirectory:
 
     def _check_empty(self) -> None:
         """Refuse a directory without an identity if it has other parts of a member."""
-        if not all((self.path / name).exists() for name in (TIMELINE_FILE, STORE_DIR)):  # it has run after a takeover
+        if not ((self.path / TIMELINE_FILE).exists() and any(map(_is_data, self.path.iterdir()))):  # after a takeover
             check_member_path(self.path)
         log = self.path / WAL_DIR
         if self._wal_dir and self._log_parent == self.path:  # the operator has made the folder that it names

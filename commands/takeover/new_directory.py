@@ -76,7 +76,7 @@ def node_directory(directory: Path) -> Path:
 def _has_node(node: Path) -> bool:
     """Data that has lost its identity after a takeover is damaged, and still newer than that of etcd."""
     was_taken_over = (node / LOG_END_FILE).exists() and not (node / COMPLETE_DIR).exists()
-    return (node / IDENTITY_FILE).exists() or (was_taken_over and (node / STORE_DIR).exists())
+    return any((node / name).exists() for name in (IDENTITY_FILE, *(WAL_DIR, STORE_DIR) * was_taken_over))
 
 
 def needs_takeover(directory: Path, wal_dir: str = "", *, force: bool = False) -> bool:

@@ -130,8 +130,9 @@ def test_data_that_has_lost_its_identity_is_not_taken_over_again(tmp_path: Path)
     write_timeline(directory, TimelineId(7))
     with closing(DataDirectory(directory, CONFIG, CONFIG.nodes[0].name)) as node, pytest.raises(Damaged):
         node.open()
-    shutil.rmtree(directory / "store")
-    assert needs_takeover(directory)
+    for name, is_left in (("store", True), ("wal", False)):
+        shutil.rmtree(directory / name)
+        assert needs_takeover(directory) != is_left
 
 
 def test_running_etcd_and_member_of_larger_cluster_are_refused(tmp_path: Path) -> None:
