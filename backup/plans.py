@@ -75,6 +75,8 @@ class Ages:
         # A term begins with the old time, so its first point can be before or after the step of its start.
         points[1:] = [at._replace(term=-at.term) if at.term != before.term else at for before, at in pairwise(points)]
         points = [next(same) for _, same in groupby(points, attrgetter("unix_ms"))]
+        self._leaps: list[tuple[int, int]] = []
+        """The time before each step that is longer than all time since, and its length. It ages nothing."""
         shows_jumps, steady_ms = own.about is not None and bool(own.about.lineage), 0
         for before, after in reversed(list(pairwise(points))):
             step_ms = max(after.unix_ms - before.unix_ms, 0)
@@ -83,9 +85,15 @@ class Ages:
             elif steady_ms < DAY_MS:
                 self._now_ms -= step_ms
                 steady_ms += min(step_ms, DAY_MS // HELD_STEPS_MAX)
+            elif steady_ms < step_ms:
+                self._leaps.append((before.unix_ms, step_ms))
+                steady_ms += DAY_MS
+            else:
+                steady_ms += step_ms
 
     def of(self, unix_ms: int, stored_ms: int) -> int:
-        return min(self._now_ms - unix_ms, self._stored_ms - stored_ms)
+        leapt_ms = sum(step_ms for before_ms, step_ms in self._leaps if unix_ms <= before_ms)
+        return min(self._now_ms - leapt_ms - unix_ms, self._stored_ms - stored_ms)
 
     def of_copy(self, copy: Copy, history: History) -> int:
         """A copy is no older than what precedes it in the log. Its clock and a directory's can have been behind."""

@@ -61,6 +61,7 @@ def _latest(archive: Archive, cluster: int, asked: Collection[str]) -> tuple[His
 
 def _stored(history: History) -> dict[str, int]:
     probes = [note.name for note in history.notes("seen") if note.number == WAITING]
+    probes += [note.name for note in history.notes("wanted")]  # `actd backup copy` shows no running member
     return {name: unix_ms for name, unix_ms in history.stored_ms.items() if name not in probes}
 
 

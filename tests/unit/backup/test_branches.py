@@ -290,6 +290,7 @@ def test_of_a_node_that_restores_and_its_predecessor_that_returns_one_gives_way(
     production.describe(HOUR_MS, beats=True)
     archive, cluster, directory = production.archive, GENERATION.cluster, directory_of(production)
     claim = succession.await_claim(archive, cluster, ["http://n1"], lambda _seconds: None)
+    archive.write_note(production.generation, "wanted", 1)
     assert claim.holds()
     assert succession.successor_of(archive, directory) is None
     assert not claim.holds()
@@ -841,6 +842,22 @@ def test_a_second_leap_of_the_clock_does_not_vouch_for_the_first() -> None:
         world.seconds(2)
     world.tidy(HOUR_MS)
     assert world.restore(revision=2).revision == 2
+
+
+@pytest.mark.parametrize(("days", "is_kept"), [(2, True), (7, False)])
+def test_a_leap_of_a_year_ages_nothing_and_the_time_after_it_does(days: int, *, is_kept: bool) -> None:
+    world = World()
+    world.describe(5 * DAY_MS)
+    world.seconds(2, DAY_MS)
+    world.copy()
+    world.seconds(3, DAY_MS // 2)
+    world.term += 1
+    world.seconds(1, 365 * DAY_MS)
+    for _ in range(days):
+        world.copy()
+        world.seconds(2, DAY_MS // 2)
+    world.tidy(5 * DAY_MS)
+    assert (world.history().copies[0].point.unix_ms < START_MS + DAY_MS) == is_kept
 
 
 def test_a_member_that_writes_once_after_each_start_deletes_too() -> None:
