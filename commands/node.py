@@ -144,6 +144,7 @@ def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
 
     if (named := NodeDirectory(config_file.parent)).config == config_file.absolute() and named.pki.exists():
         named.settings()  # refuses a copy that names the files of its original
+    node.check_not_rolled_back()
     return Keeper(node.path, settings)
 
 

@@ -193,6 +193,14 @@ class Authorities(BaseModel):
     def generations(self) -> dict[Side, int]:
         return {side: self.signer(side).generation for side in SIDES}
 
+    def fingerprints(self, *, are_ended: bool) -> set[str]:
+        """Return those of the authorities that have ended on every clock, or of all others."""
+        found = set()
+        for side in self.sides.values():
+            first = max([at for at, each in enumerate(side) if each.predecessors_end == 0], default=0)
+            found |= {fingerprint(each.certificate) for each in (side[:first] if are_ended else side[first:])}
+        return found
+
     def graces_until(self, now_s: float) -> list[Authority]:
         """Return those whose predecessors end by that Unix time, and only by the clock."""
         return [each for side in self.sides.values() for each in side if 0 < each.predecessors_end <= now_s]

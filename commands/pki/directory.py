@@ -50,6 +50,8 @@ from protocol.urls import Address, parse_listen_url, parse_url
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 
+ENDED_FILE: Final = "ended_authorities"
+"""In the data directory, which can have a volume of its own, and so outlasts a rollback of the keys."""
 CLIENT_PORT: Final = 2379
 FOUNDING_FILE: Final = "founding"
 """Exists until the data directory is complete. Without it, missing data is lost data."""
@@ -216,6 +218,10 @@ class _Holder(NamedTuple):
 
 class AuthoritiesDamaged(ConfigError):
     """The file with the keys of the CAs does not match its checksum."""
+
+
+class AuthoritiesRolledBack(AuthoritiesDamaged):
+    """Their file trusts one that a rotation has ended, perhaps because a thief has it."""
 
 
 class NodeDirectory:
@@ -533,7 +539,7 @@ class NodeDirectory:
     # --- certificates -------------------------------------------------------------------------------
 
     def authorities(self) -> Authorities:
-        remedy = "run `actd join` with a new token"
+        remedy, ended = "run `actd join` with a new token", self._ended()  # first, because it is written last
         try:
             authorities = Authorities.from_file(self.authorities_file.read_bytes())
         except FileNotFoundError:
@@ -546,7 +552,28 @@ class NodeDirectory:
                 f"{self.authorities_file}: is damaged; copy this file from another member. An only member makes new "
                 "ones with `actd rotate --grace 0s`"
             )
+        if ended & authorities.fingerprints(are_ended=False):
+            raise AuthoritiesRolledBack(
+                f"{self.authorities_file}: is older than this node's data, and trusts keys that a rotation has ended; "
+                f"copy this file from another member. If none has a newer one, delete {self.data / ENDED_FILE}, start "
+                "the node, and at once repeat `actd rotate --grace 0s`"
+            )
         return authorities
+
+    def _ended(self) -> set[str]:
+        """Return the fingerprints in `ENDED_FILE`."""
+        with suppress(OSError):
+            return set((self.data / ENDED_FILE).read_text(errors="replace").split())
+        return set()
+
+    def check_not_rolled_back(self) -> None:
+        """Raise `AuthoritiesRolledBack`, because the files of trusted CAs are then probably as old."""
+        try:
+            self.authorities()
+        except AuthoritiesRolledBack:
+            raise
+        except (ConfigError, OSError):
+            pass  # the keeper reports that
 
     def replace_authorities(self, authorities: Authorities) -> None:
         """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
@@ -618,6 +645,9 @@ class NodeDirectory:
                 raise
             (self.pki / DAMAGED_FILE).unlink(missing_ok=True)
             write_if_changed(self.authorities_file, authorities.to_file(), 0o600)  # it may lack a checksum
+            if ended := sorted(self._ended() | authorities.fingerprints(are_ended=True)):
+                with suppress(OSError, DiskFailed):  # there is no data yet, or no room; the next renewal tries again
+                    write_if_changed(self.data / ENDED_FILE, "\n".join(ended).encode(), 0o600)
             urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
             holders: list[_Holder] = []
             for side, each in urls.items():

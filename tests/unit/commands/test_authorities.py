@@ -6,6 +6,7 @@ import shutil
 import ssl
 import subprocess
 import time
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -192,6 +193,21 @@ def test_token_is_refused_if_it_is_expired_extended_or_older_than_a_rotation() -
     ):
         with pytest.raises(ConfigError, match=reason):
             judge.check_token(text)
+
+
+@pytest.mark.parametrize(("end_s", "is_refused"), [(0, True), (None, False), (1, False)])
+def test_older_file_brings_back_no_authority_that_has_ended_on_every_clock(
+    tmp_path: Path, end_s: float | None, *, is_refused: bool
+) -> None:
+    node = make_node(tmp_path, first := Authorities.make(HOUR_S))
+    node.data.mkdir(exist_ok=True)
+    node.merge(rotated(first, "clients", end_s))
+    node.check_not_rolled_back()
+    node.authorities_file.write_bytes(first.to_file())
+    for use in (node.check_not_rolled_back, node.renew):
+        with pytest.raises(ConfigError, match="older than this node's data") if is_refused else nullcontext():
+            use()
+    assert (first.signer("clients").certificate in node.ca("clients").read_bytes()) != is_refused
 
 
 def test_only_certificates_that_are_old_damaged_or_for_another_host_are_renewed(tmp_path: Path) -> None:
