@@ -156,8 +156,9 @@ def print_doubts(known: Circumstances, states: States) -> None:
         )
     doubts += [
         f"{each.member} at {each.peer_urls} has the timeline {each.timeline} ({each.origin}), with {each.their_writes} "
-        "writes that this one lacks. Unless that is a drill, run this there instead."
+        f"writes that this one lacks; this one has {each.own_writes} of its own. To go on with that, run this there."
         for each in known.rivals
+        if each.their_writes != "0"
     ]
     silent = members.keys() - {*states, *causes, *running}
     if open_ports := _accepting({each: members[each].peer_urls for each in silent}):

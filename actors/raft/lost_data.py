@@ -76,7 +76,7 @@ class Divergence:
         """The last term in which this member has led without a committed entry, and since when."""
         self._witness: DivergedLog | None = None
         """A member whose reports show other committed entries. It is named for a while after the last one."""
-        self._witness_until = 0
+        self._witnessed, self._witness_until = (0, 0), 0
         self._second_leader = NO_MEMBER
         self._second_since = self._second_until = 0
         self.starting_until = Millis(0)
@@ -154,11 +154,12 @@ class Divergence:
         if report.proof(self._actor.identity.store) not in report.proofs:
             return
         is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
+        is_other = is_other or (self._witness is not None and report.committed == self._witnessed)  # also after a cut
         if is_other or (index > core.log.last.index and self._leads_without_entry(core)):
             reason = f"it has committed an entry {index} that this log lacks"
             if core.now >= self._witness_until:
                 self._actor.emit(Log("error", "logs_diverged", {"peer": report.name, "reason": reason}))
-            self._witness = DivergedLog(member=report.name, reason=reason)
+            self._witness, self._witnessed = DivergedLog(member=report.name, reason=reason), report.committed
             self._witness_until = core.now + PROBATION_ELECTION_TIMEOUTS * core.config.election_timeout_ms
 
     def note_outdated(self, core: Raft, sender: MemberId, outdated: LeaderOutdated) -> None:

@@ -221,6 +221,10 @@ def test_report_with_another_committed_entry_shows_two_histories(
     entry = Entry(core.term, Index(3), EntryKind.COMMANDS, with_time(b"", 7000))
     driver.turn(append(core.term, entry, commit=3), sender=core.leader)
     report_commit(driver, committed, store)
+    driver.persist()
+    core.log.cut(core.log.last)
+    core.now = Millis(core.now + 3_600_000)
+    report_commit(driver, committed, store)
     driver.actor.measure()
     assert [each.member for each in driver.actor.metrics.status.diverged] == ["n3"] * is_reported
 
