@@ -76,6 +76,10 @@ def export_writes(
         if log is not None and log.entries and log.entries[0].index == 1:
             with suppress(NodeError):
                 return _export(folder, file, after, log, uses_store=False, skips=False)
+        if not (folder / STORE_DIR).exists():
+            raise StartRefused(
+                f"{folder}: has no store, and no log from its first entry on; `actd inspect wal` shows what is left"
+            ) from error
         if not isinstance(error, Corruption):
             raise
         remedy = "`actd inspect db` may show more" if skips else "With --readable you get keys that can still be read"

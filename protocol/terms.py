@@ -4,14 +4,13 @@ A store keeps them, as Kafka keeps its leader epochs (KIP-101). Members that wer
 again, but in other terms, because the first election after a start skips some at random.
 """
 
-import struct
-from collections.abc import Iterable
-from typing import Final, NamedTuple
+from struct import Struct
+from typing import Final
 
-from protocol.entries import LOG_START, Entry, LogPosition
+from protocol.entries import LogPosition
 
 TERMS_MAX: Final = 256
-_START: Final = struct.Struct(">QQ")
+_START: Final = Struct(">QQ")
 """The term and the index of its first entry."""
 
 
@@ -33,37 +32,3 @@ def contradict(terms: bytes, entry: LogPosition) -> bool:
     starts = list(_START.iter_unpack(terms[: len(terms) // _START.size * _START.size]))
     begun = [term for term, index in starts if index <= entry.index]
     return bool(begun[-1] != entry.term if begun else starts and starts[0][0] < entry.term)
-
-
-class Past(NamedTuple):
-    """What is known of the committed entries of a store or a log."""
-
-    last: LogPosition = LOG_START
-    terms: bytes = b""
-
-    @classmethod
-    def of(cls, entries: Iterable[Entry]) -> "Past":
-        """`entries` have no gap. The first one counts as the beginning of its term."""
-        last, terms = cls()
-        for entry in entries:
-            last = LogPosition(entry.term, entry.index)
-            terms = terms if ends_with(terms, entry.term) else with_term(terms, last)
-        return cls(last, terms)
-
-    def contradicts(self, other: "Past") -> bool:
-        """Return whether the one that is further shows the last entry of the other one as not of its history."""
-        behind, ahead = sorted((self, other), key=lambda each: each.last.index)
-        return behind.last.term > ahead.last.term or contradict(ahead.terms, behind.last)
-
-
-def pack_pasts(pasts: Iterable[Past]) -> bytes:
-    return b"\n".join((_START.pack(*each.last) + each.terms).hex().encode() for each in pasts)
-
-
-def unpack_pasts(data: bytes) -> list[Past]:
-    """Return none for bytes that are damaged."""
-    try:
-        rows = [bytes.fromhex(line.decode()) for line in data.split()]
-        return [Past(LogPosition(*_START.unpack_from(row)), row[_START.size :]) for row in rows]
-    except (ValueError, struct.error):
-        return []

@@ -26,8 +26,8 @@ KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
 """In a store that was only behind, and is a witness for the snapshot in its place."""
-LOGGED_FILE: Final = "logged"
-"""In a folder, until the copy is compared with it: what its log has committed (`protocol.terms.pack_pasts`)."""
+LOGGED_FILE: Final = "logged.json"
+"""In a folder, until the copy is compared with it: term and index of the last committed entry of its log."""
 
 
 class Unshared(NamedTuple):

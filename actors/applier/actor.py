@@ -65,6 +65,7 @@ from protocol.messages.raft_applier import (
     CheckpointAttempted,
     CheckpointDamaged,
     CopyCompared,
+    DirectoryBound,
     EntriesDelayed,
     FlushStore,
     InstallSnapshot,
@@ -272,6 +273,7 @@ class ApplierActor:
         handlers.add(ResumeCall, self._on_resume_call)
         handlers.add(DropCalls, self._on_drop_calls)
         handlers.add(ScrubStore, lambda _message: self._scrub.hurry(self._scheduler.now))
+        handlers.add(DirectoryBound, self._predecessor.on_bound)
         handlers.add(OpenStore, self._on_open_store)
         handlers.add(OwnLeadershipChanged, self._on_own_leadership_changed)
         handlers.add(ServeLeaseRequests, self._on_serve_lease_requests)

@@ -11,13 +11,16 @@ from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from typing import Final
 
+from pydantic import TypeAdapter
+
 from actors.applier.damage import UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
 from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption, DiskFailed
-from protocol.terms import Past, unpack_pasts
+from protocol.messages.raft_applier import DirectoryBound
+from protocol.terms import contradict
 from protocol.timeline import History, Relation, compare, is_one_log, may_be_same, unpack_lineage
 from protocol.types import Index
 from storage.auth.store import auth_state_of
@@ -78,11 +81,22 @@ class Predecessor:
         self._verify: Callable[[], list[Effect]] | None = None
         self._awaited: LogPosition | None = None
         """The comparison rests until the copy has left this term, or has reached this index."""
+        self._awaits_binding = False
+        self._bound_by: Index | None = None
+        """As `DirectoryBound.commit`."""
+
+    def on_bound(self, message: DirectoryBound) -> list[Effect]:
+        self._bound_by = message.commit
+        return []
+
+    def _is_bound(self, applied: Index) -> bool:
+        return self._bound_by is not None and applied >= self._bound_by
 
     def cancel(self) -> None:
         if self._slices is not None:
             self._slices.close()
         self._slices, self._is_only_witness, self._verify, self._awaited = None, False, None, None
+        self._awaits_binding = False
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
@@ -138,8 +152,10 @@ class Predecessor:
 
     def has_work(self, store: MvccStore) -> bool:
         """The check by the other members comes first, because the member's vote waits for it."""
+        if self._awaits_binding:
+            return self._is_bound(store.applied)
         if (awaited := self._awaited) and store.term == awaited.term and store.applied < awaited.index:
-            return self._verify is not None
+            return self._verify is not None or self._is_bound(store.applied)
         return self._slices is not None and store.applied > 0 and (self._is_only_witness or not store.is_copy)
 
     def advance(self, store: MvccStore) -> list[Effect]:
@@ -186,31 +202,29 @@ class Predecessor:
             yield [Log("warning", "copy_not_compared", {"kept": folder, "reason": failure})]
 
     def _compare_log(self, folder: str, copy: Engine) -> Generator[list[Effect], None, str]:
-        """It comes after the store, which knows the terms up to where the log begins, and so ends a wait sooner."""
-        pasts: list[Past] = []
-        with suppress(DiskFailed):
-            pasts = unpack_pasts(read_file(self._disk, f"{folder}/{LOGGED_FILE}") or b"")
-        while pasts:
-            copied, last = _past_of(copy), max(each.last for each in pasts)
-            if any(each.contradicts(copied) for each in pasts):
-                return _without(last)
-            if self._verify is not None or copied.last.index >= last.index:
-                break
-            yield from self._await(copy, Index(copied.last.index + 1))
-        return ""
+        """The old log has ended before this directory was bound, so a copy that is that far must have its commits."""
+        try:
+            logged = TypeAdapter(LogPosition).validate_json(read_file(self._disk, f"{folder}/{LOGGED_FILE}") or b"")
+        except (ValueError, DiskFailed):
+            return ""
+        self._awaits_binding = True
+        yield []
+        self._awaits_binding = False
+        return _without(logged) * (_last_of(copy).index < logged.index or _contradicts_entry(copy, logged))
 
     def _compare_store(self, folder: str, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
         self._check_disk(folder)
         with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old:
-            with classifying(old):
-                while not is_marked and self._verify is None and _is_on_the_way(old, copy):
-                    yield from self._await(copy, _past_of(old).last.index)
+            if not is_marked:
+                yield from self._await_copy(old, copy)
             return (yield from _first_contradiction(old, copy, is_marked=is_marked))
 
-    def _await(self, copy: Engine, index: Index) -> Iterator[list[Effect]]:
-        self._awaited = LogPosition(_past_of(copy).last.term, index)
-        yield []
-        self._awaited = None
+    def _await_copy(self, old: Engine, copy: Engine) -> Iterator[list[Effect]]:
+        with classifying(old):
+            while self._verify is None and not self._is_bound(_last_of(copy).index) and _is_on_the_way(old, copy):
+                self._awaited = LogPosition(_last_of(copy).term, _last_of(old).index)
+                yield []
+                self._awaited = None
 
     def _check_disk(self, folder: str) -> None:
         """Raise `DiskFailed` if the old store is known to have a bad sector."""
@@ -247,9 +261,20 @@ def _continues_log(old: Engine, copy: Engine) -> bool:
     return found.relation is not Relation.UNRELATED and not found.ours and is_one_log(found.theirs)
 
 
-def _past_of(store: Engine) -> Past:
+def _last_of(store: Engine) -> LogPosition:
     state = unpack_state(store.get(STATE_KEY))
-    return Past(LogPosition(state.term, state.applied), terms_of(store, state.term))
+    return LogPosition(state.term, state.applied)
+
+
+def _contradicts_entry(store: Engine, entry: LogPosition) -> bool:
+    """Return whether a store that has reached the index of `entry` shows it as not of its log."""
+    term = _last_of(store).term
+    return entry.term > term or contradict(terms_of(store, term), entry)
+
+
+def _has_other_terms(old: Engine, copy: Engine) -> bool:
+    behind, ahead = sorted((old, copy), key=lambda each: _last_of(each).index)
+    return _contradicts_entry(ahead, _last_of(behind))
 
 
 def _without(entry: LogPosition) -> str:
@@ -261,7 +286,7 @@ def _is_on_the_way(old: Engine, copy: Engine) -> bool:
     own, later = (unpack_lineage(each.get(LINEAGE_KEY)) for each in (old, copy))
     is_behind = unpack_state(copy.get(STATE_KEY)).applied < unpack_state(old.get(STATE_KEY)).applied
     is_related = not later or any(may_be_same(each.id, later[-1].id) for each in own)
-    return is_behind and is_related and not _past_of(old).contradicts(_past_of(copy))
+    return is_behind and is_related and not _has_other_terms(old, copy)
 
 
 def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
@@ -273,8 +298,8 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         state, (has_parted, shared_ms) = unpack_state(old.get(STATE_KEY)), _parting(old, copy)
     has_parted |= is_marked
     revision, copied = state.revision, unpack_state(copy.get(STATE_KEY))
-    if not has_parted and _continues_log(old, copy) and _past_of(old).contradicts(_past_of(copy)):
-        return _without(LogPosition(state.term, state.applied))
+    if not has_parted and _continues_log(old, copy) and _has_other_terms(old, copy):
+        return _without(_last_of(old))
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:
         return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"

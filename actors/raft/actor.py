@@ -704,6 +704,7 @@ class RaftActor(ActorEffects):
         )
         self.emit(Send("gateway", changed))
         self.members.publish(core, core.now)
+        self.members.tell_binding(core)
         self.timelines.on_committed(core)
         if core.member in configuration.removed:
             self.removal.stop_after_removal(core, core.now, "its own log has the removal")

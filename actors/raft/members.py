@@ -20,6 +20,7 @@ from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages import gateway_raft, membership, peer
 from protocol.messages.membership import ChangeKind, MemberChange
+from protocol.messages.raft_applier import DirectoryBound
 from protocol.types import NO_MEMBER, NO_STORE, ClusterId, MemberId, Millis
 from protocol.versions import too_old_reason
 from raft import membership as raft_membership
@@ -45,6 +46,7 @@ class MembershipRequests:
         """Publishes again if that had no effect."""
         self.moved: list[int] = []
         """The requests that `move_alone` has taken. They are answered when this member leads again."""
+        self._has_told_binding = False
         self._join_answered_at: dict[MemberId, Millis] = {}
         self._log_refusal_at: dict[MemberId, Millis] = {}
 
@@ -88,6 +90,13 @@ class MembershipRequests:
         described = peer.ClusterDescription(members=configuration.views(), refusal=refusal, store=lost_store)
         self._actor.emit(DialPeer(member))
         self._actor.send_peer(member, described, peer.JOINER)
+
+    def tell_binding(self, core: Raft) -> None:
+        """Tell the applier once from where on the log is later than any data that a repair has moved aside."""
+        own = raft_membership.committed_configuration(core).members.get(core.member)
+        if not self._has_told_binding and own and own.store == self._actor.identity.store and self._has_joined():
+            self._has_told_binding = True
+            self._actor.emit(Send("applier", DirectoryBound(commit=core.commit)))
 
     def _has_joined(self) -> bool:
         """Whether this member got its id from a running cluster: it was added, or repaired."""

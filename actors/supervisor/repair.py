@@ -25,7 +25,6 @@ from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_mem
 from protocol.errors import DiskFailed, PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
-from protocol.terms import pack_pasts
 from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
@@ -39,7 +38,7 @@ from protocol.timeline import (
 from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
-from storage.engine.disk import Disk, read_file, write_file
+from storage.engine.disk import Disk, read_file
 from storage.kept_data import (
     LOGGED_FILE,
     STORIES_FILE,
@@ -48,6 +47,7 @@ from storage.kept_data import (
     note_story,
     read_mark,
     read_stories,
+    replace_json,
     unfinished_folder,
 )
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
@@ -365,8 +365,8 @@ class Repair:
         if kept and self._leaves is None and is_named(timeline) and self._timeline in (timeline, NO_TIMELINE):
             with suppress(DiskFailed):  # the repair does not depend on the disk's old files
                 names = [name for name in disk.list(log) if segment_number_of(name) is not None]
-                if pasts := salvage(read_file(disk, f"{log}/{name}") or b"" for name in sorted(names)):
-                    write_file(disk, f"{kept}/{LOGGED_FILE}", pack_pasts(pasts))
+                if (last := salvage(read_file(disk, f"{log}/{name}") or b"" for name in sorted(names))).index:
+                    replace_json(disk, kept, LOGGED_FILE, last)
 
 
 def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:

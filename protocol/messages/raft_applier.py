@@ -157,6 +157,12 @@ class EntriesDelayed(LocalMessage):
     member: MemberId = NO_MEMBER
 
 
+class DirectoryBound(LocalMessage):
+    """This member was added or repaired, and the log up to `commit` binds it to its data directory."""
+
+    commit: Index
+
+
 class ScrubStore(LocalMessage):
     """Read the whole store now. Answered by `StoreDamageFound`, or else by `StoreScrubbed`."""
 

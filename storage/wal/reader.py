@@ -14,9 +14,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from protocol.entries import LOG_START, Entry, HardState, LogMark
+from protocol.entries import LOG_START, Entry, HardState, LogMark, LogPosition
 from protocol.errors import Corruption
-from protocol.terms import Past
 from protocol.types import NO_MEMBER, Index, Term
 from storage.engine.engine import ProgressCallback, no_report
 from storage.wal.end import END_BYTES, END_FILE, is_torn, unpack_end
@@ -172,10 +171,10 @@ def _stray(data: bytes, offset: int) -> int:
     return 0
 
 
-def salvage(segments: Iterable[bytes]) -> list[Past]:
-    """Return the committed entries that a log shows, however damaged it is: those of each unbroken chain of frames.
+def salvage(segments: Iterable[bytes]) -> LogPosition:
+    """Return the last committed entry that a log shows, however damaged it is.
 
-    A lost frame can have replaced entries, so a commit index counts only in its own chain.
+    A lost frame can have replaced entries, so a commit index counts only in its unbroken chain of frames.
     """
     replays, chain = [Replay()], None
     for raw in (each for data in segments for each in _valid_frames(data)):
@@ -184,8 +183,8 @@ def salvage(segments: Iterable[bytes]) -> list[Past]:
                 replays += [Replay()] * (raw.chain != chain)
                 replays[-1].take(frame)
                 chain = raw.crc
-    pasts = [Past.of(entry for entry in each.entries if entry.index <= each.hard_state.commit) for each in replays]
-    return [past for past in pasts if past.last.index]
+    committed = [entry.position for each in replays for entry in each.entries if entry.index <= each.hard_state.commit]
+    return max([LOG_START, *committed])
 
 
 def _valid_frames(data: bytes) -> Iterator[RawFrame]:

@@ -15,8 +15,8 @@ from backup.replay import begin_new_cluster
 from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
+from protocol.messages.raft_applier import DirectoryBound
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.terms import Past, pack_pasts
 from protocol.timeline import EMPTY_LINEAGE, Times, branched
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, Index, Term
@@ -60,11 +60,13 @@ def store_with(root: Path, path: str, commands: list[list[int | bytes]], last_ms
     return store
 
 
-def compare(root: Path, copy: MvccStore, slices: int = 10_000) -> str:
+def compare(root: Path, copy: MvccStore, slices: int = 10_000, bound_by: int | None = None) -> str:
     """Run as after a start, and return the reason in the mark."""
     disk, opener = PosixDisk(root), partial(RocksEngine, root, config=StorageConfig(), read_only=True)
     predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
     predecessor.store_opened(copy, UNLIMITED_BYTES)
+    if bound_by:
+        predecessor.on_bound(DirectoryBound(commit=Index(bound_by)))
     for _ in range(slices):
         if predecessor.has_work(copy):
             predecessor.advance(copy)
@@ -163,8 +165,7 @@ def test_terms_show_another_history_although_its_keys_do_not(
     lineage = (lineage[0], lineage[1]._replace(first=Index(first)))
     old.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
     if is_logged and first != 1:  # a repair notes nothing of the log of another timeline
-        entries = [Entry(Term(term), Index(at), EntryKind.NOOP, b"") for at, term in enumerate(old_terms, 301)]
-        (tmp_path / KEPT / LOGGED_FILE).write_bytes(pack_pasts([Past.of(entries)]))
+        (tmp_path / KEPT / LOGGED_FILE).write_text(f"[{old_terms[-1]}, {300 + len(old_terms)}]")
     else:
         apply(old, old_terms)
     old.engine.close()
@@ -172,6 +173,7 @@ def test_terms_show_another_history_although_its_keys_do_not(
     predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
     with closing(copy.engine):
         predecessor.store_opened(copy, UNLIMITED_BYTES)
+        predecessor.on_bound(DirectoryBound(commit=Index(300 + len(terms))))
         for part in ([], terms) if is_early else (terms,):
             apply(copy, part)
             copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[: 1 + bool(first and part)]))])
@@ -181,21 +183,17 @@ def test_terms_show_another_history_although_its_keys_do_not(
     assert (read_mark(disk, KEPT) is not None) == is_other
 
 
-@pytest.mark.parametrize("witness", ["the store", "the log before its damage"])
-def test_end_of_the_log_hides_no_earlier_contradiction(tmp_path: Path, witness: str) -> None:
-    """The copy has a lower term and is far behind, so the end alone shows nothing."""
-    old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [])
-    entries = [Entry(Term(9), Index(index), EntryKind.NOOP, b"") for index in range(301, 400)]
-    pasts = [Past.of(entries[50:])] if witness == "the store" else [Past.of(entries[:40]), Past.of(entries[50:])]
-    (tmp_path / KEPT / LOGGED_FILE).write_bytes(pack_pasts(pasts))
-    for entry in entries[:50] if witness == "the store" else ():
-        old.apply(entry)
-    copy.apply(entries[0]._replace(term=Term(5)))
-    for each in (old, copy):
-        each.engine.write([(LINEAGE_KEY, msgpack.packb(EMPTY_LINEAGE))])
-    old.engine.close()
+@pytest.mark.parametrize(("bound_by", "is_marked"), [(None, False), (301, False), (300, True)])
+def test_copy_that_has_caught_up_before_the_end_of_the_old_log_has_another_history(
+    tmp_path: Path, bound_by: int | None, *, is_marked: bool
+) -> None:
+    """Its term is lower, and no store is left, so nothing else shows that."""
+    (tmp_path / KEPT / "wal").mkdir(parents=True)
+    (tmp_path / KEPT / LOGGED_FILE).write_text("[9, 400]")
+    copy = store_with(tmp_path, "store", [])
     with closing(copy.engine):
-        assert "another history" in compare(tmp_path, copy)
+        assert ("without the entry 400" in compare(tmp_path, copy, bound_by=bound_by)) == is_marked
+    assert (tmp_path / KEPT / LOGGED_FILE).exists() != is_marked, "until then each start goes on with it"
 
 
 def test_revision_that_a_restore_has_raised_contradicts_nothing(tmp_path: Path) -> None:

@@ -200,12 +200,12 @@ def test_no_flipped_bit_makes_a_replaced_entry_pass_for_committed() -> None:
     wal.append(state(2, commit=3), (entry(3, term=2), entry(4, term=2)))
     segments, found = [content(disk, f"wal/{name}") for name in disk.list("wal")], set()
     assert len(segments) > 1
-    assert salvage([b"?" + data[1:] for data in segments])[-1].last == (2, 3), "a damaged head hides no frame"
+    assert salvage([b"?" + data[1:] for data in segments]) == (2, 3), "a damaged head hides no frame"
     for at, data in enumerate(segments):
         for offset in range(0, len(data), 8):
             flipped = data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
-            found.update(each.last for each in salvage([*segments[:at], flipped, *segments[at + 1 :]]))
-    assert {(2, 2), (2, 3)} <= found <= {(1, 1), (2, 2), (2, 3)}
+            found.add(salvage([*segments[:at], flipped, *segments[at + 1 :]]))
+    assert {(2, 2), (2, 3)} <= found <= {(0, 0), (1, 1), (2, 2), (2, 3)}
 
 
 def test_damage_in_older_segment_is_refused() -> None:
