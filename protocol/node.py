@@ -70,6 +70,8 @@ class Memory(NamedTuple):
     former_urls: tuple[str, ...] = ()
     """The peer URLs of the members that this timeline has gone on without: awaited ones, or by a force in place."""
     sightings: tuple[Sighting, ...] = ()
+    is_established: bool = False
+    """Its founding was once seen to be long ago or in the future, so no clock makes the cluster newborn again."""
 
     @property
     def awaits_choice(self) -> bool:

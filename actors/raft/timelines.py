@@ -344,6 +344,7 @@ class Timelines:
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
                 membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
+        self._note_age(core, now)
         self._judge(core, now)
         self.echo.wake(core, now, self._may_be_left or self.is_elsewhere(core))
         if not self._can_report(core):
@@ -587,11 +588,19 @@ class Timelines:
         age_ms = self._since_founding(core, timeline, unix_ms or 0, now)  # one in the future shows only a wrong clock
         return max(0, age_ms) if unix_ms and -OLDER_BY_MS < age_ms < NEWBORN_MS else None
 
+    def _note_age(self, core: Raft, now: Millis) -> None:
+        timeline = membership.committed_configuration(core).lineage[-1]
+        is_founded = timeline.origin == Origin.FOUNDING and timeline.is_named and timeline.id == self.own
+        if is_founded and not self.memory.is_established and self._probes.agreed_time(core, now):
+            self._remember(self.memory._replace(is_established=self._age_ms(core, now) is None))
+
     def _since_founding(self, core: Raft, timeline: Timeline, unix_ms: int, now: Millis) -> int:
         """A clock that is set back makes no cluster young again whose log has had later times."""
+        age_ms = unix_ms - timeline.unix_ms if self._founded_at is None else now - self._founded_at
+        if self.memory.is_established and -OLDER_BY_MS < age_ms < NEWBORN_MS:
+            return NEWBORN_MS
         if self._founded_at is not None:
-            return now - self._founded_at
-        age_ms = unix_ms - timeline.unix_ms
+            return age_ms
         return (
             max(age_ms, self._highest_ms(core.log) - timeline.unix_ms) if -OLDER_BY_MS < age_ms < NEWBORN_MS else age_ms
         )
