@@ -474,6 +474,7 @@ class ApplierActor:
         is_disputed |= self.store is not None and self.store.revision > 1 and self._damage.is_doubted(message.stage)
         is_damaged = self._damage.known is not None
         is_unshared = self.store is not None and not is_damaged and (is_disputed or self._is_unshared(message.stage))
+        is_unshared |= self.store is not None and message.is_contradicted
         is_witness = self._is_witness() and not is_damaged and (is_disputed or not is_unshared)
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()

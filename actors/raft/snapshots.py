@@ -50,6 +50,8 @@ class SnapshotScheduler:
         self._addresses = addresses
         self._backlog = BacklogReader(actor)
         self.installing = False
+        self.is_contradicted = False
+        """As in `InstallSnapshot`. Another leader's snapshot of that history can have the same terms as this log."""
         self._staged: raft_applier.SnapshotStaged | None = None
         self._outgoing: OutgoingSnapshot | None = None
         self._sender_runs = False
@@ -171,8 +173,13 @@ class SnapshotScheduler:
 
     def _install(self, staged: raft_applier.SnapshotStaged) -> None:
         install = raft_applier.InstallSnapshot(
-            stage=staged.stage, index=staged.index, term=staged.term, sender=staged.sender
+            stage=staged.stage,
+            index=staged.index,
+            term=staged.term,
+            sender=staged.sender,
+            is_contradicted=self.is_contradicted,
         )
+        self.is_contradicted = False
         self._actor.emit(Send("applier", install))
 
     # --- sent snapshots ----------------------------------------------------------------------------

@@ -250,12 +250,16 @@ class DropBacklog(LocalMessage):
 
 
 class InstallSnapshot(LocalMessage):
-    """Replace the store by the staged snapshot `stage`. The WAL mark that announces this is already durable."""
+    """Replace the store by the staged snapshot `stage`. The WAL mark that announces this is already durable.
+
+    `is_contradicted`: a leader has had other entries than this member has committed, so the store is kept and marked.
+    """
 
     stage: str
     index: Index
     term: Term
     sender: MemberId = NO_MEMBER
+    is_contradicted: bool = False
 
 
 class SnapshotInstalled(LocalMessage):

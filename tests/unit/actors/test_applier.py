@@ -526,6 +526,15 @@ def test_install_replaces_the_store_with_the_snapshot(node: Node, tmp_path: Path
     assert RangeResponse.FromString(served.results[0][1]).count == 5
 
 
+@pytest.mark.parametrize("is_contradicted", [False, True])
+def test_install_marks_a_store_that_a_leader_has_contradicted(
+    node: Node, tmp_path: Path, *, is_contradicted: bool
+) -> None:
+    index = stage_snapshot(node, tmp_path, "t9")
+    node.turn(InstallSnapshot(stage="t9", index=index, term=Term(2), is_contradicted=is_contradicted))
+    assert (node.root / "damaged.1" / "unshared.json").exists() == is_contradicted
+
+
 def test_install_waits_for_a_running_flush(node: Node, tmp_path: Path) -> None:
     """The engine is not closed during a background job. Messages that arrive after the install are handled after it."""
     node.apply(node.puts(b"a"))

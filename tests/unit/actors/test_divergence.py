@@ -69,6 +69,7 @@ def test_contradicting_leader_is_reported_and_ignored_from_then_on(kind: str) ->
     driver.actor.measure()
     assert (protected_state(driver), driver.halts()) == (before, [])
     assert [each.member for each in driver.actor.metrics.status.diverged] == [f"{N3:x}"]
+    assert driver.actor.snapshots.is_contradicted, "so the snapshot of its successor marks the store"
 
 
 def test_idle_member_writes_its_commit_once() -> None:
@@ -451,6 +452,20 @@ def test_a_founding_in_the_future_makes_no_newborn(since_ms: int | None, age_ms:
             assert timelines._report(raft_of(driver)).age_ms > NEWBORN_MS, "an empty one gives way to it"
         driver.actor.backup.highest = 1, founding.unix_ms + NEWBORN_MS
         assert timelines._age_ms(raft_of(driver), driver.now) is None, "nor does a clock that was set back"
+
+
+@pytest.mark.parametrize(("earlier_ms", "age_ms"), [(1, 60_000), (-60_000, None), (NEWBORN_MS, None)])
+def test_clock_that_passes_the_founding_later_makes_no_newborn(earlier_ms: int, age_ms: int | None) -> None:
+    driver = only_voter(version=V0_4)
+    timelines, founded_ms = driver.actor.timelines, raft_of(driver).configuration.lineage[-1].unix_ms
+    timelines._founded_at = None
+    timelines._highest_ms = lambda _log: 0
+    timelines.memory = timelines.memory._replace(is_established=False)
+    for since_ms in (earlier_ms, 60_000):
+        with mock.patch.object(timelines._probes, "agreed_time", return_value=founded_ms + since_ms):
+            timelines._note_age(raft_of(driver), driver.now)
+            found = timelines._age_ms(raft_of(driver), driver.now)
+    assert found == age_ms
 
 
 @pytest.mark.parametrize("awaits_add", [False, True])
