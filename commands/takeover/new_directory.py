@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR, DataDirectory
+from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR, TIMELINE_FILE, DataDirectory
 from commands.restore import check_digest, has_digest, restored_lineage, write_directory, write_restored
 from commands.takeover.etcd_directory import (
     DATABASE,
@@ -75,7 +75,8 @@ def node_directory(directory: Path) -> Path:
 
 def _has_node(node: Path) -> bool:
     """Data that has lost its identity after a takeover is damaged, and still newer than that of etcd."""
-    was_taken_over = (node / LOG_END_FILE).exists() and not (node / COMPLETE_DIR).exists()
+    has_trace = (node / LOG_END_FILE).exists() or (node / TIMELINE_FILE).exists()
+    was_taken_over = has_trace and not (node / COMPLETE_DIR).exists()
     return any((node / name).exists() for name in (IDENTITY_FILE, *(WAL_DIR, STORE_DIR) * was_taken_over))
 
 
