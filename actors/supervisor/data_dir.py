@@ -86,7 +86,7 @@ RESTORING_DIR: Final = "restoring"
 
 BACKUP_MOUNT_FILE: Final = "backup_mount"
 """Where the volume of a `file://` backup was last mounted."""
-
+ENDED_FILE: Final = "ended_authorities"
 FEEDER_DIR: Final = "feeder"
 FEEDER_SETTINGS: Final = f"{FEEDER_DIR}/settings.json"
 
@@ -96,7 +96,7 @@ NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset((
     IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR,
     TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, RESERVE_FILE, FEEDER_DIR, "fixtures",
-    FORCED_FILE, BACKUP_MOUNT_FILE, "lost+found",
+    FORCED_FILE, BACKUP_MOUNT_FILE, ENDED_FILE, "lost+found",
 ))  # fmt: skip
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"

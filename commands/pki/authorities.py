@@ -193,13 +193,13 @@ class Authorities(BaseModel):
     def generations(self) -> dict[Side, int]:
         return {side: self.signer(side).generation for side in SIDES}
 
-    def fingerprints(self, *, are_ended: bool) -> set[str]:
-        """Return those of the authorities that have ended on every clock, or of all others."""
-        found = set()
-        for side in self.sides.values():
-            first = max([at for at, each in enumerate(side) if each.predecessors_end == 0], default=0)
-            found |= {fingerprint(each.certificate) for each in (side[:first] if are_ended else side[first:])}
-        return found
+    def ended(self) -> set[str]:
+        """Return the fingerprints of the authorities that have ended on every clock."""
+        ends = [(side, at) for side in self.sides.values() for at, each in enumerate(side) if not each.predecessors_end]
+        return {fingerprint(each.certificate) for side, at in ends for each in side[:at]}
+
+    def trusts_any(self, fingerprints: set[str]) -> bool:
+        return any(fingerprint(each.certificate) in fingerprints for side in SIDES for each in self._trusted(side))
 
     def graces_until(self, now_s: float) -> list[Authority]:
         """Return those whose predecessors end by that Unix time, and only by the clock."""

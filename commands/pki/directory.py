@@ -33,7 +33,7 @@ from actd._tls import TlsFiles
 from actd.endpoints import endpoints_in, is_local
 from actd.metrics import fetch_status
 from actors.feeder.client import LocalClient
-from actors.supervisor.data_dir import IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
+from actors.supervisor.data_dir import ENDED_FILE, IDENTITY_FILE, is_fork, is_other_place, place_of, read_timeline
 from actors.supervisor.ports import is_locked
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE, UNRENEWED_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left
@@ -50,8 +50,6 @@ from protocol.urls import Address, parse_listen_url, parse_url
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 
-ENDED_FILE: Final = "ended_authorities"
-"""In the data directory, which can have a volume of its own, and so outlasts a rollback of the keys."""
 CLIENT_PORT: Final = 2379
 FOUNDING_FILE: Final = "founding"
 """Exists until the data directory is complete. Without it, missing data is lost data."""
@@ -232,6 +230,7 @@ class NodeDirectory:
         self.config = self.path / "actd.yaml"
         self.pki = self.path / "pki"
         self.authorities_file = self.pki / AUTHORITIES_FILE
+        self._renewed_from: Authorities | None = None
         self.retired = self.path / "deleted-users"
         self.unretired = self.pki / "unretired"
         """Has a file for each folder that could not be moved there. It is not renewed."""
@@ -552,7 +551,7 @@ class NodeDirectory:
                 f"{self.authorities_file}: is damaged; copy this file from another member. An only member makes new "
                 "ones with `actd rotate --grace 0s`"
             )
-        if ended & authorities.fingerprints(are_ended=False):
+        if authorities.trusts_any(ended):
             raise AuthoritiesRolledBack(
                 f"{self.authorities_file}: is older than this node's data, and trusts keys that a rotation has ended; "
                 f"copy this file from another member. If none has a newer one, delete {self.data / ENDED_FILE}, start "
@@ -561,7 +560,7 @@ class NodeDirectory:
         return authorities
 
     def _ended(self) -> set[str]:
-        """Return the fingerprints in `ENDED_FILE`."""
+        """Return fingerprints of ended authorities. The data has them, because its volume can outlast the keys'."""
         with suppress(OSError):
             return set((self.data / ENDED_FILE).read_text(errors="replace").split())
         return set()
@@ -638,14 +637,16 @@ class NodeDirectory:
         """Update the trusted CAs, and issue the certificates of node and users that are due. Return their files."""
         self.check_renewable()
         with self._locked():
+            self._undo_rollback()
             try:
                 authorities, own = self.authorities(), self.member()
             except AuthoritiesDamaged:
                 write_if_changed(self.pki / DAMAGED_FILE, b"")
                 raise
             (self.pki / DAMAGED_FILE).unlink(missing_ok=True)
+            self._renewed_from = authorities
             write_if_changed(self.authorities_file, authorities.to_file(), 0o600)  # it may lack a checksum
-            if ended := sorted(self._ended() | authorities.fingerprints(are_ended=True)):
+            if ended := sorted(self._ended() | authorities.ended()):
                 with suppress(OSError, DiskFailed):  # there is no data yet, or no room; the next renewal tries again
                     write_if_changed(self.data / ENDED_FILE, "\n".join(ended).encode(), 0o600)
             urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
@@ -660,6 +661,14 @@ class NodeDirectory:
                 (self.pki / ROTATING_FILE).unlink(missing_ok=True)
             issued = [holder.issue(authorities) for holder in holders if holder.is_due(authorities)]
             return issued + self._renew_users(authorities)
+
+    def _undo_rollback(self) -> None:
+        """A node that runs reloads older files of trusted CAs by itself, so its keeper writes the newer ones again."""
+        try:
+            self.check_not_rolled_back()
+        except AuthoritiesRolledBack:
+            if self._renewed_from is not None:
+                write_if_changed(self.authorities_file, self._renewed_from.to_file(), 0o600)
 
     def _renew_users(self, authorities: Authorities) -> list[Path]:
         """A folder that somebody has given to its user stops nothing else; its error goes to `user_failures`."""

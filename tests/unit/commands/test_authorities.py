@@ -204,10 +204,22 @@ def test_older_file_brings_back_no_authority_that_has_ended_on_every_clock(
     node.merge(rotated(first, "clients", end_s))
     node.check_not_rolled_back()
     node.authorities_file.write_bytes(first.to_file())
-    for use in (node.check_not_rolled_back, node.renew):
+    for use in (NodeDirectory.check_not_rolled_back, NodeDirectory.renew):
         with pytest.raises(ConfigError, match="older than this node's data") if is_refused else nullcontext():
-            use()
+            use(NodeDirectory(tmp_path))
+    node.ca("clients").write_bytes(first.bundle("clients"))
+    node.renew()  # as its keeper, which has run all the time
     assert (first.signer("clients").certificate in node.ca("clients").read_bytes()) != is_refused
+
+
+def test_file_from_a_grace_that_is_over_is_not_too_old(tmp_path: Path) -> None:
+    node = make_node(tmp_path, first := Authorities.make(HOUR_S))
+    node.data.mkdir(exist_ok=True)
+    saved = (later := rotated(first, "clients", 1)).to_file()
+    later.signer("clients").predecessors_end_s = 0
+    node.merge(later)
+    node.authorities_file.write_bytes(saved)
+    node.check_not_rolled_back()
 
 
 def test_only_certificates_that_are_old_damaged_or_for_another_host_are_renewed(tmp_path: Path) -> None:
