@@ -107,7 +107,7 @@ def fork(path: Path, config: ClusterConfig, name: str, founding: InitialCluster,
         _check_own_address(directory, config, name, latest.members.values())
         prepare()
         own = record._replace(peer_urls=node.peer_urls, client_urls=node.client_urls)
-        alone = replace(latest.alone(directory.member, own), members={directory.member: own}, returning={})
+        alone = replace(latest.alone(directory.member, own), returning={})
         timeline = _branch(wal, alone, Origin.FORK, highest_ms, directory.last_backup).lineage[-1].id
         urls = [*directory.peers, *(url for each in latest.members.values() for url in each.peer_urls)]
         directory.become_alone(InitialMember(directory.member, name, own.peer_urls, ()), timeline, urls)

@@ -97,6 +97,7 @@ def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkey
     monkeypatch.setattr("actors.supervisor.force_new_cluster.is_called", lambda *_: False)
     config = ClusterConfig.model_validate({"nodes": NODES, "storage": {"wal_segment_bytes": 1 << 16}})
     forked = founding_configuration(config.founding().initial_members).branched(Origin.FORK, LOG_START, Index(0), 1, 1)
+    forked.members.update({member: record._replace(spare=True) for member, record in forked.members.items()})
     with closing(DataDirectory(tmp_path / "n1", config, "n1")) as directory:
         directory.open()
         directory.next_incarnation()
@@ -127,6 +128,8 @@ def test_only_a_copy_is_forked_also_after_an_interruption(tmp_path: Path, monkey
     assert forked.lineage[-1].id != timeline == read_timeline(copy)
     with closing(DataDirectory(copy, back, "n1", config.founding())) as other:
         other.open()
+        assert (log := other.read_log())
+        assert [record.spare for record in log.configuration.members.values()] == [False]
         other.listed_urls = ()
         with pytest.raises(StartRefused, match="is a fork"):
             other.check_address()
