@@ -3,7 +3,8 @@
 That is so with two voters, and after a recovery. Two stores do not show who is right, so a difference marks the old
 one, and `actdctl doctor` tells a person. Until that is dismissed, a copy without another witness is not verified. A
 failure to read the old store only marks it, and only if no other witness has seen the copy. A store that was only
-behind is deleted as soon as it has agreed, or another witness has.
+behind is deleted as soon as it has agreed, or another witness has. The last commit of the old log counts too, because
+a store can lag far behind its log.
 """
 
 from collections.abc import Callable, Generator, Iterator

@@ -589,6 +589,7 @@ class Timelines:
         return max(0, age_ms) if unix_ms and -OLDER_BY_MS < age_ms < NEWBORN_MS else None
 
     def _note_age(self, core: Raft, now: Millis) -> None:
+        """Set `Memory.is_established`. After a restart only the clock would tell the age, and that can be set."""
         timeline = membership.committed_configuration(core).lineage[-1]
         is_founded = timeline.origin == Origin.FOUNDING and timeline.is_named and timeline.id == self.own
         if is_founded and not self.memory.is_established and self._probes.agreed_time(core, now):
