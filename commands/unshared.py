@@ -110,7 +110,8 @@ def _export(
 def _replay(store: MvccStore, log: Replay, after: int) -> int:
     """Apply the rest of the log, and return the revision that the store had at the index `after`."""
     first = log.entries[0].index if log.entries else log.last_index + 1
-    if not first - 1 <= store.applied <= log.last_index:
+    is_other = any(each.index == store.applied and each.term != store.term for each in log.entries)
+    if is_other or not first - 1 <= store.applied <= log.last_index:
         raise Corruption("store and log do not belong together")
     shared = _earlier_revision(store, log.entries, after) if 0 < after < store.applied else store.revision
     with progress("entries", len(log.entries)) as show:

@@ -1,5 +1,6 @@
-"""Durable files and their times, for the client and for all code that has no `storage.engine.disk.Disk`."""
+"""Durable files, their times and mounts, for the client and for all code that has no `storage.engine.disk.Disk`."""
 
+import errno
 import os
 from pathlib import Path
 from struct import Struct
@@ -54,3 +55,12 @@ def birth_ns(path: Path) -> int:
         return 0
     known, seconds, nanoseconds = _STATX.unpack_from(status)
     return int(seconds * 10**9 + nanoseconds) if known & STATX_BTIME else 0
+
+
+def is_mount(folder: Path) -> bool:
+    """Also for a bind mount within one file system: Linux compares the mounts before it refuses to rename `.`."""
+    try:
+        os.rename(f"{folder}/.", f"{folder.parent}/.")  # noqa: PTH104 - `Path` drops the dot
+    except OSError as error:
+        return error.errno == errno.EXDEV
+    return False

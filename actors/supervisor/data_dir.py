@@ -15,7 +15,6 @@ Invariants: one node at a time uses the directory; the lock is free when the las
 incarnation number is on disk before it is used; only the user who runs the node can read the files.
 """
 
-import errno
 import fcntl
 import json
 import os
@@ -35,12 +34,12 @@ from pydantic import TypeAdapter
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.presence import show_presence
-from actors.supervisor.repair import DATA, Repair
+from actors.supervisor.repair import DATA, Repair, is_of_other_directory
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
-from protocol.files import birth_ns, sync_file
+from protocol.files import birth_ns, is_mount, sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
@@ -185,7 +184,7 @@ def check_movable(data_dir: Path) -> None:
     Raises:
         StartRefused: it cannot.
     """
-    if (place := (data_dir / WAL_DIR).resolve()).is_mount() or _is_mount(place):
+    if (place := (data_dir / WAL_DIR).resolve()).is_mount() or is_mount(place):
         raise StartRefused(
             f"{place}: is a mount point, which a repair cannot move aside. Move its files into a folder on that "
             f"volume, and make {data_dir / WAL_DIR} a link to that folder"
@@ -195,20 +194,11 @@ def check_movable(data_dir: Path) -> None:
 def _check_replaceable(data_dir: Path) -> None:
     """Raise `StartRefused` unless a received snapshot can be renamed to the store, which is deleted before that."""
     for place in (data_dir / STORE_DIR, data_dir / STAGE_DIR):
-        if place.is_symlink() or _is_mount(place):
+        if place.is_symlink() or is_mount(place):
             raise StartRefused(
                 f"{place}: is a link or a mount point, so a snapshot may be unable to replace the store. Make it a "
                 "plain folder with the same files; the data directory as a whole can be on any volume"
             )
-
-
-def _is_mount(folder: Path) -> bool:
-    """Also for a bind mount within one file system: Linux compares the mounts before it refuses to rename `.`."""
-    try:
-        os.rename(f"{folder}/.", f"{folder.parent}/.")  # noqa: PTH104 - `Path` drops the dot
-    except OSError as error:
-        return error.errno == errno.EXDEV
-    return False
 
 
 def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
@@ -622,8 +612,10 @@ class DataDirectory:
         try:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
-            log = self._move_linked_log(repair.unshared(disk, int(time.time())), joined)
-            story = repair.set_aside(disk, int(time.time()), supersedes=self.memory.has_caught_up)
+            # After a volume has come late, log and store are no pair, and their partners are in the older folders.
+            supersedes = self.memory.has_caught_up and not is_of_other_directory(self.path / WAL_DIR, self.store)
+            log = self._move_linked_log(repair.unshared(disk, int(time.time())), joined, supersedes=supersedes)
+            story = repair.set_aside(disk, int(time.time()), supersedes=supersedes)
             kept = story.kept or (new_folder(disk) if log else "")
             if log and not os.path.lexists(link := self.path / kept / WAL_DIR):
                 link.symlink_to(log)  # the comparison with the copy can still mark that folder
@@ -640,10 +632,10 @@ class DataDirectory:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
         return story
 
-    def _move_linked_log(self, mark: Unshared | None, joined: JoinedCluster) -> Path | None:
+    def _move_linked_log(self, mark: Unshared | None, joined: JoinedCluster, *, supersedes: bool) -> Path | None:
         """Move a log outside of the data directory aside on its own file system; return where it is then."""
         link, moved = self.path / WAL_DIR, None
-        supersedes = self.memory.has_caught_up and not unshared_folders(PosixDisk(self.path))
+        supersedes = supersedes and not unshared_folders(PosixDisk(self.path))
         own = self._log_parent / WAL_DIR if self._has_lost_link(joined) else link
         for log in {link.resolve(), own.resolve()} - {self.path.resolve() / WAL_DIR}:
             disk, names = PosixDisk(log.parent), (log.name,)

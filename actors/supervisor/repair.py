@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Final
 
 from actors.links.poller import SocketPoller
@@ -22,7 +23,7 @@ from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCl
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_member
-from protocol.errors import DiskFailed, PeerFault, StartRefused
+from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import (
@@ -52,7 +53,7 @@ from storage.kept_data import (
 )
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 from storage.wal.end import END_FILE
-from storage.wal.format import segment_number_of
+from storage.wal.format import HEAD_BYTES, segment_number_of, unpack_head
 from storage.wal.reader import WAL_DIR, salvage
 
 DATA: Final = (WAL_DIR, END_FILE, STORE_DIR, STAGE_DIR)
@@ -367,6 +368,15 @@ class Repair:
                 names = [name for name in disk.list(log) if segment_number_of(name) is not None]
                 if (last := salvage(read_file(disk, f"{log}/{name}") or b"" for name in sorted(names))).index:
                     replace_json(disk, kept, LOGGED_FILE, last)
+
+
+def is_of_other_directory(log: Path, store: StoreId) -> bool:
+    """Return whether a file in the folder `log` shows that another data directory than `store` has written it."""
+    for segment in log.glob("*.wal"):
+        with suppress(OSError, NodeError), segment.open("rb") as file:
+            if (found := unpack_head(file.read(HEAD_BYTES))) and found[0].store != store:
+                return True
+    return False
 
 
 def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:

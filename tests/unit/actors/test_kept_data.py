@@ -14,12 +14,13 @@ from test_data_dir import config
 
 from actors.applier.damage import UNDECIDED_FILE, OwnDamage
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import DataDirectory, _is_mount, check_movable, new_store_id
+from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
 from actors.supervisor.repair import Repair
 from commands import unshared
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState
 from protocol.errors import DiskFailed, StartRefused
+from protocol.files import is_mount
 from protocol.node import InitialCluster
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
@@ -173,6 +174,18 @@ def test_log_in_wal_dir_stays_with_a_folder_that_is_marked_later(tmp_path: Path)
     assert [*(tmp_path / "data" / "damaged.1" / "wal").glob("*.wal")]
 
 
+def test_log_of_another_directory_supersedes_no_folder(tmp_path: Path) -> None:
+    assert repair_with_wal_dir(tmp_path, None, has_caught_up=True)
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.next_incarnation()
+        directory.remember(directory.memory._replace(has_caught_up=True))
+        (directory.path / "store").mkdir()
+        directory.store = StoreId(directory.store + 2)  # as after a mount over the directory that has written the log
+        directory.repair(granted(directory.store, None))
+    assert [*(tmp_path / "data" / "damaged.1" / "wal").glob("*.wal")]
+
+
 def test_reserve_in_wal_dir_is_not_kept_with_the_old_log(tmp_path: Path) -> None:
     with closing(opened(tmp_path)) as directory:
         directory.open()
@@ -276,7 +289,7 @@ def test_no_start_with_a_store_that_a_snapshot_cannot_replace(name: str, tmp_pat
     (tmp_path / "data" / name).symlink_to(tmp_path / "volume")
     with closing(opened(tmp_path)) as directory, pytest.raises(StartRefused, match=f"{name}: is a link or a mount"):
         directory.open()
-    assert [_is_mount(each) for each in (Path("/proc"), tmp_path, tmp_path / "missing")] == [True, False, False]
+    assert [is_mount(each) for each in (Path("/proc"), tmp_path, tmp_path / "missing")] == [True, False, False]
 
 
 def test_known_loss_and_its_mark_outlast_a_restart(tmp_path: Path) -> None:

@@ -138,6 +138,14 @@ def test_export_that_would_not_be_exact_is_refused_unless_the_log_was_never_cut(
     assert exported(old_data(tmp_path, 100, **(options | {"cut": 0}))) == UNSHARED
 
 
+def test_store_of_another_history_is_not_continued_with_the_log(tmp_path: Path) -> None:
+    folder = old_data(tmp_path, 2)
+    with closing(RocksEngine(folder, "store", StorageConfig())) as engine:
+        MvccStore(engine, ClusterId(1), NO_MEMBER).apply(entry(3, "other=1", 1003)._replace(term=Term(9)))
+        engine.flush()
+    assert "do not belong together" in refusal(folder, "--all")
+
+
 def test_compaction_that_only_the_log_has_hides_no_deletion(tmp_path: Path) -> None:
     assert exported(old_data(tmp_path, 6, writes=(*WRITES, "@11"))) == UNSHARED
 
