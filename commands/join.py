@@ -79,7 +79,7 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
         raise ConfigError(f"{keeper.host}: is not in the cluster that has made the token; the secret was not sent")
     if known and set(known).isdisjoint(offered):
         raise ConfigError(f"{node.path}: belongs to another cluster; give this node its own --dir")
-    if known and node.authorities().has_ended(authority):
+    if known and node.authorities(may_be_old=True).has_ended(authority):
         raise ConfigError(
             f"{keeper.host}: has keys that a rotation has replaced here; run `actd token` here, and `actd join` there. "
             "If that side is the right one, save this one with `actd snapshot`, and join it with an empty directory"
@@ -136,9 +136,9 @@ def main(
     node = console.open_directory(node_dir)
     is_configured = node.config.exists() and not host
     own = node.member() if is_configured else console.own_member(node, host or address_towards(keeper), port)
-    known = node.authorities().certificates() if node.authorities_file.exists() else []
+    known = node.authorities(may_be_old=True).certificates() if node.authorities_file.exists() else []
     # Every rotation ends the tokens, so one that fits shows that the node has missed none.
-    if not (node.has_data and known) or not node.authorities().signed_ttl_s(parsed):
+    if not (node.has_data and known) or not node.authorities(may_be_old=True).signed_ttl_s(parsed):
         join(node, own, keeper, parsed, known)
     check_shared_files(node, keeper)
     typer.echo(f"This machine is the member {node.member().name}. To use actdctl or etcdctl as root:\n")

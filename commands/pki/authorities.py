@@ -196,7 +196,8 @@ class Authorities(BaseModel):
     def ended(self) -> set[str]:
         """Return the fingerprints of the authorities that have ended on every clock."""
         ends = [(side, at) for side in self.sides.values() for at, each in enumerate(side) if not each.predecessors_end]
-        return {fingerprint(each.certificate) for side, at in ends for each in side[:at]}
+        ended = {fingerprint(each.certificate) for side, at in ends for each in side[:at]}
+        return {each for each in ended if not self.trusts_any({each})}  # a thief can file one under the other side
 
     def trusts_any(self, fingerprints: set[str]) -> bool:
         return any(fingerprint(each.certificate) in fingerprints for side in SIDES for each in self._trusted(side))

@@ -537,7 +537,8 @@ class NodeDirectory:
 
     # --- certificates -------------------------------------------------------------------------------
 
-    def authorities(self) -> Authorities:
+    def authorities(self, *, may_be_old: bool = False) -> Authorities:
+        """Return those of its file. If they `may_be_old`, they only serve to recognize the cluster."""
         remedy, ended = "run `actd join` with a new token", self._ended()  # first, because it is written last
         try:
             authorities = Authorities.from_file(self.authorities_file.read_bytes())
@@ -551,11 +552,11 @@ class NodeDirectory:
                 f"{self.authorities_file}: is damaged; copy this file from another member. An only member makes new "
                 "ones with `actd rotate --grace 0s`"
             )
-        if authorities.trusts_any(ended):
+        if authorities.trusts_any(ended) and not may_be_old:
             raise AuthoritiesRolledBack(
                 f"{self.authorities_file}: is older than this node's data, and trusts keys that a rotation has ended; "
-                f"copy this file from another member. If none has a newer one, delete {self.data / ENDED_FILE}, start "
-                "the node, and at once repeat `actd rotate --grace 0s`"
+                f"{remedy}. If no member has newer ones, delete {self.data / ENDED_FILE}, start the node, and at once "
+                "repeat `actd rotate --grace 0s`"
             )
         return authorities
 

@@ -25,7 +25,7 @@ from typer.testing import CliRunner
 
 import actd
 from actors.gateway.main import METRICS_CONNECTIONS_MAX
-from actors.supervisor.data_dir import IDENTITY_FILE
+from actors.supervisor.data_dir import ENDED_FILE, IDENTITY_FILE
 from actors.supervisor.systemd import READY_EVENT
 from actors.tls.expiry import DAY_S
 from actors.tls.x509 import issue, make_key, signing_request
@@ -455,6 +455,7 @@ def test_member_that_has_stopped_for_a_missed_rotation_votes_once_it_has_joined(
         command(rotate.app, "members", "--grace=0s", machines.recipients(), f"--dir={first.path}")
         machines.processes[1].kill_tree()
         shutil.copytree(tmp_path / "pki", node.pki, dirs_exist_ok=True)
+        (node.data / ENDED_FILE).unlink()  # as if it had been down
         returned = machines.run(1, "start")
         wait_until(lambda: "voting_stopped" in returned.log, WAIT_S)
         wait_until(lambda: '"superseded_by": []' not in (node.data / IDENTITY_FILE).read_text(), WAIT_S)

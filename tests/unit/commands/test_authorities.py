@@ -212,6 +212,12 @@ def test_older_file_brings_back_no_authority_that_has_ended_on_every_clock(
     assert (first.signer("clients").certificate in node.ca("clients").read_bytes()) != is_refused
 
 
+def test_authority_that_is_filed_under_the_other_side_does_not_end_itself() -> None:
+    authorities = Authorities.make(HOUR_S)
+    authorities.sides["clients"].insert(0, authorities.signer("members").model_copy(update={"generation": 0}))
+    assert not authorities.ended()
+
+
 def test_file_from_a_grace_that_is_over_is_not_too_old(tmp_path: Path) -> None:
     node = make_node(tmp_path, first := Authorities.make(HOUR_S))
     node.data.mkdir(exist_ok=True)
