@@ -286,6 +286,8 @@ def test_user_with_the_name_of_a_deleted_one_inherits_nothing(machines: Machines
         client.auth.user_delete("again")
         client.auth.role_delete(role)
         assert "choose another name" in command(user.app, *second, status=2)
+        # The keeper notes the name once more when it retires the folder, which would undo an earlier revocation.
+        wait_until(lambda: not node.credentials("again").path.exists() and not any(node.unnoted.glob("*")), WAIT_S)
         client.auth.role_revoke("actd:users", "again")
     assert "An earlier user had this name" in command(user.app, *second)
     assert node.credentials("again").certificate.read_bytes() != old_key
