@@ -3,8 +3,8 @@
 That is so with two voters, and after a recovery. Two stores do not show who is right, so a difference marks the old
 one, and `actdctl doctor` tells a person. Until that is dismissed, a copy without another witness is not verified. A
 failure to read the old store only marks it, and only if no other witness has seen the copy. A store that was only
-behind is deleted as soon as it has agreed, or another witness has. The last commit of the old log counts too, because
-a store can lag far behind its log.
+behind is deleted as soon as it is compared: the other witnesses can all have been rolled back within one term. The
+last commit of the old log counts too, because a store can lag far behind its log.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -172,9 +172,9 @@ class Predecessor:
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
-        what, failure, was_behind = "", "", self._was_behind(folder)
+        what = failure = ""
         is_finding = is_marked and not (mark and mark.after)  # with all its data
-        if self._has_no_other(folder) if was_behind else not is_finding:
+        if not is_finding or (self._was_behind(folder) and self._has_no_other(folder)):
             try:
                 if self._awaits(folder):
                     what = yield from self._compare_store(folder, copy, is_marked=is_marked)

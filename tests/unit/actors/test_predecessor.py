@@ -23,9 +23,10 @@ from protocol.types import NO_MEMBER, ClusterId, Index, Term
 from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import LOGGED_FILE, MARK_FILE, Unshared, read_mark, write_mark
+from storage.kept_data import BEHIND_FILE, LOGGED_FILE, MARK_FILE, Unshared, read_mark, write_mark
 from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
 from storage.mvcc.store import MvccStore
+from storage.snapshot_dirs import STAGE_DIR
 from storage.volumes import UNLIMITED_BYTES
 
 KEPT = "damaged.1"
@@ -194,6 +195,19 @@ def test_copy_that_has_caught_up_before_the_end_of_the_old_log_has_another_histo
     with closing(copy.engine):
         assert ("without the entry 400" in compare(tmp_path, copy, bound_by=bound_by)) == is_marked
     assert (tmp_path / KEPT / LOGGED_FILE).exists() != is_marked, "until then each start goes on with it"
+
+
+@pytest.mark.parametrize("key", ["acknowledged", "after the rollback"])
+def test_store_that_was_only_behind_is_compared_before_it_is_deleted(tmp_path: Path, key: str) -> None:
+    """Members that resume with their memory stay in their term, and a compaction has deleted the times."""
+    store_with(tmp_path, f"{KEPT}/store", [put("acknowledged", "")]).engine.close()
+    (tmp_path / KEPT / BEHIND_FILE).touch()
+    (tmp_path / STAGE_DIR).mkdir()
+    copy = store_with(tmp_path, "store", [put(key, ""), put("later", ""), compact(303)])
+    while copy.compacting:
+        copy.compact_step(1000)
+    with closing(copy.engine):
+        assert bool(compare(tmp_path, copy)) == (tmp_path / KEPT).exists() == (key != "acknowledged")
 
 
 def test_revision_that_a_restore_has_raised_contradicts_nothing(tmp_path: Path) -> None:
