@@ -34,7 +34,7 @@ from pydantic import TypeAdapter
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.presence import show_presence
-from actors.supervisor.repair import DATA, Repair, is_of_other_directory
+from actors.supervisor.repair import DATA, Repair, take_back_log, writers_of
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.entries import time_of
@@ -613,7 +613,8 @@ class DataDirectory:
             # First, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
             # After a volume has come late, log and store are no pair, and their partners are in the older folders.
-            supersedes = self.memory.has_caught_up and not is_of_other_directory(self.path / WAL_DIR, self.store)
+            supersedes = self.memory.has_caught_up and writers_of(self.path / WAL_DIR) <= {self.store}
+            take_back_log(self.path / WAL_DIR, self.store)
             log = self._move_linked_log(repair.unshared(disk, int(time.time())), joined, supersedes=supersedes)
             story = repair.set_aside(disk, int(time.time()), supersedes=supersedes)
             kept = story.kept or (new_folder(disk) if log else "")

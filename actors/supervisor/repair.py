@@ -39,11 +39,12 @@ from protocol.timeline import (
 from protocol.types import NO_STORE, ClusterId, MemberId, StoreId
 from protocol.urls import Address, connect_urls, parse_url
 from raft.settings import REPAIR_WINDOW_S, RaftConfig
-from storage.engine.disk import Disk, read_file
+from storage.engine.disk import Disk, PosixDisk, read_file
 from storage.kept_data import (
     LOGGED_FILE,
     STORIES_FILE,
     Unshared,
+    kept_folders,
     move_aside,
     note_story,
     read_mark,
@@ -370,13 +371,30 @@ class Repair:
                     replace_json(disk, kept, LOGGED_FILE, last)
 
 
-def is_of_other_directory(log: Path, store: StoreId) -> bool:
-    """Return whether a file in the folder `log` shows that another data directory than `store` has written it."""
+def writers_of(log: Path) -> set[StoreId]:
+    """Return the data directories that the readable files in the folder `log` name."""
+    writers = set()
     for segment in log.glob("*.wal"):
         with suppress(OSError, NodeError), segment.open("rb") as file:
-            if (found := unpack_head(file.read(HEAD_BYTES))) and found[0].store != store:
-                return True
-    return False
+            if found := unpack_head(file.read(HEAD_BYTES)):
+                writers.add(found[0].store)
+    return writers
+
+
+def take_back_log(link: Path, store: StoreId) -> None:
+    """Let `link` lead to the log of the directory `store` again, if a repair has moved that aside in `--wal-dir`.
+
+    That repair has run while the directory's volume was not mounted, so what it has found out is hidden now.
+    """
+    if not link.is_symlink() or store in writers_of(log := link.resolve()):
+        return
+    disk = PosixDisk(log.parent)
+    for folder in reversed(kept_folders(disk).values()):
+        if writers_of(log.parent / folder / log.name) == {store}:
+            move_aside(disk, (log.name,), supersedes=False)
+            disk.rename(f"{folder}/{log.name}", log.name)
+            disk.sync_dir(".")
+            return
 
 
 def ask_for_repair(repair: Repair, listeners: Sequence[Address], tls: PeerTls, report: Callable[[str], None]) -> None:

@@ -15,7 +15,7 @@ from test_data_dir import config
 from actors.applier.damage import UNDECIDED_FILE, OwnDamage
 from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
-from actors.supervisor.repair import Repair
+from actors.supervisor.repair import Repair, writers_of
 from commands import unshared
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState
@@ -184,6 +184,26 @@ def test_log_of_another_directory_supersedes_no_folder(tmp_path: Path) -> None:
         directory.store = StoreId(directory.store + 2)  # as after a mount over the directory that has written the log
         directory.repair(granted(directory.store, None))
     assert [*(tmp_path / "data" / "damaged.1" / "wal").glob("*.wal")]
+
+
+@pytest.mark.parametrize("after", [None, 7])
+def test_store_is_kept_with_its_own_log_after_a_repair_below_its_mount_point(tmp_path: Path, after: int | None) -> None:
+    data, volume = tmp_path / "data", tmp_path / "volume"
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.next_incarnation()
+        (data / "store").mkdir()
+        own = directory.store
+    data.rename(volume)
+    with closing(opened(tmp_path)) as bare, mock.patch.object(bare, "_has_lost_link", return_value=True):
+        data.mkdir()
+        bare.repair(granted(0, None))
+        bare.open()
+    data.rename(tmp_path / "hidden")
+    volume.rename(data)
+    assert writers_of(data / "wal") == {bare.store} != {own}
+    assert repair_with_wal_dir(tmp_path, after, has_caught_up=True)
+    assert writers_of(data / "damaged.1" / "wal") == {own}
 
 
 def test_reserve_in_wal_dir_is_not_kept_with_the_old_log(tmp_path: Path) -> None:
