@@ -155,7 +155,8 @@ class Divergence:
             return
         is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
         is_other = is_other or (self._witness is not None and report.committed == self._witnessed)  # also after a cut
-        if is_other or (index > core.log.last.index and self._leads_without_entry(core)):
+        is_ahead = index > core.log.last.index or report.voter_changes > core.configuration.voter_changes
+        if is_other or (is_ahead and self._leads_without_entry(core)):
             reason = f"it has committed an entry {index} that this log lacks"
             if core.now >= self._witness_until:
                 self._actor.emit(Log("error", "logs_diverged", {"peer": report.name, "reason": reason}))

@@ -416,6 +416,7 @@ class Timelines:
             lineage=lineage,
             last=core.log.last,
             committed=(core.commit, core.log.time_at(core.commit)),
+            voter_changes=configuration.voter_changes,
             has_leader=_has_leader(core),
             age_ms=max(0, age_ms) if is_age_known else COUNT_MAX,
             unix_ms=self._unix_ms(core),

@@ -467,6 +467,8 @@ class TimelineReport(Message):
     """The timelines with which the sender has no entry in common for sure, because one side was rolled back."""
     committed: tuple[Index, Count] = (Index(0), 0)
     """The sender's commit index, and the time of the last entry up to there that has one; or 0."""
+    voter_changes: Count = 0
+    """As in its committed configuration. Unlike an entry, that can still be compared after the logs are cut."""
 
     def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
         """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.

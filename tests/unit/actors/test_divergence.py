@@ -188,14 +188,20 @@ def introduce_stranger(driver: RaftDriver) -> None:
     driver.turn(peer.ClusterDescription(members=views, refusal="", store=STORES[N1]), sender=STRANGER)
 
 
-def report_commit(driver: RaftDriver, committed: tuple[int, int] = (99, 1), store: MemberId = N1) -> None:
+def report_commit(
+    driver: RaftDriver, committed: tuple[int, int] = (99, 1), store: MemberId = N1, voter_changes: int = 0
+) -> None:
     report = peer.brief_report(ClusterId(9), "n3", ("http://moved:2380",), EMPTY_LINEAGE[0])
-    report = report.model_copy(update={"committed": committed})
+    report = report.model_copy(update={"committed": committed, "voter_changes": voter_changes})
     proven = report.model_copy(update={"proofs": (report.proof(STORES[store]),)})
     driver.actor.divergence.on_report(raft_of(driver), proven)
 
 
-@pytest.mark.parametrize("speak", [introduce_stranger, report_commit])
+def report_change_of_voters(driver: RaftDriver) -> None:
+    report_commit(driver, (0, 0), voter_changes=raft_of(driver).configuration.voter_changes + 1)
+
+
+@pytest.mark.parametrize("speak", [introduce_stranger, report_commit, report_change_of_voters])
 @pytest.mark.parametrize("has_quorum", [False, True])
 def test_leader_that_lasts_without_a_committed_entry_has_another_history(
     speak: Callable[[RaftDriver], None], *, has_quorum: bool
