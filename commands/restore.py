@@ -44,6 +44,7 @@ from backup.replay import finish, store_hash_slices
 from backup.succession import BEAT_MS, Claim, await_claim, renewing
 from commands.backup import END, Chosen, Identities, Source, To, revision_by_clock
 from commands.command import Command
+from commands.pki.ended import add_ended, committed_ended
 from config.cluster import ClusterConfig, StorageConfig
 from config.flags.sources import read_settings
 from config.flags.translation import parse_initial_cluster, plan
@@ -493,6 +494,8 @@ def with_log(directory: DataDirectory, config: StorageConfig, term: Term, mark: 
         wal.set_mark(mark)
         wal.close()
         yield
+        with closing(RocksEngine(directory.path, STORE_DIR, config, read_only=True)) as store:
+            add_ended(directory.path, committed_ended(store))
 
 
 def summary(store: RestoredStore) -> str:

@@ -17,7 +17,8 @@ from tempfile import NamedTemporaryFile
 from typing import Annotated, Final
 
 import typer
-from cryptography.x509 import load_pem_x509_certificate
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509 import load_pem_x509_certificate, load_pem_x509_certificates
 
 from actd import ActdError, Member
 from actd.units import duration_text
@@ -25,8 +26,17 @@ from actors.tls.trust import TRUST_CHECK_S
 from actors.tls.x509 import time_with_life_left
 from commands.command import Command
 from commands.pki import console
-from commands.pki.authorities import CLOCK_DIFFERENCE_S_MAX, OTHER_ROTATION, SIDES, Authorities, Authority, Side
+from commands.pki.authorities import (
+    CLOCK_DIFFERENCE_S_MAX,
+    OTHER_ROTATION,
+    SIDES,
+    Authorities,
+    Authority,
+    Side,
+    fingerprint,
+)
 from commands.pki.directory import CLIENT_PORT, AuthoritiesDamaged, NodeDirectory
+from commands.pki.ended import add_ended, commit_ended, read_ended
 from commands.pki.port import (
     MESSAGE_BYTES_MAX,
     Hello,
@@ -308,11 +318,20 @@ def make_anew(node: NodeDirectory, own: Member) -> None:
     old = load_pem_x509_certificate(node.root.certificate.read_bytes())
     ended = tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", node.root.certificate)
     node.replace_authorities(Authorities.make(round(time_with_life_left(old, 0) - time_with_life_left(old, 1))))
+    with suppress(OSError, ValueError):  # those files can be damaged too
+        cas = [each for side in SIDES for each in load_pem_x509_certificates(node.ca(side).read_bytes())]
+        add_ended(node.data, [fingerprint(each.public_bytes(Encoding.PEM)) for each in cas])
     node.renew()
     time.sleep(2 * TRUST_CHECK_S)
     if fault := _fault_of(own.client_urls, tls_context(ssl.PROTOCOL_TLS_CLIENT, b"", node.root.certificate), ended):
         raise ConfigError(fault)
     typer.echo("The authorities are new, and no older certificate is accepted. Give the users their new files.")
+
+
+def _commit_ended(node: NodeDirectory) -> None:
+    """A keeper does it too, but a snapshot can follow at once."""
+    with suppress(ActdError), node.client(CALL_S_MAX) as client:
+        commit_ended(client, read_ended(node.data))
 
 
 @app.command()
@@ -343,6 +362,7 @@ def main(
             raise
         choose_recipients(members, to)
         make_anew(node, members[0])
+        _commit_ended(node)
         return
     grace_s = console.seconds("--grace", grace, 0) if grace else lifetime_s
     recipients = choose_recipients(read_members(node), to)
@@ -358,6 +378,7 @@ def main(
         if not all(ends_s.values()):
             time.sleep(2 * TRUST_CHECK_S)  # what the operator writes next must not reach a watch of the thief
         rotation.verify()
+    _commit_ended(node)
     for side, end_s in ends_s.items():
         until = f"until {datetime.fromtimestamp(end_s, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_s else "no longer"
         typer.echo(f"Older certificates of {side} are accepted {until}.")

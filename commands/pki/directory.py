@@ -38,6 +38,7 @@ from actors.supervisor.ports import is_locked
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE, UNRENEWED_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left
 from commands.pki.authorities import SIDES, Authorities, Caller, Side
+from commands.pki.ended import add_ended, read_ended
 from config.flags.sources import read_settings
 from config.flags.table import FLAGS
 from config.flags.values import Settings, data_dir_of
@@ -539,7 +540,7 @@ class NodeDirectory:
 
     def authorities(self, *, may_be_old: bool = False) -> Authorities:
         """Return those of its file. If they `may_be_old`, they only serve to recognize the cluster."""
-        remedy, ended = "run `actd join` with a new token", self._ended()  # first, because it is written last
+        remedy, ended = "run `actd join` with a new token", read_ended(self.data)  # first, because it is written last
         try:
             authorities = Authorities.from_file(self.authorities_file.read_bytes())
         except FileNotFoundError:
@@ -559,12 +560,6 @@ class NodeDirectory:
                 "repeat `actd rotate --grace 0s`"
             )
         return authorities
-
-    def _ended(self) -> set[str]:
-        """Return fingerprints of ended authorities. The data has them, because its volume can outlast the keys'."""
-        with suppress(OSError):
-            return set((self.data / ENDED_FILE).read_text(errors="replace").split())
-        return set()
 
     def check_not_rolled_back(self) -> None:
         """Raise `AuthoritiesRolledBack`, because the files of trusted CAs are then probably as old."""
@@ -647,9 +642,9 @@ class NodeDirectory:
             (self.pki / DAMAGED_FILE).unlink(missing_ok=True)
             self._renewed_from = authorities
             write_if_changed(self.authorities_file, authorities.to_file(), 0o600)  # it may lack a checksum
-            if ended := sorted(self._ended() | authorities.ended()):
-                with suppress(OSError, DiskFailed):  # there is no data yet, or no room; the next renewal tries again
-                    write_if_changed(self.data / ENDED_FILE, "\n".join(ended).encode(), 0o600)
+            if self.has_data:  # an empty directory must stay so for a restore
+                with suppress(OSError, DiskFailed):  # there is no room; the next renewal tries again
+                    add_ended(self.data, authorities.ended())
             urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
             holders: list[_Holder] = []
             for side, each in urls.items():

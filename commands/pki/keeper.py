@@ -37,6 +37,7 @@ from actors.tls.x509 import issue_for_request
 from commands.pki import port
 from commands.pki.authorities import SIDES, TOKEN_TTL_S, Authorities, Caller, Side, Token
 from commands.pki.directory import ASKING_S, NodeDirectory, listen_address
+from commands.pki.ended import commit_ended, read_ended
 from config.flags.values import Settings
 from protocol.errors import ConfigError, DiskFailed, NodeError, StartRefused
 from protocol.urls import Address, parse_url
@@ -161,6 +162,7 @@ class Keeper:
             for file in self._node.unnoted.glob("*"):
                 note_names(client, file.name)
                 file.unlink()
+            commit_ended(client, read_ended(self._node.data))
 
     def _end_graces(self) -> None:
         """Once the members' clocks say that a grace is over, this one has no say. Alone it makes nothing final."""

@@ -34,6 +34,7 @@ from commands.command import Command
 from commands.pki import keeper, port
 from commands.pki.authorities import SIDES, Authorities
 from commands.pki.directory import FOUNDING_FILE, Credentials, NodeDirectory, new_member
+from commands.pki.ended import ENDED_ROLE, read_ended
 from protocol.errors import ConfigError
 from protocol.files import replace_file
 from testing.launcher.machine import cluster_slot
@@ -447,6 +448,21 @@ def test_member_that_has_missed_a_rotation_returns_with_a_new_token(machines: Ma
     machines.wait_until_ready()
     assert node.authorities() == machines.nodes[0].authorities()
     assert {member.id for member in machines.members()} == {member.id for member in before}
+
+
+def test_restored_data_refuses_the_keys_from_before_its_rotation(machines: Machines, tmp_path: Path) -> None:
+    node, image = machines.nodes[0], NodeDirectory(tmp_path / "image")
+    shutil.copytree(node.pki, image.pki)
+    command(rotate.app, "members", machines.recipients(), f"--dir={node.path}")
+    with node.client(WAIT_S) as client:
+        client.auth.role_delete(ENDED_ROLE)  # the command has made it, and a keeper makes it again
+        wait_until(lambda: ENDED_ROLE in client.auth.roles(), WAIT_S)
+        wait_until(lambda: len(client.auth.role_permissions(ENDED_ROLE)) == len(read_ended(node.data)), WAIT_S)
+    script = f". {node.root.variables}; {ACTD.with_name('actdctl')} snapshot {tmp_path}/saved"
+    subprocess.run(["sh", "-c", script], check=True, capture_output=True)
+    subprocess.run([ACTD, "restore", tmp_path / "saved", f"--data-dir={image.data}"], check=True, capture_output=True)
+    with pytest.raises(ConfigError, match="older than this node's data"):
+        image.check_not_rolled_back()
 
 
 @pytest.mark.long

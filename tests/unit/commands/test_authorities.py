@@ -202,6 +202,9 @@ def test_older_file_brings_back_no_authority_that_has_ended_on_every_clock(
     node = make_node(tmp_path, first := Authorities.make(HOUR_S))
     node.data.mkdir(exist_ok=True)
     node.merge(rotated(first, "clients", end_s))
+    assert not any(node.data.iterdir()), "a restore needs an empty directory"
+    (node.data / IDENTITY_FILE).touch()
+    node.renew()
     node.check_not_rolled_back()
     node.authorities_file.write_bytes(first.to_file())
     for use in (NodeDirectory.check_not_rolled_back, NodeDirectory.renew):
@@ -221,6 +224,7 @@ def test_authority_that_is_filed_under_the_other_side_does_not_end_itself() -> N
 def test_file_from_a_grace_that_is_over_is_not_too_old(tmp_path: Path) -> None:
     node = make_node(tmp_path, first := Authorities.make(HOUR_S))
     node.data.mkdir(exist_ok=True)
+    (node.data / IDENTITY_FILE).touch()
     saved = (later := rotated(first, "clients", 1)).to_file()
     later.signer("clients").predecessors_end_s = 0
     node.merge(later)
