@@ -371,7 +371,7 @@ class Repair:
                     replace_json(disk, kept, LOGGED_FILE, last)
 
 
-def writers_of(log: Path) -> set[StoreId]:
+def writers_of(log: Path) -> set[int]:
     """Return the data directories that the readable files in the folder `log` name."""
     writers = set()
     for segment in log.glob("*.wal"):
