@@ -701,6 +701,8 @@ def _damage(reading: Reading) -> Iterator[Finding]:
         serves = "fails the reads that meet the damage" if damage.usable else "serves no clients"
         state = f"It still votes, and {serves}."
         severity: Literal["bad", "warn"] = "warn" if damage.repairs else "bad"
+        if each is reading.leader and not damage.usable:
+            severity, state = "bad", "It leads, so no member gets a snapshot. If that lasts: docs/repair.md, By hand."
         if each.refuses_entries:
             state = "It acknowledges no more writes: those that wait for a new store have reached their memory limit."
             severity, state = "bad", f"{state} {tolerance_text(reading)}"

@@ -253,6 +253,13 @@ def damaged(*, repairs: bool = True) -> str:
     )
 
 
+@pytest.mark.parametrize(("number", "severity"), [(1, "bad"), (2, "warn")])
+def test_leader_without_a_store_is_worse_than_a_follower(number: int, severity: str) -> None:
+    lost = damaged().replace('usable="true"', 'usable="false"')
+    reading = Reading(NOW, tuple(member(each, lost * (each == number)) for each in (1, 2, 3)))
+    assert [each.severity for each in diagnose(reading, reading, lambda _name: None)] == [severity]
+
+
 def test_damaged_stores_are_named_and_the_backup_if_no_voter_has_a_whole_one() -> None:
     assert kinds(member(1), member(2, damaged()), member(3, damaged(repairs=False))) == ["store_damaged"] * 2
     assert kinds(member(1, damaged()), member(2, damaged()), member(3, None)).count("store_damaged") == 2
