@@ -261,6 +261,8 @@ def export(
     if rights:
         typer.echo("No export has users, passwords and roles. Compare the cluster's with these of the old data:")
         typer.echo("\n".join(f"  {each}" for each in rights))
+    if without_log:
+        typer.echo("That is the store without its log, so the last writes can be missing.")
     if not after:
         which = "its keys except those in or between damaged blocks" if readable else "all its keys"
         typer.echo(
