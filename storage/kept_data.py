@@ -1,7 +1,8 @@
 """The folders `damaged.N`, in which a repair keeps old data, and the mark of those with writes that the cluster lacks.
 
 A repair has no journal, so the mark also names the data directory whose files it expects. After a crash between two
-moves the next attempt finds it, and moves the rest into the same folder, whatever damage it has found itself.
+moves the next attempt finds it, and moves the rest into the same folder, whatever damage it has found itself. The
+note of the log's last commit does the same for a folder without a mark.
 
 Invariants: a mark is durable before the first file moves into its folder; a marked folder is never deleted; another one
 only when a newer copy of all its parts is durable.
@@ -114,18 +115,28 @@ def new_folder(disk: Disk) -> str:
     return folder
 
 
-def move_aside(disk: Disk, names: Sequence[str], mark: Unshared | None = None, *, supersedes: bool = True) -> str:
+def begun_folder(disk: Disk, names: Sequence[str]) -> str:
+    """Return the last folder if it has the note of a log, and still waits for those `names` that exist; or ""."""
+    folder = max(kept_folders(disk).items(), default=(0, ""))[1]
+    kept = disk.list(folder) if folder else []
+    return folder if LOGGED_FILE in kept and not any(name in kept and disk.exists(name) for name in names) else ""
+
+
+def move_aside(
+    disk: Disk, names: Sequence[str], mark: Unshared | None = None, *, supersedes: bool = True, begun: str = ""
+) -> str:
     """Move these files into a folder beside them, and return its name; "" if none of them exists or was moved before.
 
-    If their data `supersedes` that of earlier repairs, the older folders without a mark or other parts are deleted.
+    Without a `mark` that is the `begun` one, if there is any. If their data `supersedes` that of earlier repairs, the
+    older folders without a mark or other parts are deleted.
 
     Raises:
         DiskFailed: a disk error.
     """
     present = [name for name in names if disk.exists(name)]
     if not present:
-        return "" if mark is None else unfinished_folder(disk, mark.store, names)
-    kept = new_folder(disk) if mark is None else mark_folder(disk, names, mark)
+        return begun if mark is None else unfinished_folder(disk, mark.store, names)
+    kept = (begun or new_folder(disk)) if mark is None else mark_folder(disk, names, mark)
     for name in present:
         disk.rename(name, f"{kept}/{name}")
         disk.sync_dir(kept)

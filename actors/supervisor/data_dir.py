@@ -615,12 +615,13 @@ class DataDirectory:
             # After a volume has come late, log and store are no pair, and their partners are in the older folders.
             supersedes = self.memory.has_caught_up and writers_of(self.path / WAL_DIR) <= {self.store}
             take_back_log(self.path / WAL_DIR, self.store)
+            is_unlinked = not disk.exists(WAL_DIR) and self._has_lost_link(joined)
+            repair.note_log(disk, PosixDisk(self._log_parent) if is_unlinked else disk)
             log = self._move_linked_log(repair.unshared(disk, int(time.time())), joined, supersedes=supersedes)
             story = repair.set_aside(disk, int(time.time()), supersedes=supersedes)
             kept = story.kept or (new_folder(disk) if log else "")
             if log and not os.path.lexists(link := self.path / kept / WAL_DIR):
                 link.symlink_to(log)  # the comparison with the copy can still mark that folder
-            repair.note_log(disk, kept)
             if story.kept and (self.path / IDENTITY_FILE).exists():
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store

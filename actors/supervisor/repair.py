@@ -44,8 +44,10 @@ from storage.kept_data import (
     LOGGED_FILE,
     STORIES_FILE,
     Unshared,
+    begun_folder,
     kept_folders,
     move_aside,
+    new_folder,
     note_story,
     read_mark,
     read_stories,
@@ -140,6 +142,8 @@ class Repair:
         self._is_refused = awaits_add
         """The timeline for which it leaves has no place for it yet. Its later silence revives nothing."""
         self._leaves = leaves
+        self._begun = ""
+        """The folder that has the note of the log."""
         self._answered_s: float | None = None
         """When `has_given_up` was first called after the last answer."""
         self._member, self._old_store = old
@@ -352,23 +356,26 @@ class Repair:
             DiskFailed: a disk error.
         """
         assert self.joined is not None, "without a quorum everything stays where it is"
-        kept = move_aside(disk, DATA, self.unshared(disk, unix_s), supersedes=supersedes)
+        kept = move_aside(disk, DATA, self.unshared(disk, unix_s), supersedes=supersedes, begun=self._begun)
         story = RepairStory(unix_s, self.damaged.damage.value, str(self.damaged), self._member, kept)
         note_story(disk, story)
         return story
 
-    def note_log(self, disk: Disk, kept: str) -> None:
-        """Leave what the log in the folder `kept` has committed for the comparison with the copy.
+    def note_log(self, disk: Disk, log_disk: Disk) -> None:
+        """Before anything moves, leave what the log on `log_disk` has committed for the comparison with the copy.
 
         Only that shows a majority that was rolled back to where the store ends. Two timelines know where they parted.
         """
         assert self.joined is not None, "the repair was granted"
-        log, timeline = f"{kept}/{WAL_DIR}", self.joined.timeline
-        if kept and self._leaves is None and is_named(timeline) and self._timeline in (timeline, NO_TIMELINE):
+        timeline, self._begun = self.joined.timeline, begun_folder(disk, DATA)
+        is_same = self._leaves is None and is_named(timeline) and self._timeline in (timeline, NO_TIMELINE)
+        if is_same and self.unshared(disk, 0) is None:
             with suppress(DiskFailed):  # the repair does not depend on the disk's old files
-                names = [name for name in disk.list(log) if segment_number_of(name) is not None]
-                if (last := salvage(read_file(disk, f"{log}/{name}") or b"" for name in sorted(names))).index:
-                    replace_json(disk, kept, LOGGED_FILE, last)
+                names = sorted(name for name in log_disk.list(WAL_DIR) if segment_number_of(name) is not None)
+                if (last := salvage(read_file(log_disk, f"{WAL_DIR}/{name}") or b"" for name in names)).index:
+                    self._begun = self._begun or new_folder(disk)
+                    replace_json(disk, self._begun, LOGGED_FILE, last)
+                    disk.sync_dir(".")
 
 
 def writers_of(log: Path) -> set[int]:

@@ -183,8 +183,8 @@ class RepairingNode:
             node.faulty_disk.cut_power_after(node.rng.randrange(25))
         node.memory = node.memory._replace(timeline=joined.timeline)
         try:
-            story = repair.set_aside(node.faulty_disk, world.now_us // 1_000_000, supersedes=node.memory.has_caught_up)
-            repair.note_log(node.faulty_disk, story.kept)
+            repair.note_log(node.faulty_disk, node.faulty_disk)
+            repair.set_aside(node.faulty_disk, world.now_us // 1_000_000, supersedes=node.memory.has_caught_up)
         except (PowerCut, DiskFailed):
             world.counts["repair_interrupted"] += 1
             node.lose_power("mid_repair")

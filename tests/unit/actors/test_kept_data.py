@@ -79,6 +79,33 @@ def test_power_cut_at_each_step_leaves_log_and_store_in_one_marked_folder(seed: 
             break
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_power_cut_at_each_step_leaves_log_and_store_in_the_last_folder_with_the_last_commit(seed: int) -> None:
+    def repair(disk: Disk) -> None:
+        each = granted(5, None)
+        each.joined = each.joined and each.joined._replace(timeline=TimelineId(1 << 40 | 1))
+        each.note_log(disk, disk)
+        each.set_aside(disk, 0, supersedes=True)
+
+    for operations in count():
+        disk = SimDisk(random.Random(seed))
+        with closing(Wal.open(disk, WalOwner(ClusterId(1), MemberId(1), StoreId(5)), 4096)) as wal:
+            wal.append(HardState(Term(3), NO_MEMBER, Index(1)), (Entry(Term(3), Index(1), EntryKind.NOOP, b""),))
+        disk.make_dir(STORE_DIR)
+        disk.sync_dir(".")
+        faulty, is_finished = FaultyDisk(disk, lambda: 0), False
+        faulty.cut_power_after(operations)
+        with suppress(PowerCut):
+            repair(faulty)
+            is_finished = True
+        disk.crash()
+        repair(disk)
+        kept = max(kept_folders(disk).items())[1]
+        assert {"wal", "store", LOGGED_FILE} <= set(disk.list(kept))
+        if is_finished:
+            break
+
+
 @pytest.mark.parametrize("is_unshared", [False, True])
 @pytest.mark.parametrize("seed", range(10))
 def test_power_cut_at_each_step_of_an_installation_loses_no_store_and_no_finding(seed: int, is_unshared: bool) -> None:
