@@ -90,6 +90,7 @@ FULL: Final[tuple[Part, ...]] = (
     ("spares, 300 seeds", ["tools.simulate", "--spares", "--seeds", "0..300", "--jobs", "2"]),
     ("repairs, 5,000 seeds", ["tools.simulate", "--repair", "--seeds", "0..4999", "--jobs", "2"]),
     ("timelines, 5,000 seeds", ["tools.simulate", "--timelines", "--seeds", "0..4999", "--jobs", "2"]),
+    ("rollbacks, 1,000 seeds", ["tools.simulate", "--rollbacks", "--seeds", "0..999", "--jobs", "2"]),
     ("backups, 1,000 seeds", ["tools.simulate", "--backup", "--seeds", "0..999", "--jobs", "2"]),
     ("shared backups, 2,000 seeds", ["tools.simulate", "--shared-backup", "--seeds", "0..1999", "--jobs", "2"]),
     *(

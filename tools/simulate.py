@@ -49,6 +49,7 @@ from testing.simulator.runs.overload import run_overload_seed
 from testing.simulator.runs.phases import run_seed
 from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.runs.report import Report
+from testing.simulator.runs.rollbacks import run_rollback_seed
 from testing.simulator.runs.shared_backup import run_shared_backup_seed
 from testing.simulator.runs.spares import run_spare_seed
 from testing.simulator.runs.status_lines import Show
@@ -70,6 +71,7 @@ MODES: Final[dict[str, Callable[..., Report]]] = {
     "spares": run_spare_seed,
     "repair": run_repair_seed,
     "timelines": run_timeline_seed,
+    "rollbacks": run_rollback_seed,
     "backup": run_backup_seed,
     "shared_backup": run_shared_backup_seed,
     "overload": run_overload_seed,
@@ -103,6 +105,7 @@ def main(
     spares: Annotated[bool, typer.Option(help="Spares replace voters that are cut off.")] = False,
     repair: Annotated[bool, typer.Option(help="Files are damaged, and members repair themselves.")] = False,
     timelines: Annotated[bool, typer.Option(help="Copies, recoveries and empty disks make several clusters.")] = False,
+    rollbacks: Annotated[bool, typer.Option(help="Most members return from older images.")] = False,
     backup: Annotated[bool, typer.Option(help="The leader writes a backup, and every moment is restored.")] = False,
     shared_backup: Annotated[bool, typer.Option(help="Several clusters share a backup, and clocks jump.")] = False,
     overload: Annotated[bool, typer.Option(help="Clients offer 1 to 10 times the capacity.")] = False,
@@ -132,6 +135,7 @@ def main(
         spares=spares,
         repair=repair,
         timelines=timelines,
+        rollbacks=rollbacks,
         backup=backup,
         shared_backup=shared_backup,
         overload=overload,

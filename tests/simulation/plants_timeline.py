@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import pytest
 from plants import planted
 
+from actors.applier.predecessor import Predecessor
 from actors.raft import repairs, timelines
 from actors.raft.arrival import Call
 from actors.raft.verdict import decide
@@ -14,6 +15,7 @@ from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.timeline_world import NO_EMPTY_CLUSTER, QUORUM_STAYS, WRITES_STAY
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.report import Report
+from testing.simulator.runs.rollbacks import run_rollback_seed
 from testing.simulator.runs.timelines import run_timeline_seed
 
 
@@ -29,6 +31,16 @@ class Accident:
         assert actor_factory is None, "runs with timelines have their own actor factory"
         options = Options(nodes=3, faults=frozenset(), ticks=self.ticks)
         return run_timeline_seed(seed, options, accidents=(self.kind,))
+
+
+class Rollback:
+    """Most members return from images, and there are no other faults."""
+
+    name = "rollbacks"
+
+    def run(self, seed: int, actor_factory: type[ProductionActorFactory] | None) -> Report:
+        assert actor_factory is None, "runs with timelines have their own actor factory"
+        return run_rollback_seed(seed, Options(nodes=3, faults=frozenset()))
 
 
 COPY = Accident("timelines, with a copy", "copy")
@@ -48,6 +60,11 @@ def obeys_a_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     assume(
         monkeypatch, is_vouched=True, has_quorum=False, has_gone_on=False, may_have_gone_on=False, is_of_majority=False
     )
+
+
+@planted("a repair compares the copy with nothing", Rollback(), WRITES_STAY)
+def forgets_the_old_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Predecessor, "_folder", lambda _self: "")
 
 
 @planted("a node without data founds a cluster before it has listened", LOST_DISK, NO_EMPTY_CLUSTER)

@@ -13,6 +13,7 @@ from testing.simulator.runs.membership import run_member_seed
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.phases import run_seed
 from testing.simulator.runs.repair import run_repair_seed
+from testing.simulator.runs.rollbacks import run_rollback_seed
 from testing.simulator.runs.spares import run_spare_seed
 from testing.simulator.runs.timelines import run_timeline_seed
 from testing.simulator.runs.upgrades import run_upgrade_seed
@@ -28,6 +29,7 @@ EVENTS: dict[Run, dict[str, int]] = {
     run_lease_seed: {"lease_promises": 200, "lease_expired": 100, "lease_reported_expired": 3, "lease_fenced": 1},
     run_member_seed: {"members_member_add": 5, "members_member_remove": 5, "joined": 5},
     run_repair_seed: {"repair_new_identity": 3},
+    run_rollback_seed: {"rollback_reported": 1, "rollback_undone": 1},
     run_spare_seed: {"replaced_under_faults": 1},
     run_timeline_seed: {"log_copy_waits": 1, "timeline_chosen": 1},
     run_upgrade_seed: {"went_back": 1, "answer_cluster_version_too_old": 1, "new_commands": 1},

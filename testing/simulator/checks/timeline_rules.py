@@ -36,6 +36,8 @@ class TimelineCheckers(Checkers):
         super().__init__(members, founding)
         self.places: dict[bytes, tuple[int, int]] = {}
         """By key: the timeline and the index at which it was first applied."""
+        self.has_split = False
+        """A quorum was rolled back, so one timeline can have two histories."""
         self._committed: defaultdict[int, CommittedLog] = defaultdict(CommittedLog)
         self._leaders: dict[tuple[int, int], str] = {}
         self._rules = {
@@ -62,7 +64,7 @@ class TimelineCheckers(Checkers):
         timeline = timeline_of(latest)
         for entry in message.entries:
             # A new member also gets the entries of earlier timelines, and cannot see yet which of them those lack.
-            if timeline and process.node.member in latest.members:
+            if timeline and process.node.member in latest.members and not self.has_split:
                 self._committed[timeline].add(process, entry)
             for key in KEY.findall(entry.data):
                 self.places.setdefault(key, (timeline, entry.index))
@@ -70,7 +72,7 @@ class TimelineCheckers(Checkers):
     def _check_leader(self, process: CheckedProcess, message: LeadershipChanged) -> None:
         name = process.node.name
         timeline = timeline_of(self.configurations.latest(name))
-        if timeline and message.leader == process.node.member:
+        if timeline and message.leader == process.node.member and not self.has_split:
             first = self._leaders.setdefault((timeline, message.term), name)
             if first != name:
                 text = f"{process!r} leads term {message.term} of timeline {timeline:x}, whose leader is {first}"

@@ -113,6 +113,8 @@ class TimelineWorld(World):
         return any(self.site_of(process).reach(url) is Reach.NODE for url in process.addresses.get(member, ()))
 
     def observe_log(self, process: Process, effect: Log) -> None:
+        if self.logs.has_split and effect.event in ("peer_fault", "copy_contradicted"):
+            return
         super().observe_log(process, effect)
         if effect.event == "copy_contradicted":  # no store of this world has a wrong value
             raise SimulationFailed(NO_FALSE_ALARM, f"{process!r} finds a difference from {effect.fields['kept']}")
@@ -225,7 +227,7 @@ class TimelineWorld(World):
 
     def on_giving_up(self, site: Site, damaged: Damaged, departure: Departure | None) -> None:
         """Check a site that halts for a repair."""
-        if site.node.memory.timeline in self.given_up or self.is_newborn(site):
+        if site.node.memory.timeline in self.given_up or self.is_newborn(site) or self.logs.has_split:
             return
         if any(site in quorum for quorum in self.quorums()):
             raise SimulationFailed(QUORUM_STAYS, f"{site.node.name} belongs to a working quorum, and halts: {damaged}")
@@ -257,7 +259,7 @@ class TimelineWorld(World):
             unshared = unshared and unshared - self.keys_of(each)
         after = repair.damaged.unshared_after
         unmarked = sorted(key for key in unshared if after is None or self.logs.places[key][1] <= after)
-        if unmarked and members:
+        if unmarked and members and not self.logs.has_split:  # then the comparison with the copy marks it
             text = f"{site.node.name} moves {unmarked} aside, which its new cluster lacks, and marks all after {after}"
             raise SimulationFailed(WRITES_STAY, text)
         self.counts["unshared_writes_marked"] += len(unshared)

@@ -38,6 +38,8 @@ class Options:
     """Files are damaged, and members repair themselves (`testing.simulator.runs.repair`)."""
     timelines: bool = False
     """Copies, recoveries and empty disks make several clusters (`testing.simulator.runs.timelines`)."""
+    rollbacks: bool = False
+    """Most members return from older images (`testing.simulator.runs.rollbacks`)."""
     backup: bool = False
     """The leader writes a backup into a bucket with faults (`testing.simulator.runs.backup`)."""
     shared_backup: bool = False

@@ -47,10 +47,12 @@ def run_timeline_seed(
     show: Show | None = None,
     accidents: Sequence[str] = (),
     with_backup: Callable[[TimelineWorld], None] | None = None,
+    story: Callable[[TimelineWorld], None] | None = None,
 ) -> Report:
     """Run one seed, with these kinds of accidents if any are given. A broken rule is in the report.
 
-    `with_backup` gets the world before it runs, whose members then have a backup.
+    `with_backup` gets the world before it runs, whose members then have a backup. A `story` takes the place of the
+    accidents and of the checks at the end.
     """
     options = options or Options()
     rng = random.Random(f"{seed}/timelines")
@@ -84,16 +86,23 @@ def run_timeline_seed(
         _write(world, world.rng("writer"))
         world.run_until(world.now_us + world.timeout_us)
         world.faults.begin()
-        injector, duration_us = Accidents(world), options.ticks * world.timeout_us // 10
-        for kind in kinds:
-            world.at(world.now_us + rng.randrange(1 + duration_us // 2), injector.begin, kind)
-        longer_us = LONG_ABSENCE_TIMEOUTS * world.timeout_us * ("long_absence" in kinds)
-        world.run_until(world.now_us + duration_us * 6 // 5 + longer_us)
-        healed_us = world.now_us
-        _end_faults(world)
-        _reunite(world)
-        report.live_after_us = world.now_us - healed_us
+        if story is not None:
+            story(world)
+        else:
+            _have_accidents(world, rng, kinds, options.ticks * world.timeout_us // 10)
+            healed_us = world.now_us
+            _end_faults(world)
+            _reunite(world)
+            report.live_after_us = world.now_us - healed_us
     return report
+
+
+def _have_accidents(world: TimelineWorld, rng: random.Random, kinds: Sequence[str], duration_us: int) -> None:
+    injector = Accidents(world)
+    for kind in kinds:
+        world.at(world.now_us + rng.randrange(1 + duration_us // 2), injector.begin, kind)
+    longer_us = LONG_ABSENCE_TIMEOUTS * world.timeout_us * ("long_absence" in kinds)
+    world.run_until(world.now_us + duration_us * 6 // 5 + longer_us)
 
 
 def _found(world: TimelineWorld, size: int) -> None:
@@ -112,7 +121,7 @@ def _found(world: TimelineWorld, size: int) -> None:
             site.node.boot()
         for leader, *_ in world.quorums():
             add_missing(world, leader)
-    raise SimulationFailed("a cluster is founded", _describe(world))
+    raise SimulationFailed("a cluster is founded", describe(world))
 
 
 def _write(world: TimelineWorld, rng: random.Random) -> None:
@@ -134,7 +143,7 @@ def _reunite(world: TimelineWorld) -> None:
     until_us += (until_us - world.now_us) * bool(world.counts["fault_force_in_place"])
     while not _is_whole(world):
         if world.now_us > until_us:
-            raise SimulationFailed("one cluster has all its voters", _describe(world))
+            raise SimulationFailed("one cluster has all its voters", describe(world))
         world.run_until(world.now_us + world.timeout_us // 2)
         if world.now_us >= acts_us:
             acts_us = world.now_us + NOTICED_WITHIN_TIMEOUTS * world.timeout_us
@@ -158,7 +167,7 @@ def _reunite(world: TimelineWorld) -> None:
     acknowledged = set(world.acknowledged)
     # The pause of a process can outlast the faults, and the first put.
     if not any(_is_served(world) for _ in range(3)):
-        raise SimulationFailed("serves writes after faults end", _describe(world))
+        raise SimulationFailed("serves writes after faults end", describe(world))
     world.check_ledger(world.sites[0], acknowledged)
 
 
@@ -186,7 +195,7 @@ def _is_whole(world: TimelineWorld) -> bool:
     return False
 
 
-def _describe(world: TimelineWorld) -> str:
+def describe(world: TimelineWorld) -> str:
     def state(site: Site) -> str:
         core = site.core
         runs = f"does not run ({site.refusal})" if core is None else f"follows {core.leader:x}"
