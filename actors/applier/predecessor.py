@@ -208,7 +208,7 @@ class Predecessor:
             logged = TypeAdapter(LogPosition).validate_json(read_file(self._disk, f"{folder}/{LOGGED_FILE}") or b"")
         except (ValueError, DiskFailed):
             return ""
-        self._awaits_binding = True
+        self._awaits_binding = logged.index > 0
         yield []
         self._awaits_binding = False
         return _without(logged) * (_last_of(copy).index < logged.index or _contradicts_entry(copy, logged))

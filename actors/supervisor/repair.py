@@ -369,13 +369,15 @@ class Repair:
         assert self.joined is not None, "the repair was granted"
         timeline, self._begun = self.joined.timeline, begun_folder(disk, DATA)
         is_same = self._leaves is None and is_named(timeline) and self._timeline in (timeline, NO_TIMELINE)
-        if is_same and self.unshared(disk, 0) is None:
-            with suppress(DiskFailed):  # the repair does not depend on the disk's old files
-                names = sorted(name for name in log_disk.list(WAL_DIR) if segment_number_of(name) is not None)
-                if (last := salvage(read_file(log_disk, f"{WAL_DIR}/{name}") or b"" for name in names)).index:
-                    self._begun = self._begun or new_folder(disk)
-                    replace_json(disk, self._begun, LOGGED_FILE, last)
-                    disk.sync_dir(".")
+        if self._begun or self.unshared(disk, 0) is not None:
+            return
+        with suppress(DiskFailed):  # the repair does not depend on the disk's old files
+            names = sorted(name for name in log_disk.list(WAL_DIR) if is_same and segment_number_of(name) is not None)
+            last = salvage(read_file(log_disk, f"{WAL_DIR}/{name}") or b"" for name in names)
+            if last.index or disk.exists(STORE_DIR):  # an empty note still names the folder for the next attempt
+                self._begun = new_folder(disk)
+                replace_json(disk, self._begun, LOGGED_FILE, last)
+                disk.sync_dir(".")
 
 
 def writers_of(log: Path) -> set[int]:

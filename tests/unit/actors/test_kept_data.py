@@ -1,6 +1,7 @@
 """Old data with writes that the cluster lacks: its mark survives each crash, and no repair deletes it."""
 
 import errno
+import json
 import os
 import random
 import shutil
@@ -37,7 +38,7 @@ from storage.kept_data import (
     unshared_folders,
     write_mark,
 )
-from storage.snapshot_dirs import STORE_DIR, finish_staged_install, is_installing, replace_store, stage_path
+from storage.snapshot_dirs import STAGE_DIR, STORE_DIR, finish_staged_install, is_installing, replace_store, stage_path
 from storage.volumes import RESERVE_FILE
 from storage.wal.writer import Wal, WalOwner
 from testing.simulator.runs.failures import PowerCut
@@ -79,11 +80,12 @@ def test_power_cut_at_each_step_leaves_log_and_store_in_one_marked_folder(seed: 
             break
 
 
+@pytest.mark.parametrize("has_log", [False, True])
 @pytest.mark.parametrize("seed", range(5))
-def test_power_cut_at_each_step_leaves_log_and_store_in_the_last_folder_with_the_last_commit(seed: int) -> None:
+def test_power_cut_at_each_step_leaves_all_in_the_last_folder_with_the_last_commit(seed: int, *, has_log: bool) -> None:
     def repair(disk: Disk) -> None:
         each = granted(5, None)
-        each.joined = each.joined and each.joined._replace(timeline=TimelineId(1 << 40 | 1))
+        each.joined = JoinedCluster(config().founding(), MemberId(2), TimelineId(1 << 40 | 1))
         each.note_log(disk, disk)
         each.set_aside(disk, 0, supersedes=True)
 
@@ -91,7 +93,10 @@ def test_power_cut_at_each_step_leaves_log_and_store_in_the_last_folder_with_the
         disk = SimDisk(random.Random(seed))
         with closing(Wal.open(disk, WalOwner(ClusterId(1), MemberId(1), StoreId(5)), 4096)) as wal:
             wal.append(HardState(Term(3), NO_MEMBER, Index(1)), (Entry(Term(3), Index(1), EntryKind.NOOP, b""),))
-        disk.make_dir(STORE_DIR)
+        if not has_log:
+            disk.remove_tree("wal")
+        for name in (STORE_DIR, STAGE_DIR):
+            disk.make_dir(name)
         disk.sync_dir(".")
         faulty, is_finished = FaultyDisk(disk, lambda: 0), False
         faulty.cut_power_after(operations)
@@ -101,7 +106,8 @@ def test_power_cut_at_each_step_leaves_log_and_store_in_the_last_folder_with_the
         disk.crash()
         repair(disk)
         kept = max(kept_folders(disk).items())[1]
-        assert {"wal", "store", LOGGED_FILE} <= set(disk.list(kept))
+        assert (disk.exists(f"{kept}/wal"), disk.exists(f"{kept}/{STORE_DIR}")) == (has_log, True)
+        assert json.loads(read_file(disk, f"{kept}/{LOGGED_FILE}") or b"") == ([3, 1] if has_log else [0, 0])
         if is_finished:
             break
 
